@@ -36,7 +36,7 @@ pub fn folder() -> Result<PathBuf> {
 ///
 /// # Errors
 /// As [`folder`], or the folder cannot be created.
-pub fn scratch() -> Result<PathBuf> {
+pub fn scratch_folder() -> Result<PathBuf> {
     let scratch = folder()?.join("clusters");
     std::fs::create_dir_all(&scratch).with_context(|| format!("making {}", scratch.display()))?;
     Ok(scratch)

@@ -10,10 +10,10 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// Timeout of a command.
-const LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Success.
-pub const DONE: i32 = 0;
+pub const SUCCESS: i32 = 0;
 /// Rejected by the cluster.
 pub const REFUSED: i32 = 1;
 /// Invalid usage.
@@ -25,7 +25,7 @@ pub const NOT_FOUND: i32 = 4;
 
 /// Result of a `schedcli` command.
 #[derive(Clone, Debug)]
-pub struct Ran {
+pub struct CliOutput {
     line: String,
     /// Exit code; -1 if a signal ended it.
     pub code: i32,
@@ -35,13 +35,13 @@ pub struct Ran {
     pub stderr: String,
 }
 
-impl Ran {
+impl CliOutput {
     /// Returns the standard output of a successful command.
     ///
     /// # Errors
     /// The exit code is not 0.
-    pub fn done(self) -> Result<String> {
-        ensure!(self.code == DONE, "expected exit code 0: {self}");
+    pub fn expect_success(self) -> Result<String> {
+        ensure!(self.code == SUCCESS, "expected exit code 0: {self}");
         Ok(self.stdout)
     }
 
@@ -51,7 +51,7 @@ impl Ran {
     /// The exit code is not 0, or the output is not JSON.
     pub fn json(self) -> Result<Value> {
         let shown = self.to_string();
-        let text = self.done()?;
+        let text = self.expect_success()?;
         serde_json::from_str(&text).with_context(|| format!("not a JSON document: {shown}"))
     }
 
@@ -59,7 +59,7 @@ impl Ran {
     ///
     /// # Errors
     /// The command did something else.
-    pub fn failed(self, code: i32, parts: &[&str]) -> Result<()> {
+    pub fn expect_failure(self, code: i32, parts: &[&str]) -> Result<()> {
         ensure!(self.code == code, "expected exit code {code}: {self}");
         ensure!(self.stdout.is_empty(), "expected nothing on standard output: {self}");
         ensure!(!self.stderr.contains("panicked at"), "the command panicked: {self}");
@@ -73,7 +73,7 @@ impl Ran {
     }
 }
 
-impl std::fmt::Display for Ran {
+impl std::fmt::Display for CliOutput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self {
             line,
@@ -94,7 +94,7 @@ impl std::fmt::Display for Ran {
 /// The binary is missing.
 pub fn command(arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binaries::path("schedcli")?);
-    keys::isolate_environment(&mut command, &binaries::scratch()?.join("nobody"));
+    keys::isolate_environment(&mut command, &binaries::scratch_folder()?.join("nobody"));
     command.args(arguments).kill_on_drop(true);
     Ok(command)
 }
@@ -103,7 +103,7 @@ pub fn command(arguments: &[&str]) -> Result<Command> {
 ///
 /// # Errors
 /// The command cannot be started, or does not end within a minute.
-pub async fn run_alone(arguments: &[&str]) -> Result<Ran> {
+pub async fn run_without_cluster(arguments: &[&str]) -> Result<CliOutput> {
     run(command(arguments)?, None).await
 }
 
@@ -111,7 +111,7 @@ pub async fn run_alone(arguments: &[&str]) -> Result<Ran> {
 ///
 /// # Errors
 /// The command cannot be started, or does not end within a minute.
-pub async fn run(mut command: Command, input: Option<&[u8]>) -> Result<Ran> {
+pub async fn run(mut command: Command, input: Option<&[u8]>) -> Result<CliOutput> {
     let arguments: Vec<_> = command
         .as_std()
         .get_args()
@@ -125,9 +125,9 @@ pub async fn run(mut command: Command, input: Option<&[u8]>) -> Result<Ran> {
         // A command that fails early does not read its input. Its output is checked instead.
         let _ = pipe.write_all(input).await;
     }
-    let output = timeout(LIMIT, child.wait_with_output()).await;
-    let output = output.with_context(|| format!("`{line:.200}` has not ended within {LIMIT:?}"))??;
-    Ok(Ran {
+    let output = timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
+    let output = output.with_context(|| format!("`{line:.200}` has not ended within {COMMAND_TIMEOUT:?}"))??;
+    Ok(CliOutput {
         line,
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -1,7 +1,7 @@
 //! A cluster of nodes on this machine.
 
-use crate::cli::{self, Ran};
-use crate::guard::Guard;
+use crate::cli::{self, CliOutput};
+use crate::guard::CleanupGuard;
 use crate::keys::{self, Keys};
 use crate::{Node, Site, binaries, eventually, http, ports, share};
 use anyhow::{Context, Result, ensure};
@@ -59,7 +59,7 @@ impl Plan {
 
     /// Runs the nodes at these sites.
     #[must_use]
-    pub fn at(mut self, sites: Vec<Site>) -> Self {
+    pub fn with_sites(mut self, sites: Vec<Site>) -> Self {
         self.nodes = sites.len();
         self.sites = sites;
         self
@@ -81,7 +81,7 @@ pub struct Cluster {
     /// The cluster key, which no other cluster has.
     pub keys: Keys,
     // Dropped before the folder, so that processes end first.
-    guard: Guard,
+    guard: CleanupGuard,
     folder: TempDir,
 }
 
@@ -93,9 +93,9 @@ impl Cluster {
     pub async fn new(plan: Plan) -> Result<Self> {
         let folder = tempfile::Builder::new()
             .prefix("cluster-")
-            .tempdir_in(binaries::scratch()?)?;
-        share::with_commands(folder.path())?;
-        let guard = Guard::over(folder.path())?;
+            .tempdir_in(binaries::scratch_folder()?)?;
+        share::allow_command_access(folder.path())?;
+        let guard = CleanupGuard::new(folder.path())?;
         let mut cluster = Self {
             nodes: Vec::new(),
             keys: Keys::save(folder.path().join("home"), &ClusterKey::generate()?)?,
@@ -103,7 +103,7 @@ impl Cluster {
             folder,
         };
         let start = plan.start;
-        cluster.describe(plan)?;
+        cluster.add_initial_nodes(plan)?;
         if start {
             for index in 0..cluster.nodes.len() {
                 cluster.start(index)?;
@@ -117,10 +117,10 @@ impl Cluster {
     ///
     /// # Errors
     /// The cluster already has nodes, or there are no free ports.
-    pub fn describe(&mut self, plan: Plan) -> Result<()> {
+    pub fn add_initial_nodes(&mut self, plan: Plan) -> Result<()> {
         ensure!(self.nodes.is_empty(), "there are nodes already");
         let sites = match plan.sites.is_empty() {
-            true => loopback(plan.nodes)?,
+            true => loopback_sites(plan.nodes)?,
             false => plan.sites,
         };
         let members: Vec<&str> = sites.iter().map(|site| site.peer.as_str()).collect();
@@ -128,10 +128,10 @@ impl Cluster {
         arguments.extend(plan.arguments);
         sites
             .into_iter()
-            .try_for_each(|site| self.describe_one(site, arguments.clone()))
+            .try_for_each(|site| self.push_node(site, arguments.clone()))
     }
 
-    fn describe_one(&mut self, site: Site, arguments: Vec<String>) -> Result<()> {
+    fn push_node(&mut self, site: Site, arguments: Vec<String>) -> Result<()> {
         let name = format!("n{}", self.nodes.len() + 1);
         let node = Node::new(self.folder.path(), &name, site, arguments, &self.keys)?;
         self.nodes.push(node);
@@ -152,7 +152,7 @@ impl Cluster {
     /// # Errors
     /// There is no free port.
     pub fn add(&mut self, arguments: &[&str]) -> Result<usize> {
-        let site = loopback(1)?.pop().context("a site was asked for")?;
+        let site = loopback_sites(1)?.pop().context("a site was asked for")?;
         self.add_at(site, arguments)
     }
 
@@ -164,7 +164,7 @@ impl Cluster {
         let peers: Vec<_> = self.nodes.iter().map(|node| node.peer.clone()).collect();
         let mut all = vec!["--join".to_owned(), peers.join(",")];
         all.extend(arguments.iter().map(|argument| (*argument).to_owned()));
-        self.describe_one(site, all)?;
+        self.push_node(site, all)?;
         Ok(self.nodes.len() - 1)
     }
 
@@ -189,7 +189,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::kill_at_end`].
-    pub fn forget(&mut self, group: u32) -> Result<()> {
+    pub fn cancel_kill_at_end(&mut self, group: u32) -> Result<()> {
         self.guard.remove(group)
     }
 
@@ -218,16 +218,16 @@ impl Cluster {
     /// The node does not run, or does not end in time.
     pub async fn sigterm(&mut self, index: usize) -> Result<ExitStatus> {
         self.nodes[index].signal(Signal::TERM)?;
-        self.ended(index, Duration::from_secs(30)).await
+        self.wait_for_exit(index, Duration::from_secs(30)).await
     }
 
     /// Waits for a node's process to end.
     ///
     /// # Errors
     /// The node does not end in time.
-    pub async fn ended(&mut self, index: usize, limit: Duration) -> Result<ExitStatus> {
+    pub async fn wait_for_exit(&mut self, index: usize, limit: Duration) -> Result<ExitStatus> {
         let group = self.nodes[index].pid()?;
-        let status = self.nodes[index].ended(limit).await?;
+        let status = self.nodes[index].wait_for_exit(limit).await?;
         self.guard.remove(group)?;
         Ok(status)
     }
@@ -253,14 +253,14 @@ impl Cluster {
     /// # Errors
     /// A node has ended, or it takes too long.
     pub async fn wait_until_ready(&mut self) -> Result<()> {
-        let running = self.nodes.iter().filter(|node| node.runs()).count();
+        let running = self.nodes.iter().filter(|node| node.is_running()).count();
         eventually("all running nodes ready", READY_LIMIT, async || {
-            for node in self.nodes.iter_mut().filter(|node| node.runs()) {
-                node.still_runs()?;
+            for node in self.nodes.iter_mut().filter(|node| node.is_running()) {
+                node.check_alive()?;
                 let (status, body) = http::get(&node.client, "/readyz").await?;
                 ensure!(status == 200, "{} answers {status} at /readyz: {body}", node.name);
             }
-            let status = self.nodes[leader_of(&self.nodes).await?].status().await?;
+            let status = self.nodes[find_leader(&self.nodes).await?].status().await?;
             let reached = status.nodes.iter().filter(|node| node.reachable).count();
             ensure!(
                 reached >= running,
@@ -277,7 +277,7 @@ impl Cluster {
     /// # Errors
     /// No leader is confirmed in time.
     pub async fn leader(&self) -> Result<usize> {
-        eventually("a leader", READY_LIMIT, async || leader_of(&self.nodes).await).await
+        eventually("a leader", READY_LIMIT, async || find_leader(&self.nodes).await).await
     }
 
     /// Returns the index of a running follower.
@@ -287,7 +287,7 @@ impl Cluster {
     pub async fn follower(&self) -> Result<usize> {
         let leader = self.leader().await?;
         (0..self.nodes.len())
-            .find(|index| *index != leader && self.nodes[*index].runs())
+            .find(|index| *index != leader && self.nodes[*index].is_running())
             .context("no follower runs")
     }
 
@@ -314,7 +314,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The client does not accept the addresses.
-    pub fn reader(&self) -> Result<Client> {
+    pub fn bulk_read_client(&self) -> Result<Client> {
         self.client_with(Options {
             deadline: Duration::from_secs(60),
             attempt_timeout: Duration::from_secs(15),
@@ -342,17 +342,17 @@ impl Cluster {
     ///
     /// # Errors
     /// The command cannot be started, or does not end in time.
-    pub async fn cli(&self, arguments: &[&str]) -> Result<Ran> {
-        self.cli_with(arguments, None).await
+    pub async fn cli(&self, arguments: &[&str]) -> Result<CliOutput> {
+        self.cli_with_input(arguments, None).await
     }
 
     /// Like [`Cluster::cli`], with standard input.
     ///
     /// # Errors
     /// As [`Cluster::cli`].
-    pub async fn cli_with(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<Ran> {
+    pub async fn cli_with_input(&self, arguments: &[&str], input: Option<&[u8]>) -> Result<CliOutput> {
         let mut command = cli::command(arguments)?;
-        self.keys.equip(&mut command);
+        self.keys.set_credentials(&mut command);
         command.env("SCHED_ENDPOINT", self.endpoints().join(","));
         cli::run(command, input).await
     }
@@ -361,7 +361,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::cli`].
-    pub async fn cli_at(&self, index: usize, arguments: &[&str]) -> Result<Ran> {
+    pub async fn cli_at(&self, index: usize, arguments: &[&str]) -> Result<CliOutput> {
         cli::run(self.command_at(index, arguments)?, None).await
     }
 
@@ -371,7 +371,7 @@ impl Cluster {
     /// The binary is missing.
     pub fn command_at(&self, index: usize, arguments: &[&str]) -> Result<Command> {
         let mut command = cli::command(arguments)?;
-        self.keys.equip(&mut command);
+        self.keys.set_credentials(&mut command);
         command.env("SCHED_ENDPOINT", &self.nodes[index].client);
         Ok(command)
     }
@@ -380,7 +380,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::cli`].
-    pub async fn cli_as(&self, token: &Token, arguments: &[&str]) -> Result<Ran> {
+    pub async fn cli_as(&self, token: &Token, arguments: &[&str]) -> Result<CliOutput> {
         let mut command = cli::command(arguments)?;
         command.env("SCHED_ENDPOINT", self.endpoints().join(","));
         command.env("SCHED_TOKEN", token.to_text().as_str());
@@ -421,7 +421,7 @@ impl Cluster {
     }
 
     /// Keeps the folder of a failed test if the environment says so.
-    pub fn keep_if_asked(&mut self) {
+    pub fn keep_folder_if_requested(&mut self) {
         if std::env::var_os(KEEP_VARIABLE).is_some() && self.guard.keep().is_ok() {
             self.folder.disable_cleanup(true);
             eprintln!("kept: {}", self.folder.path().display());
@@ -430,7 +430,7 @@ impl Cluster {
 }
 
 /// Returns sites on free loopback ports.
-fn loopback(nodes: usize) -> Result<Vec<Site>> {
+fn loopback_sites(nodes: usize) -> Result<Vec<Site>> {
     let ports = ports::free(2 * nodes)?;
     let (clients, peers) = ports.split_at(nodes);
     let site = |(client, peer)| Site::new(format!("127.0.0.1:{client}"), format!("127.0.0.1:{peer}"));
@@ -438,11 +438,11 @@ fn loopback(nodes: usize) -> Result<Vec<Site>> {
 }
 
 /// Returns the index of the leader, if a quorum confirms it.
-async fn leader_of(nodes: &[Node]) -> Result<usize> {
+async fn find_leader(nodes: &[Node]) -> Result<usize> {
     let mut last = anyhow::anyhow!("no node runs");
-    for (index, node) in nodes.iter().enumerate().filter(|(_, node)| node.runs()) {
+    for (index, node) in nodes.iter().enumerate().filter(|(_, node)| node.is_running()) {
         match node.status().await {
-            Ok(status) if leads(&status) => return Ok(index),
+            Ok(status) if is_confirmed_leader(&status) => return Ok(index),
             Ok(status) => {
                 last = anyhow::anyhow!(
                     "{} says leader {:?}, confirmed {}",
@@ -457,6 +457,6 @@ async fn leader_of(nodes: &[Node]) -> Result<usize> {
     Err(last)
 }
 
-fn leads(status: &v1::StatusReply) -> bool {
+fn is_confirmed_leader(status: &v1::StatusReply) -> bool {
     status.confirmed && status.leader == Some(status.node)
 }

@@ -15,17 +15,17 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Interval between due times.
-pub const STEP: Duration = Duration::from_millis(100);
+pub const SUBMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between submitting a task and its due time: longer than an election, so that late submits do not delay starts.
-const AHEAD: Duration = Duration::from_secs(5);
+const LEAD_TIME: Duration = Duration::from_secs(5);
 /// Longest time for all tasks to end: a lost worker's lease and a retry, on a busy machine.
-const END_LIMIT: Duration = Duration::from_secs(60);
+const TASKS_END_TIMEOUT: Duration = Duration::from_secs(60);
 /// Label with the number of the task.
 const LABEL: &str = "feed";
 /// Concurrent calls while reading results.
-const READERS: usize = 16;
+const CONCURRENT_READS: usize = 16;
 
-/// Submits a task every [`STEP`] until stopped.
+/// Submits a task every [`SUBMIT_INTERVAL`] until stopped.
 #[derive(Debug)]
 pub struct Feed {
     stop: watch::Sender<bool>,
@@ -38,21 +38,21 @@ impl Feed {
     /// # Errors
     /// The client does not accept the addresses.
     pub fn start(cluster: &Cluster, recorder: &Arc<Recorder>, more: &'static str) -> Result<Self> {
-        Self::with(cluster, recorder, more, |_| "at-least-once")
+        Self::start_with_delivery(cluster, recorder, more, |_| "at-least-once")
     }
 
     /// Like [`Feed::start`], with a delivery guarantee for each task number.
     ///
     /// # Errors
     /// As [`Feed::start`].
-    pub fn with(
+    pub fn start_with_delivery(
         cluster: &Cluster,
         recorder: &Arc<Recorder>,
         more: &'static str,
         delivery: fn(u64) -> &'static str,
     ) -> Result<Self> {
         let client = cluster.client_with(Self::options())?;
-        Ok(Self::through(client, recorder, more, delivery))
+        Ok(Self::start_with_client(client, recorder, more, delivery))
     }
 
     /// Returns the options of the client of a feed: it waits for as long as an election can take.
@@ -63,8 +63,8 @@ impl Feed {
         }
     }
 
-    /// Like [`Feed::with`], through this client.
-    pub fn through(
+    /// Like [`Feed::start_with_delivery`], through this client.
+    pub fn start_with_client(
         client: Client,
         recorder: &Arc<Recorder>,
         more: &'static str,
@@ -93,18 +93,18 @@ async fn feed(
     mut stopped: watch::Receiver<bool>,
 ) -> Result<BTreeMap<u64, u64>> {
     let mut under_way = JoinSet::new();
-    let mut ticks = interval(STEP);
+    let mut ticks = interval(SUBMIT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    let base = tasks::now_ms() + i64::try_from(AHEAD.as_millis())?;
+    let base = tasks::now_ms() + i64::try_from(LEAD_TIME.as_millis())?;
     for number in 0_u64.. {
         tokio::select! {
             _ = ticks.tick() => {}
             _ = stopped.wait_for(|stopped| *stopped) => break,
         }
-        let due = base + i64::try_from(number)? * i64::try_from(STEP.as_millis())?;
+        let due = base + i64::try_from(number)? * i64::try_from(SUBMIT_INTERVAL.as_millis())?;
         let mut task = tasks::task(
             tasks::schedule_at(due),
-            tasks::command(recorder.argv_then(&number.to_string(), more)),
+            tasks::command(recorder.argv_with_script(&number.to_string(), more)),
         );
         task.policy = vec![
             v1::Param::new("delivery", delivery(number)),
@@ -126,25 +126,25 @@ async fn feed(
 
 /// Results of all tasks of a feed.
 #[derive(Debug)]
-pub struct Account {
+pub struct FeedResults {
     /// Runs by task number.
     pub runs: BTreeMap<u64, v1::Run>,
     /// Recorded starts by task number.
     pub starts: BTreeMap<u64, Vec<Start>>,
 }
 
-impl Account {
+impl FeedResults {
     /// Waits until every task has ended, and checks that each exists once and has exactly one run.
     ///
     /// # Errors
     /// A task is missing, exists twice, or does not end in time.
-    pub async fn of(accepted: &BTreeMap<u64, u64>, cluster: &Cluster, recorder: &Recorder) -> Result<Self> {
-        let client = cluster.reader()?;
-        held_once(&client, accepted).await?;
-        let end = Instant::now() + END_LIMIT;
+    pub async fn collect(accepted: &BTreeMap<u64, u64>, cluster: &Cluster, recorder: &Recorder) -> Result<Self> {
+        let client = cluster.bulk_read_client()?;
+        check_stored_once(&client, accepted).await?;
+        let end = Instant::now() + TASKS_END_TIMEOUT;
         let runs = stream::iter(accepted.iter().map(|(number, id)| (*number, *id)))
-            .map(|(number, id)| ended(client.clone(), number, id, end))
-            .buffer_unordered(READERS)
+            .map(|(number, id)| wait_for_single_run(client.clone(), number, id, end))
+            .buffer_unordered(CONCURRENT_READS)
             .try_collect()
             .await?;
         let mut starts: BTreeMap<u64, Vec<Start>> = BTreeMap::new();
@@ -161,7 +161,7 @@ impl Account {
     ///
     /// # Errors
     /// Names a task that did not start, or started too often.
-    pub fn every_one_started(&self) -> Result<()> {
+    pub fn check_all_started(&self) -> Result<()> {
         for (number, run) in &self.runs {
             let heard = self.starts.get(number).map_or(&[][..], Vec::as_slice);
             ensure!(!heard.is_empty(), "task {number} never started: {run:?}");
@@ -187,7 +187,7 @@ impl Account {
     }
 
     /// Returns the runs with more than one attempt.
-    pub fn repeated(&self) -> impl Iterator<Item = (u64, &v1::Run)> {
+    pub fn repeated_runs(&self) -> impl Iterator<Item = (u64, &v1::Run)> {
         self.runs
             .iter()
             .filter(|(_, run)| run.attempts_count > 1)
@@ -195,7 +195,7 @@ impl Account {
     }
 
     /// Returns the times of all starts, in order.
-    pub fn heard(&self) -> Vec<Instant> {
+    pub fn start_times(&self) -> Vec<Instant> {
         let mut heard: Vec<Instant> = self.starts.values().flatten().map(|start| start.heard).collect();
         heard.sort();
         heard
@@ -204,7 +204,7 @@ impl Account {
 
 /// Checks that the cluster has each accepted task once. A request that was carried out twice would show as a second task with the same
 /// number.
-async fn held_once(client: &Client, accepted: &BTreeMap<u64, u64>) -> Result<()> {
+async fn check_stored_once(client: &Client, accepted: &BTreeMap<u64, u64>) -> Result<()> {
     let mut held = BTreeMap::new();
     for task in client.list_all(v1::ListTasksRequest::default()).await? {
         let spec = task.spec.context("a task without its definition")?;
@@ -226,7 +226,7 @@ async fn held_once(client: &Client, accepted: &BTreeMap<u64, u64>) -> Result<()>
     Ok(())
 }
 
-async fn ended(client: Client, number: u64, id: u64, end: Instant) -> Result<(u64, v1::Run)> {
+async fn wait_for_single_run(client: Client, number: u64, id: u64, end: Instant) -> Result<(u64, v1::Run)> {
     let task = TaskRef::Id(sched_core::ids::TaskId(id));
     let limit = end.saturating_duration_since(Instant::now());
     let waited = client

@@ -18,18 +18,18 @@ pub const PAYLOAD_BYTES: usize = 256;
 /// Connections shared by the writers. The load generators of the peers use as many.
 const CONNECTIONS: usize = 8;
 /// Runs due per second for measuring lateness.
-pub const RATE: f64 = 200.0;
+pub const RUNS_PER_SECOND: f64 = 200.0;
 /// Parallel streams that submit many tasks.
 const STREAMS: usize = 8;
 /// Enqueues per second beside other work.
 pub const BACKGROUND_ENQUEUES_PER_SECOND: f64 = 200.0;
 /// How long enqueues are watched before and during backups.
-const WATCHED: Duration = Duration::from_secs(5);
+const BACKUP_MEASUREMENT_TIME: Duration = Duration::from_secs(5);
 /// Longest time for a node to serve after a restart.
-const BACK_LIMIT: Duration = Duration::from_secs(60);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the ways of submitting tasks that are measured.
-pub fn ways() -> [(&'static str, SubmitMode); 3] {
+pub fn submit_modes() -> [(&'static str, SubmitMode); 3] {
     // With batches and streams, each of eight callers has 32 unacknowledged tasks: 256 in all.
     [
         ("enqueue, a call each", SubmitMode::Unary),
@@ -42,7 +42,7 @@ pub fn ways() -> [(&'static str, SubmitMode); 3] {
 ///
 /// # Errors
 /// There is no leader, or the load failed.
-pub async fn enqueue(cluster: &Cluster, name: &str, way: SubmitMode, duration: Duration) -> Result<Report> {
+pub async fn measure_enqueues(cluster: &Cluster, name: &str, way: SubmitMode, duration: Duration) -> Result<Report> {
     let leader = cluster.leader().await?;
     let callers = match way {
         SubmitMode::Unary => WRITERS,
@@ -64,14 +64,14 @@ pub async fn enqueue(cluster: &Cluster, name: &str, way: SubmitMode, duration: D
     load.run(name).await
 }
 
-/// Measures the lateness of `sample` runs at [`RATE`].
+/// Measures the lateness of `sample` runs at [`RUNS_PER_SECOND`].
 ///
 /// # Errors
 /// There is no leader, or a task did not run.
-pub async fn lateness(cluster: &Cluster, duration: Duration) -> Result<Report> {
+pub async fn measure_lateness(cluster: &Cluster, duration: Duration) -> Result<Report> {
     let leader = cluster.leader().await?;
     let load = Lateness {
-        rate: RATE,
+        rate: RUNS_PER_SECOND,
         duration,
         lead: Duration::from_secs(2),
         pids: cluster.pids(),
@@ -82,7 +82,7 @@ pub async fn lateness(cluster: &Cluster, duration: Duration) -> Result<Report> {
 
 /// Times from start to serving, for restarted nodes.
 #[derive(Clone, Debug, Serialize)]
-pub struct Restart {
+pub struct RestartTimes {
     /// Tasks in the queue.
     pub tasks: usize,
     /// Seconds from process start to the first answered call, for a killed follower.
@@ -97,7 +97,7 @@ pub struct Restart {
 ///
 /// # Errors
 /// A task was rejected, or a node does not serve in time.
-pub async fn restart(cluster: &mut Cluster, count: usize) -> Result<Restart> {
+pub async fn fill_and_measure_restarts(cluster: &mut Cluster, count: usize) -> Result<RestartTimes> {
     let id = fill_queue(cluster, count).await?;
     measure_restarts(cluster, count, id).await
 }
@@ -106,13 +106,13 @@ pub async fn restart(cluster: &mut Cluster, count: usize) -> Result<Restart> {
 ///
 /// # Errors
 /// A node does not serve in time.
-pub async fn measure_restarts(cluster: &mut Cluster, count: usize, id: u64) -> Result<Restart> {
+pub async fn measure_restarts(cluster: &mut Cluster, count: usize, id: u64) -> Result<RestartTimes> {
     let follower = cluster.follower().await?;
-    let follower_seconds = back(cluster, &[follower], id).await?;
+    let follower_seconds = time_restart(cluster, &[follower], id).await?;
     let leader = cluster.leader().await?;
-    let leader_seconds = back(cluster, &[leader], id).await?;
-    let all_seconds = back(cluster, &[0, 1, 2], id).await?;
-    Ok(Restart {
+    let leader_seconds = time_restart(cluster, &[leader], id).await?;
+    let all_seconds = time_restart(cluster, &[0, 1, 2], id).await?;
+    Ok(RestartTimes {
         tasks: count,
         follower_seconds,
         leader_seconds,
@@ -122,7 +122,7 @@ pub async fn measure_restarts(cluster: &mut Cluster, count: usize, id: u64) -> R
 
 /// Times of a backup and of a restore, and what a backup costs others.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Backup {
+pub struct BackupFigures {
     /// Size of the file.
     pub bytes: u64,
     /// Longest time that a backup took.
@@ -139,21 +139,21 @@ pub struct Backup {
 ///
 /// # Errors
 /// A backup or the restore fails, or a task was rejected.
-pub async fn backup(cluster: &Cluster) -> Result<Backup> {
+pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
     let (file, new) = (cluster.file("measured.backup"), cluster.file("measured.restored"));
     let path = file.to_str().context("the path is text")?;
-    let before = background_load(cluster, WATCHED, CancellationToken::new()).await?;
+    let before = background_load(cluster, BACKUP_MEASUREMENT_TIME, CancellationToken::new()).await?;
     let before = before.run("before a backup").await?;
     let stop = CancellationToken::new();
-    let load = background_load(cluster, BACK_LIMIT, stop.clone()).await?;
+    let load = background_load(cluster, RESTART_TIMEOUT, stop.clone()).await?;
     let load = tokio::spawn(async move { load.run("beside backups").await });
     let (begin, mut backup_seconds) = (Instant::now(), 0.0_f64);
-    while begin.elapsed() < WATCHED {
+    while begin.elapsed() < BACKUP_MEASUREMENT_TIME {
         if file.exists() {
             std::fs::remove_file(&file)?;
         }
         let start = Instant::now();
-        cluster.cli(&["cluster", "backup", path]).await?.done()?;
+        cluster.cli(&["cluster", "backup", path]).await?.expect_success()?;
         backup_seconds = backup_seconds.max(start.elapsed().as_secs_f64());
     }
     stop.cancel();
@@ -177,7 +177,7 @@ pub async fn backup(cluster: &Cluster) -> Result<Backup> {
     let bytes = std::fs::metadata(&file)?.len();
     std::fs::remove_file(&file)?;
     std::fs::remove_dir_all(&new)?;
-    Ok(Backup {
+    Ok(BackupFigures {
         bytes,
         backup_seconds,
         restore_seconds,
@@ -264,7 +264,7 @@ pub async fn submit_all(
 }
 
 /// Kills and restarts nodes, and returns the seconds until the first of them answers a call.
-async fn back(cluster: &mut Cluster, nodes: &[usize], id: u64) -> Result<f64> {
+async fn time_restart(cluster: &mut Cluster, nodes: &[usize], id: u64) -> Result<f64> {
     for node in nodes {
         cluster.kill9(*node).await?;
     }
@@ -273,8 +273,8 @@ async fn back(cluster: &mut Cluster, nodes: &[usize], id: u64) -> Result<f64> {
         cluster.start(*node)?;
     }
     let node = nodes[0];
-    eventually("the node serves", BACK_LIMIT, async || {
-        cluster.nodes[node].still_runs()?;
+    eventually("the node serves", RESTART_TIMEOUT, async || {
+        cluster.nodes[node].check_alive()?;
         let (status, body) = http::get(&cluster.nodes[node].client, "/readyz").await?;
         ensure!(status == 200, "{status}: {body}");
         let by = Some(v1::task_ref::By::Id(id));

@@ -26,7 +26,7 @@ const HANDSHAKES_MAX: usize = 64;
 
 /// Observations of the workers.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct FleetStats {
     /// Number of runs by worker.
     pub runs: BTreeMap<String, u32>,
     /// Time from heartbeat to acknowledgement.
@@ -40,7 +40,7 @@ pub struct Seen {
 /// A group of workers. They disconnect on drop.
 #[derive(Debug)]
 pub struct Fleet {
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<FleetStats>>,
     connected: watch::Receiver<usize>,
     workers: Vec<JoinHandle<()>>,
 }
@@ -48,13 +48,13 @@ pub struct Fleet {
 impl Fleet {
     /// Starts `workers` workers with `slots` slots and a connection each, for all nodes of the cluster. Must be called within a runtime.
     pub fn start(cluster: &Cluster, workers: usize, slots: u32) -> Self {
-        let seen = Arc::new(Mutex::new(Seen::default()));
+        let seen = Arc::new(Mutex::new(FleetStats::default()));
         let (count, connected) = watch::channel(0);
         let count = Arc::new(count);
         let turns = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         let workers = (0..workers)
             .map(|number| {
-                let dialer = InTurns(keys::dialer(cluster.keys.admin()), turns.clone());
+                let dialer = ThrottledDialer(keys::dialer(cluster.keys.admin()), turns.clone());
                 let machine = Machine {
                     name: format!("fleet-{number:03}"),
                     clock: WorkerClock::system(),
@@ -94,12 +94,12 @@ impl Fleet {
     }
 
     /// Returns and resets the observations.
-    pub fn take_stats(&self) -> Seen {
+    pub fn take_stats(&self) -> FleetStats {
         std::mem::take(&mut *lock(&self.seen))
     }
 
     /// Returns the observations.
-    pub fn stats(&self) -> Seen {
+    pub fn stats(&self) -> FleetStats {
         lock(&self.seen).clone()
     }
 }
@@ -115,9 +115,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Dials once it has a turn.
-struct InTurns(GrpcDialer, Arc<Semaphore>);
+struct ThrottledDialer(GrpcDialer, Arc<Semaphore>);
 
-impl Dialer for InTurns {
+impl Dialer for ThrottledDialer {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
         let (connection, turns) = (self.0.dial(address), self.1.clone());
         async move {
@@ -137,7 +137,7 @@ struct Machine {
     /// When the newest acknowledged heartbeat was sent.
     contact: Option<Duration>,
     is_connected: bool,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<FleetStats>>,
     connected: Arc<watch::Sender<usize>>,
 }
 

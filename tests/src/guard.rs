@@ -27,18 +27,18 @@ done
 
 /// A shell that cleans up after a cluster when it is dropped.
 #[derive(Debug)]
-pub struct Guard {
+pub struct CleanupGuard {
     shell: Child,
     /// Closed on drop.
     pipe: Option<ChildStdin>,
 }
 
-impl Guard {
+impl CleanupGuard {
     /// Starts the shell for a folder.
     ///
     /// # Errors
     /// The shell cannot be started.
-    pub fn over(folder: &Path) -> Result<Self> {
+    pub fn new(folder: &Path) -> Result<Self> {
         let mut shell = Command::new("/bin/sh")
             .args(["-c", SCRIPT, "guard"])
             .arg(folder)
@@ -84,7 +84,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
         drop(self.pipe.take());
         // Ignore errors: a panic here would hide that of the test.

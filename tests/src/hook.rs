@@ -14,7 +14,7 @@ const BODY_BYTES_MAX: usize = 1024 * 1024;
 
 /// A received notification.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Received {
+pub struct Notification {
     /// Identifies it, however often it is sent.
     pub key: String,
     /// Contents.
@@ -28,7 +28,7 @@ pub struct Received {
 pub struct Hook {
     /// Address for `--notify`.
     pub url: String,
-    received: watch::Receiver<Vec<Received>>,
+    received: watch::Receiver<Vec<Notification>>,
     accepts: watch::Sender<bool>,
     server: JoinHandle<()>,
 }
@@ -45,7 +45,7 @@ impl Hook {
         let server = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let accepts = *accepted.borrow();
-                match answer(stream, accepts).await {
+                match handle_request(stream, accepts).await {
                     Ok(one) => add.send_modify(|all| all.push(one)),
                     Err(error) => eprintln!("webhook: {error:#}"),
                 }
@@ -60,12 +60,12 @@ impl Hook {
     }
 
     /// Accepts or refuses notifications from now on.
-    pub fn accept(&self, accepts: bool) {
+    pub fn set_accepting(&self, accepts: bool) {
         self.accepts.send_replace(accepts);
     }
 
     /// Returns all notifications so far.
-    pub fn received(&self) -> Vec<Received> {
+    pub fn received(&self) -> Vec<Notification> {
         self.received.borrow().clone()
     }
 
@@ -73,7 +73,12 @@ impl Hook {
     ///
     /// # Errors
     /// None is as wanted within the limit.
-    pub async fn hear(&self, what: &str, limit: Duration, is_it: impl Fn(&Received) -> bool) -> Result<Received> {
+    pub async fn wait_for_notification(
+        &self,
+        what: &str,
+        limit: Duration,
+        is_it: impl Fn(&Notification) -> bool,
+    ) -> Result<Notification> {
         let mut received = self.received.clone();
         let heard = timeout(limit, received.wait_for(|all| all.iter().any(&is_it))).await;
         let heard = heard.with_context(|| format!("{what}: not within {limit:?}; heard {:?}", self.received()))?;
@@ -92,7 +97,7 @@ impl Drop for Hook {
     }
 }
 
-async fn answer(mut stream: TcpStream, accepts: bool) -> Result<Received> {
+async fn handle_request(mut stream: TcpStream, accepts: bool) -> Result<Notification> {
     let (mut key, mut length) = (String::new(), 0);
     let mut reader = BufReader::new(&mut stream);
     loop {
@@ -116,7 +121,7 @@ async fn answer(mut stream: TcpStream, accepts: bool) -> Result<Received> {
     let status = if accepts { "200 OK" } else { "503 Service Unavailable" };
     let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
     stream.write_all(answer.as_bytes()).await?;
-    Ok(Received {
+    Ok(Notification {
         key,
         body: serde_json::from_slice(&body)?,
         accepted: accepts,

@@ -16,7 +16,7 @@ const YAML: &str = "Content-Type: application/yaml";
 pub async fn token(cluster: &Cluster, role: &str, calls_per_second_max: Option<u32>) -> Result<Token> {
     let secret = Secret::generate()?;
     let request = v1::CreateTokenRequest {
-        request: Some(crate::tasks::timeless_key()),
+        request: Some(crate::tasks::caller_request_key()),
         name: format!("{role} token"),
         secret_sha256: secret.hash().0.to_vec().into(),
         role: role.to_owned(),
@@ -24,14 +24,14 @@ pub async fn token(cluster: &Cluster, role: &str, calls_per_second_max: Option<u
         ..v1::CreateTokenRequest::default()
     };
     let created = cluster.nodes[cluster.leader().await?]
-        .access()
+        .access_api()
         .create_token(request)
         .await;
     let id = created.context("creating a token")?.into_inner().id;
     Ok(Token::new(cluster.keys.admin().cluster, id, secret))
 }
 
-fn list(item: &str, count: usize) -> String {
+fn repeated_json_list(item: &str, count: usize) -> String {
     format!("[{}]", vec![item; count].join(","))
 }
 
@@ -45,13 +45,13 @@ pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
         token(cluster, "operator", None).await?,
     );
     let task = |action: &str| format!(r#"{{"schedule": {{"in": "300d"}}, "action": {action}}}"#);
-    let expressions = list(&task(r#"{"http": "http://127.0.0.1:1/", "expect": "id=\\w{16}"}"#), 20);
-    let many = list(&task(r#"{"sample": "ok"}"#), 1000);
-    let large = list(
+    let expressions = repeated_json_list(&task(r#"{"http": "http://127.0.0.1:1/", "expect": "id=\\w{16}"}"#), 20);
+    let many = repeated_json_list(&task(r#"{"sample": "ok"}"#), 1000);
+    let large = repeated_json_list(
         &task(&format!(r#"{{"queue": "q", "payload": "{}"}}"#, "x".repeat(30_000))),
         120,
     );
-    let values = |count| format!(r#"{{"a": {}}}"#, list(r#"{"a": 1}"#, count));
+    let values = |count| format!(r#"{{"a": {}}}"#, repeated_json_list(r#"{"a": 1}"#, count));
     let (submit, configure) = (("POST", "/v1/batch"), ("PATCH", "/v1/config"));
     for (token, target, kind, body, expected) in [
         (&submitter, submit, JSON, expressions, 200),

@@ -16,7 +16,7 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{self, ClientConfig};
 
 /// Timeout.
-const LIMIT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request that may wait.
 const CALL_LIMIT: Duration = Duration::from_secs(60);
 /// Maximum response size.
@@ -29,7 +29,7 @@ const BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub async fn get(address: &str, path: &str) -> Result<(u16, String)> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     let exchange = async { send(TcpStream::connect(address).await?, &request).await };
-    answer(&format!("{address}{path}"), exchange).await
+    await_response(&format!("{address}{path}"), exchange).await
 }
 
 /// Opens a TLS connection for HTTP/1.1 to a node of a cluster.
@@ -142,9 +142,9 @@ pub fn request(token: Option<&Token>, (method, path): (&str, &str), headers: &[&
     format!("{text}\r\n{body}")
 }
 
-async fn answer(what: &str, exchange: impl Future<Output = std::io::Result<Vec<u8>>>) -> Result<(u16, String)> {
-    let answer = timeout(LIMIT, exchange).await;
-    let answer = answer.with_context(|| format!("{what}: no answer within {LIMIT:?}"))?;
+async fn await_response(what: &str, exchange: impl Future<Output = std::io::Result<Vec<u8>>>) -> Result<(u16, String)> {
+    let answer = timeout(PROBE_TIMEOUT, exchange).await;
+    let answer = answer.with_context(|| format!("{what}: no answer within {PROBE_TIMEOUT:?}"))?;
     parse(&answer.with_context(|| what.to_owned())?).with_context(|| what.to_owned())
 }
 

@@ -13,11 +13,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 /// Timeout for an answer of the leader.
-const ANSWER: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The stream of such a worker. Dropping it ends the stream.
 #[derive(Debug)]
-pub struct Impostor {
+pub struct FakeWorker {
     tx: mpsc::Sender<pb::FromWorker>,
     rx: Streaming<pb::ToWorker>,
 }
@@ -40,7 +40,7 @@ pub fn hello(worker: &str, journal: u64, records: u64, openings: &[u64]) -> pb::
     }
 }
 
-impl Impostor {
+impl FakeWorker {
     /// Opens the stream.
     ///
     /// # Errors
@@ -60,15 +60,17 @@ impl Impostor {
     /// Opens the stream and waits until the leader accepts the worker.
     ///
     /// # Errors
-    /// As [`Impostor::connect`], or the leader refuses the worker.
-    pub async fn welcomed(node: &Node, token: &Token, hello: pb::Hello) -> Result<Self> {
+    /// As [`FakeWorker::connect`], or the leader refuses the worker.
+    pub async fn open_session(node: &Node, token: &Token, hello: pb::Hello) -> Result<Self> {
         let mut worker = Self::connect(node, token, hello).await?;
-        worker.hear("welcome", |message| message.welcome.is_some()).await?;
+        worker
+            .wait_for_message("welcome", |message| message.welcome.is_some())
+            .await?;
         Ok(worker)
     }
 
     /// Sends heartbeats until the stream ends.
-    pub fn live(&self) {
+    pub fn start_heartbeats(&self) {
         let tx = self.tx.clone();
         tokio::spawn(async move {
             let mut ticks = interval(Duration::from_secs(1));
@@ -89,8 +91,12 @@ impl Impostor {
     ///
     /// # Errors
     /// The stream ends before it, with the reason that the leader gives.
-    pub async fn hear(&mut self, what: &str, is_it: impl Fn(&pb::ToWorker) -> bool) -> Result<pb::ToWorker> {
-        let heard = timeout(ANSWER, async {
+    pub async fn wait_for_message(
+        &mut self,
+        what: &str,
+        is_it: impl Fn(&pb::ToWorker) -> bool,
+    ) -> Result<pb::ToWorker> {
+        let heard = timeout(REPLY_TIMEOUT, async {
             while let Some(message) = self.rx.message().await? {
                 if is_it(&message) {
                     return Ok(message);
@@ -105,8 +111,10 @@ impl Impostor {
     ///
     /// # Errors
     /// The worker is not refused.
-    pub async fn refused(&mut self) -> Result<(String, bool)> {
-        let message = self.hear("a refusal", |message| message.refused.is_some()).await?;
+    pub async fn wait_for_refusal(&mut self) -> Result<(String, bool)> {
+        let message = self
+            .wait_for_message("a refusal", |message| message.refused.is_some())
+            .await?;
         let refused = message.refused.unwrap_or_default();
         Ok((refused.reason, refused.new_journal))
     }
@@ -115,8 +123,10 @@ impl Impostor {
     ///
     /// # Errors
     /// There is no answer.
-    pub async fn recorded(&mut self) -> Result<Vec<pb::Attempt>> {
-        let message = self.hear("a record", |message| !message.recorded.is_empty()).await?;
+    pub async fn wait_for_recorded_attempts(&mut self) -> Result<Vec<pb::Attempt>> {
+        let message = self
+            .wait_for_message("a record", |message| !message.recorded.is_empty())
+            .await?;
         Ok(message.recorded)
     }
 
@@ -134,7 +144,7 @@ impl Impostor {
             ..Default::default()
         };
         self.tx.send(batch).await?;
-        self.refused().await.map(drop)
+        self.wait_for_refusal().await.map(drop)
     }
 
     /// Reports that an attempt has succeeded.

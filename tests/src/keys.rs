@@ -40,7 +40,7 @@ impl Bearer {
     ///
     /// # Errors
     /// The text has characters that metadata cannot contain.
-    pub fn text(authorization: &str) -> Result<Self> {
+    pub fn from_text(authorization: &str) -> Result<Self> {
         Ok(Self(Some(authorization.parse()?)))
     }
 }
@@ -133,7 +133,7 @@ impl Keys {
     }
 
     /// Gives a program these credentials, and none of the settings of the test run.
-    pub fn equip(&self, command: &mut Command) {
+    pub fn set_credentials(&self, command: &mut Command) {
         isolate_environment(command, &self.home);
     }
 }
@@ -145,17 +145,17 @@ pub fn isolate_environment(command: &mut Command, home: &Path) {
             command.env_remove(variable);
         }
     }
-    for (variable, folder) in BASES {
+    for (variable, folder) in XDG_FOLDERS {
         command.env(variable, home.join(folder));
     }
 }
 
 /// Variables with the base folders of a user, and these folders in the home folder.
-const BASES: [(&str, &str); 2] = [("XDG_STATE_HOME", "state"), ("XDG_CONFIG_HOME", "config")];
+const XDG_FOLDERS: [(&str, &str); 2] = [("XDG_STATE_HOME", "state"), ("XDG_CONFIG_HOME", "config")];
 
 fn key_file(home: &Path) -> Result<PathBuf> {
     let environment = |wanted: &str| {
-        let (_, folder) = BASES.into_iter().find(|(variable, _)| *variable == wanted)?;
+        let (_, folder) = XDG_FOLDERS.into_iter().find(|(variable, _)| *variable == wanted)?;
         Some(OsString::from(home.join(folder)))
     };
     paths::user_key(&environment).with_context(|| format!("{} is not an absolute path", home.display()))

@@ -24,9 +24,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 /// Time for what the test waits for.
-const SOON: Duration = Duration::from_secs(30);
+const POD_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Exit code of a process that was killed.
-const KILLED: i64 = 137;
+const KILLED_EXIT_CODE: i64 = 137;
 
 /// Returns the template of a Job for a task, in a namespace of its own.
 pub fn template(command: &[&str]) -> String {
@@ -86,7 +86,7 @@ impl Kubernetes {
     ///
     /// # Errors
     /// The configuration cannot be written.
-    pub fn equip(&self, worker: &mut Worker) -> Result<()> {
+    pub fn set_kubeconfig(&self, worker: &mut Worker) -> Result<()> {
         let config = json!({
             "apiVersion": "v1",
             "kind": "Config",
@@ -122,8 +122,8 @@ impl Kubernetes {
     ///
     /// # Errors
     /// There is none in time.
-    pub async fn running(&self) -> Result<String> {
-        eventually("a pod runs", SOON, async || {
+    pub async fn wait_for_running_pod(&self) -> Result<String> {
+        eventually("a pod runs", POD_START_TIMEOUT, async || {
             let pods = self.pods();
             let pod = pods.iter().find(|pod| pod["status"]["phase"] == "Running");
             let name = pod.and_then(|pod| pod["metadata"]["name"].as_str());
@@ -136,8 +136,8 @@ impl Kubernetes {
     ///
     /// # Errors
     /// It does not run.
-    pub fn end(&self, pod: &str, code: i64) -> Result<()> {
-        self.end_for(pod, code, None)
+    pub fn end_pod(&self, pod: &str, code: i64) -> Result<()> {
+        self.end_pod_with_reason(pod, code, None)
     }
 
     /// Evicts a pod, as a node without memory does.
@@ -145,15 +145,15 @@ impl Kubernetes {
     /// # Errors
     /// It does not run.
     pub fn evict(&self, pod: &str) -> Result<()> {
-        self.end_for(pod, KILLED, Some("Evicted"))
+        self.end_pod_with_reason(pod, KILLED_EXIT_CODE, Some("Evicted"))
     }
 
     /// Deletes all Jobs, as their time to live does.
-    pub fn forget_jobs(&self) {
+    pub fn delete_all_jobs(&self) {
         self.cluster.send_modify(|cluster| cluster.jobs.clear());
     }
 
-    fn end_for(&self, pod: &str, code: i64, reason: Option<&str>) -> Result<()> {
+    fn end_pod_with_reason(&self, pod: &str, code: i64, reason: Option<&str>) -> Result<()> {
         let mut has_run = false;
         self.cluster.send_modify(|cluster| {
             let mut keys = cluster.pods.keys();
@@ -269,14 +269,14 @@ impl Cluster {
             .map(|(key, _)| key.clone())
             .collect();
         for pod in pods {
-            self.end(&pod, KILLED, None);
+            self.end(&pod, KILLED_EXIT_CODE, None);
         }
         Some(job)
     }
 }
 
 /// Changes the cluster and answers, unless the answer is to be lost.
-fn answer(cluster: &Shared, change: impl FnOnce(&mut Cluster) -> (StatusCode, Value)) -> Response {
+fn apply_and_respond(cluster: &Shared, change: impl FnOnce(&mut Cluster) -> (StatusCode, Value)) -> Response {
     let mut answer = None;
     cluster.send_modify(|cluster| {
         let (status, value) = change(cluster);
@@ -289,7 +289,7 @@ fn answer(cluster: &Shared, change: impl FnOnce(&mut Cluster) -> (StatusCode, Va
     })
 }
 
-fn missing() -> (StatusCode, Value) {
+fn not_found() -> (StatusCode, Value) {
     (
         StatusCode::NOT_FOUND,
         json!({ "kind": "Status", "reason": "NotFound", "message": "not found" }),
@@ -297,7 +297,7 @@ fn missing() -> (StatusCode, Value) {
 }
 
 async fn create(State(cluster): State<Shared>, Path(namespace): Path<String>, body: Bytes) -> Response {
-    answer(&cluster, |cluster| match serde_json::from_slice(&body) {
+    apply_and_respond(&cluster, |cluster| match serde_json::from_slice(&body) {
         Ok(job) => match cluster.create(&namespace, job) {
             Ok(job) => (StatusCode::CREATED, job),
             Err(status) => (StatusCode::CONFLICT, status),
@@ -307,15 +307,15 @@ async fn create(State(cluster): State<Shared>, Path(namespace): Path<String>, bo
 }
 
 async fn job(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -> Response {
-    answer(&cluster, |cluster| match cluster.jobs.get(&key) {
+    apply_and_respond(&cluster, |cluster| match cluster.jobs.get(&key) {
         Some(job) => (StatusCode::OK, job.clone()),
-        None => missing(),
+        None => not_found(),
     })
 }
 
 async fn delete(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -> Response {
-    answer(&cluster, |cluster| {
-        cluster.delete(&key).map_or_else(missing, |job| (StatusCode::OK, job))
+    apply_and_respond(&cluster, |cluster| {
+        cluster.delete(&key).map_or_else(not_found, |job| (StatusCode::OK, job))
     })
 }
 
@@ -325,7 +325,7 @@ async fn list(State(cluster): State<Shared>, Path(namespace): Path<String>, RawQ
         .strip_prefix("labelSelector=job-name=")
         .unwrap_or_default()
         .to_owned();
-    answer(&cluster, |cluster| {
+    apply_and_respond(&cluster, |cluster| {
         let pods = cluster.pods.iter().filter(|((of, _), _)| *of == namespace);
         let pods = pods
             .map(|(_, pod)| pod)
@@ -340,7 +340,7 @@ async fn list(State(cluster): State<Shared>, Path(namespace): Path<String>, RawQ
 /// The log names the run, and has a second line once the pod has ended. It is followed until then.
 async fn log(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -> Response {
     let Some(pod) = cluster.borrow().pods.get(&key).cloned() else {
-        return answer(&cluster, |_| missing());
+        return apply_and_respond(&cluster, |_| not_found());
     };
     let env = pod["spec"]["containers"][0]["env"]
         .as_array()

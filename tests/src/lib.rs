@@ -32,7 +32,7 @@ pub mod tasks;
 pub mod wait;
 pub mod worker;
 
-pub use cli::Ran;
+pub use cli::CliOutput;
 pub use cluster::{Cluster, Plan};
 pub use fleet::Fleet;
 pub use node::{Node, Site};

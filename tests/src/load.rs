@@ -114,7 +114,7 @@ impl Meter {
         Ok(Self {
             pids: pids.to_vec(),
             start: Instant::now(),
-            written: procfs::written_bytes_of(pids),
+            written: procfs::total_written_bytes(pids),
             sent: procfs::loopback_bytes()?,
             nodes: procfs::total_cpu_seconds(pids),
             generator: procfs::cpu_seconds(std::process::id())?,
@@ -137,7 +137,7 @@ impl Meter {
             generator_us_per_op: generator * per_op,
             nodes_cores: nodes / seconds,
             foreign_cores: ((machine - nodes - generator) / seconds).max(0.0),
-            written_per_op: (procfs::written_bytes_of(&self.pids) - self.written) / ops.max(1) as f64,
+            written_per_op: (procfs::total_written_bytes(&self.pids) - self.written) / ops.max(1) as f64,
             sent_per_op: (procfs::loopback_bytes()? - self.sent) / ops.max(1) as f64,
             peak_resident_mib: self
                 .pids

@@ -187,7 +187,7 @@ impl Node {
     }
 
     /// Returns whether a process was started and its end not yet seen.
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
@@ -217,7 +217,7 @@ impl Node {
     ///
     /// # Errors
     /// The node does not run, or does not end within the limit.
-    pub async fn ended(&mut self, limit: Duration) -> Result<ExitStatus> {
+    pub async fn wait_for_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let child = self
             .child
             .as_mut()
@@ -234,14 +234,14 @@ impl Node {
     /// The node does not run.
     pub async fn kill9(&mut self) -> Result<()> {
         self.signal(Signal::KILL)?;
-        self.ended(REAP_LIMIT).await.map(drop)
+        self.wait_for_exit(REAP_LIMIT).await.map(drop)
     }
 
     /// Checks that the process has not ended by itself.
     ///
     /// # Errors
     /// The process has ended; the error contains the end of its log.
-    pub fn still_runs(&mut self) -> Result<()> {
+    pub fn check_alive(&mut self) -> Result<()> {
         let child = self
             .child
             .as_mut()
@@ -266,7 +266,7 @@ impl Node {
     }
 
     /// Like [`Node::api`], for tokens, namespaces, secrets, cluster keys and the audit log.
-    pub fn access(&self) -> AccessClient<Link> {
+    pub fn access_api(&self) -> AccessClient<Link> {
         AccessClient::new(self.link.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 

@@ -14,7 +14,7 @@ const RANGE: Range<u16> = 12_000..32_000;
 const TRIES_MAX: usize = 1000;
 
 /// Returns a loopback address that no other test uses, for programs that choose their ports themselves.
-pub fn host() -> String {
+pub fn random_loopback_host() -> String {
     let mut random = rand::rng();
     let mut part = || random.random_range(2..=254);
     format!("127.{}.{}.{}", part(), part(), part())

@@ -121,7 +121,7 @@ pub fn total_cpu_seconds(pids: &[u32]) -> f64 {
 /// # Errors
 /// No such process.
 pub fn resident_mib(pid: u32) -> Result<f64> {
-    Ok(number(&format!("/proc/{pid}/status"), "VmRSS:")? / 1024.0)
+    Ok(read_numeric_field(&format!("/proc/{pid}/status"), "VmRSS:")? / 1024.0)
 }
 
 /// Returns the peak resident memory of a process, in MiB.
@@ -129,12 +129,12 @@ pub fn resident_mib(pid: u32) -> Result<f64> {
 /// # Errors
 /// No such process.
 pub fn peak_resident_mib(pid: u32) -> Result<f64> {
-    Ok(number(&format!("/proc/{pid}/status"), "VmHWM:")? / 1024.0)
+    Ok(read_numeric_field(&format!("/proc/{pid}/status"), "VmHWM:")? / 1024.0)
 }
 
 /// Returns the total bytes written to disk by several processes, without those that have ended.
-pub fn written_bytes_of(pids: &[u32]) -> f64 {
-    let written = |pid: &u32| number(&format!("/proc/{pid}/io"), "write_bytes:").ok();
+pub fn total_written_bytes(pids: &[u32]) -> f64 {
+    let written = |pid: &u32| read_numeric_field(&format!("/proc/{pid}/io"), "write_bytes:").ok();
     pids.iter().filter_map(written).sum()
 }
 
@@ -143,11 +143,11 @@ pub fn written_bytes_of(pids: &[u32]) -> f64 {
 /// # Errors
 /// `/proc/net/dev` cannot be read.
 pub fn loopback_bytes() -> Result<f64> {
-    number("/proc/net/dev", "    lo:")
+    read_numeric_field("/proc/net/dev", "    lo:")
 }
 
 /// Reads the number after a name in a `/proc` file.
-fn number(path: &str, name: &str) -> Result<f64> {
+fn read_numeric_field(path: &str, name: &str) -> Result<f64> {
     let text = std::fs::read_to_string(path).with_context(|| path.to_owned())?;
     let line = text
         .lines()

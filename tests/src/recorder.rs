@@ -46,10 +46,10 @@ impl Recorder {
     ///
     /// # Errors
     /// The pipe cannot be created.
-    pub fn at(pipe: PathBuf) -> Result<Self> {
+    pub fn new(pipe: PathBuf) -> Result<Self> {
         mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)
             .with_context(|| format!("pipe {}", pipe.display()))?;
-        share::with_commands(&pipe)?;
+        share::allow_command_access(&pipe)?;
         // Also open for writing: otherwise the pipe reports end-of-file whenever no run is writing.
         let receiver = pipe::OpenOptions::new().read_write(true).open_receiver(&pipe)?;
         let starts = Arc::new(Mutex::new(Vec::new()));
@@ -65,11 +65,11 @@ impl Recorder {
 
     /// Returns the command line of a task that reports its start with a note. The note must not contain spaces.
     pub fn argv(&self, note: &str) -> Vec<String> {
-        self.argv_then(note, "")
+        self.argv_with_script(note, "")
     }
 
     /// Like [`Recorder::argv`], followed by the shell script `more`.
-    pub fn argv_then(&self, note: &str, more: &str) -> Vec<String> {
+    pub fn argv_with_script(&self, note: &str, more: &str) -> Vec<String> {
         let script = format!(
             "printf '%s %s %s %s %s\\n' \"$SCHED_RUN\" \"$SCHED_ATTEMPT\" \"$SCHED_ATTEMPT_TOKEN\" \"$SCHED_SCHEDULED_AT\" '{note}' >'{}'\n{more}",
             self.pipe.display()
@@ -88,7 +88,7 @@ impl Recorder {
     }
 
     /// Returns all starts so far, by note.
-    pub fn by_note(&self) -> BTreeMap<String, Vec<Start>> {
+    pub fn starts_by_note(&self) -> BTreeMap<String, Vec<Start>> {
         let mut by_note: BTreeMap<String, Vec<Start>> = BTreeMap::new();
         for start in self.starts() {
             by_note.entry(start.note.clone()).or_default().push(start);
@@ -100,7 +100,7 @@ impl Recorder {
     ///
     /// # Errors
     /// It does not within the limit.
-    pub async fn until<T>(
+    pub async fn wait_until<T>(
         &self,
         what: &str,
         limit: Duration,
@@ -126,8 +126,8 @@ impl Recorder {
     ///
     /// # Errors
     /// The starts do not happen within the limit.
-    pub async fn hear(&self, note: &str, number: usize, limit: Duration) -> Result<Vec<Start>> {
-        self.until(&format!("{number} starts of {note}"), limit, |starts| {
+    pub async fn wait_for_starts(&self, note: &str, number: usize, limit: Duration) -> Result<Vec<Start>> {
+        self.wait_until(&format!("{number} starts of {note}"), limit, |starts| {
             let found: Vec<Start> = starts.iter().filter(|start| start.note == note).cloned().collect();
             (found.len() >= number).then_some(found)
         })

@@ -19,14 +19,14 @@ pub fn scenario(plan: Plan, limit: Duration, test: impl AsyncFnOnce(&mut Cluster
     let runtime = runtime.unwrap_or_else(|error| panic!("no runtime: {error}"));
     let start = Instant::now();
     runtime.block_on(async {
-        let mut cluster = Shown(Cluster::new(plan).await.unwrap_or_else(|error| panic!("{error:?}")));
+        let mut cluster = LogsOnPanic(Cluster::new(plan).await.unwrap_or_else(|error| panic!("{error:?}")));
         let formed = start.elapsed();
         let result = timeout(limit, test(&mut cluster.0))
             .await
             .with_context(|| format!("not done within {limit:?}"));
         if let Err(error) = result
             .and_then(|result| result)
-            .and_then(|()| never_stalled(&cluster.0))
+            .and_then(|()| check_no_consensus_stall(&cluster.0))
         {
             panic!("{error:?}");
         }
@@ -39,7 +39,7 @@ pub fn scenario(plan: Plan, limit: Duration, test: impl AsyncFnOnce(&mut Cluster
 }
 
 /// Checks that no node has computed for long on its thread of consensus. A node counts processor time, so a busy machine is no excuse.
-fn never_stalled(cluster: &Cluster) -> Result<()> {
+fn check_no_consensus_stall(cluster: &Cluster) -> Result<()> {
     for node in &cluster.nodes {
         // A node that was never started has no log.
         let log = node.log().unwrap_or_default();
@@ -51,13 +51,13 @@ fn never_stalled(cluster: &Cluster) -> Result<()> {
 }
 
 /// Prints the logs on panic.
-struct Shown(Cluster);
+struct LogsOnPanic(Cluster);
 
-impl Drop for Shown {
+impl Drop for LogsOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.0.log_tails());
-            self.0.keep_if_asked();
+            self.0.keep_folder_if_requested();
         }
     }
 }

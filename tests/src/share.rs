@@ -12,7 +12,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// The path does not exist.
-pub fn with_commands(path: &Path) -> Result<()> {
+pub fn allow_command_access(path: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());
     }

@@ -20,29 +20,29 @@ use tokio_util::sync::CancellationToken;
 /// Log entries between snapshots; the default is ten times as many.
 const SNAPSHOT_ENTRIES: &str = "2000";
 /// Number of ended tasks to keep.
-const KEPT: &str = "keep_ended_tasks=2000";
+const RETENTION_SETTING: &str = "keep_ended_tasks=2000";
 /// Recurring tasks and their interval: a hundred runs per second.
-const RECURRING: u64 = 500;
+const RECURRING_TASKS: u64 = 500;
 const EVERY_MS: u64 = 5_000;
 /// One-shots per second, due at once.
-const RATE: u64 = 200;
+const ONE_SHOTS_PER_SECOND: u64 = 200;
 /// Callers that submit them.
 const CALLERS: u64 = 8;
 /// Interval between kills.
 const KILL_EVERY: Duration = Duration::from_secs(30);
 /// Time until a killed node restarts.
-const AWAY: Duration = Duration::from_secs(3);
+const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// Interval between samples.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Length of the warm-up in tenths of the run. By then caches are full and history has its final length: in half an hour, memory stops
 /// growing after 14 minutes.
 const WARM_UP_TENTHS: u32 = 5;
 /// Index of the node that is never killed.
-const WITNESS: usize = 0;
+const OBSERVED_NODE: usize = 0;
 
 /// A sample of the node that is never killed.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Look {
+pub struct ResourceSample {
     /// Seconds since the start.
     pub at_s: f64,
     /// Resident memory, in MiB.
@@ -55,9 +55,9 @@ pub struct Look {
 
 /// Result of a soak test.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Soaked {
+pub struct SoakResult {
     /// Samples, oldest first.
-    pub looks: Vec<Look>,
+    pub looks: Vec<ResourceSample>,
     /// Number of kills.
     pub kills: u64,
     /// Acknowledged one-shots.
@@ -72,18 +72,18 @@ pub struct Soaked {
     pub snapshots: f64,
 }
 
-impl Soaked {
+impl SoakResult {
     /// Returns the samples after the warm-up.
-    pub fn warm(&self) -> &[Look] {
+    pub fn samples_after_warm_up(&self) -> &[ResourceSample] {
         let from = self.looks.len() * WARM_UP_TENTHS as usize / 10;
         &self.looks[from..]
     }
 
     /// Returns the growth of a value in percent of its mean per hour, and the standard error. It is the slope of a linear regression.
-    pub fn slope_percent_per_hour(&self, value: impl Fn(&Look) -> f64) -> (f64, f64) {
-        let looks = self.warm();
+    pub fn slope_percent_per_hour(&self, value: impl Fn(&ResourceSample) -> f64) -> (f64, f64) {
+        let looks = self.samples_after_warm_up();
         let count = looks.len() as f64;
-        let mean = |of: &dyn Fn(&Look) -> f64| looks.iter().map(of).sum::<f64>() / count;
+        let mean = |of: &dyn Fn(&ResourceSample) -> f64| looks.iter().map(of).sum::<f64>() / count;
         let (time, level) = (mean(&|look| look.at_s), mean(&value));
         let along: f64 = looks.iter().map(|look| (look.at_s - time).powi(2)).sum();
         let both: f64 = looks
@@ -91,7 +91,7 @@ impl Soaked {
             .map(|look| (look.at_s - time) * (value(look) - level))
             .sum();
         let slope = both / along;
-        let off = |look: &Look| value(look) - level - slope * (look.at_s - time);
+        let off = |look: &ResourceSample| value(look) - level - slope * (look.at_s - time);
         let squares: f64 = looks.iter().map(|look| off(look).powi(2)).sum();
         let error = (squares / (count - 2.0) / along).sqrt();
         let percent = |per_second: f64| per_second * 3600.0 / level * 100.0;
@@ -99,8 +99,8 @@ impl Soaked {
     }
 
     /// Returns the lowest and highest value after the warm-up.
-    pub fn range(&self, value: impl Fn(&Look) -> f64) -> (f64, f64) {
-        let values = self.warm().iter().map(value);
+    pub fn range(&self, value: impl Fn(&ResourceSample) -> f64) -> (f64, f64) {
+        let values = self.samples_after_warm_up().iter().map(value);
         values.fold((f64::MAX, f64::MIN), |(least, most), value| {
             (least.min(value), most.max(value))
         })
@@ -111,36 +111,39 @@ impl Soaked {
 ///
 /// # Errors
 /// A node ended or failed, or the cluster did not do its work.
-pub async fn soak(length: Duration) -> Result<Soaked> {
+pub async fn soak(length: Duration) -> Result<SoakResult> {
     let mut cluster = Cluster::new(Plan::nodes(3).with_arg("--snapshot-entries").with_arg(SNAPSHOT_ENTRIES)).await?;
-    cluster.cli(&["config", "set", KEPT]).await?.done()?;
-    recurring(&cluster).await?;
+    cluster
+        .cli(&["config", "set", RETENTION_SETTING])
+        .await?
+        .expect_success()?;
+    submit_recurring_tasks(&cluster).await?;
     let load = Load::start(&cluster)?;
-    let mut soaked = Soaked::default();
+    let mut soaked = SoakResult::default();
     let start = Instant::now();
-    let mut looks = interval(LOOK_EVERY);
+    let mut looks = interval(SAMPLE_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut next_kill = start + KILL_EVERY;
     while start.elapsed() < length {
         looks.tick().await;
-        soaked.looks.push(look(&cluster, start)?);
+        soaked.looks.push(sample_resources(&cluster, start)?);
         if Instant::now() >= next_kill {
             let victim = 1 + usize::try_from(soaked.kills % 2)?;
             cluster.kill9(victim).await?;
-            sleep(AWAY).await;
+            sleep(RESTART_DELAY).await;
             cluster.start(victim)?;
             cluster.wait_until_ready().await?;
             soaked.kills += 1;
             next_kill = Instant::now() + KILL_EVERY;
         }
         for node in &mut cluster.nodes {
-            node.still_runs()?;
+            node.check_alive()?;
         }
     }
     (soaked.acknowledged, soaked.failed) = load.end().await?;
     let status = cluster.nodes[cluster.leader().await?].status().await?;
     (soaked.finished, soaked.runs_failed) = (status.finished, status.failed);
-    let witness = &cluster.nodes[WITNESS];
+    let witness = &cluster.nodes[OBSERVED_NODE];
     soaked.snapshots = witness.metric("sched_snapshots_built_total").await?;
     for node in &cluster.nodes {
         let log = node.log()?;
@@ -157,10 +160,10 @@ pub async fn soak(length: Duration) -> Result<Soaked> {
 }
 
 /// Submits the recurring tasks.
-async fn recurring(cluster: &Cluster) -> Result<()> {
+async fn submit_recurring_tasks(cluster: &Cluster) -> Result<()> {
     let client = cluster.client()?;
-    for number in 0..RECURRING {
-        let anchor = i64::try_from(number * EVERY_MS / RECURRING)?;
+    for number in 0..RECURRING_TASKS {
+        let anchor = i64::try_from(number * EVERY_MS / RECURRING_TASKS)?;
         let form = Form::Every(v1::EverySchedule {
             every_ms: EVERY_MS,
             anchor_unix_ms: Some(anchor),
@@ -174,23 +177,23 @@ async fn recurring(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn look(cluster: &Cluster, start: Instant) -> Result<Look> {
-    let witness = &cluster.nodes[WITNESS];
+fn sample_resources(cluster: &Cluster, start: Instant) -> Result<ResourceSample> {
+    let witness = &cluster.nodes[OBSERVED_NODE];
     let pid = witness.pid()?;
-    Ok(Look {
+    Ok(ResourceSample {
         at_s: start.elapsed().as_secs_f64(),
         resident_mib: procfs::resident_mib(pid)?,
         files: std::fs::read_dir(format!("/proc/{pid}/fd"))?.count(),
-        disk_mib: bytes_below(&witness.data) as f64 / f64::from(1 << 20),
+        disk_mib: folder_size_bytes(&witness.data) as f64 / f64::from(1 << 20),
     })
 }
 
 /// Returns the size of all files in a folder, without those deleted meanwhile.
-fn bytes_below(folder: &Path) -> u64 {
+fn folder_size_bytes(folder: &Path) -> u64 {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     entries
         .map(|entry| match entry.metadata() {
-            Ok(meta) if meta.is_dir() => bytes_below(&entry.path()),
+            Ok(meta) if meta.is_dir() => folder_size_bytes(&entry.path()),
             Ok(meta) => meta.len(),
             Err(_) => 0,
         })
@@ -217,7 +220,7 @@ impl Load {
             let (client, acknowledged, stop) = (client.clone(), acknowledged.clone(), stop.clone());
             callers.spawn(async move {
                 let mut failed = 0;
-                let mut ticks = interval(Duration::from_millis(1000 * CALLERS / RATE));
+                let mut ticks = interval(Duration::from_millis(1000 * CALLERS / ONE_SHOTS_PER_SECOND));
                 ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 while !stop.is_cancelled() {
                     ticks.tick().await;
@@ -254,16 +257,16 @@ mod tests {
 
     #[test]
     fn slope_shows_growth_but_not_oscillation() {
-        let soaked = |level: fn(u32) -> f64| Soaked {
+        let soaked = |level: fn(u32) -> f64| SoakResult {
             looks: (0..360)
-                .map(|n| Look {
+                .map(|n| ResourceSample {
                     at_s: f64::from(n) * 5.0,
                     resident_mib: level(n),
                     files: 100,
                     disk_mib: 1.0,
                 })
                 .collect(),
-            ..Soaked::default()
+            ..SoakResult::default()
         };
         let slope = |level| soaked(level).slope_percent_per_hour(|look| look.resident_mib).0;
         // From 100 to 200 MiB in half an hour; the mean after the warm-up is 175.

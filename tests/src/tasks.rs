@@ -12,7 +12,7 @@ use sched_proto::v1::schedule::Form;
 use std::time::Duration;
 
 /// Lifetime of request keys in tests: the longest that a node accepts, minus a margin for clock differences.
-const KEY_LIFE: Duration = Duration::from_secs(9 * 60);
+const REQUEST_KEY_LIFETIME: Duration = Duration::from_secs(9 * 60);
 
 /// Returns the current time in milliseconds since the Unix epoch. The nodes use the same clock.
 pub fn now_ms() -> i64 {
@@ -30,13 +30,13 @@ pub fn rfc3339(ms: i64) -> String {
 ///
 /// # Errors
 /// The text is not RFC 3339.
-pub fn instant_ms(text: &str) -> anyhow::Result<i64> {
+pub fn parse_rfc3339_ms(text: &str) -> anyhow::Result<i64> {
     Ok(DateTime::parse_from_rfc3339(text)?.timestamp_millis())
 }
 
 /// Returns a unique request key.
 pub fn request_key() -> v1::RequestKey {
-    let expires_at_unix_ms = now_ms().saturating_add(i64::try_from(KEY_LIFE.as_millis()).unwrap_or(0));
+    let expires_at_unix_ms = now_ms().saturating_add(i64::try_from(REQUEST_KEY_LIFETIME.as_millis()).unwrap_or(0));
     let (nonce_high, nonce_low) = rand::rng().random();
     v1::RequestKey {
         key: Some(Key::Client(v1::ClientKey {
@@ -48,7 +48,7 @@ pub fn request_key() -> v1::RequestKey {
 }
 
 /// Returns a unique request key that works whatever the clocks say.
-pub fn timeless_key() -> v1::RequestKey {
+pub fn caller_request_key() -> v1::RequestKey {
     let namespace = String::new();
     let key = format!("{:032x}", rand::rng().random::<u128>());
     v1::RequestKey {

@@ -7,7 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 /// Polling interval. Other processes do not notify this one, and each poll costs a call.
-const LOOK_AGAIN: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Polls `look` until it succeeds; fails with its last error after `limit`.
 ///
@@ -15,7 +15,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(25);
 /// Contains what was waited for, the limit, and the last error.
 pub async fn eventually<T>(what: &str, limit: Duration, mut look: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + limit;
-    let mut ticks = interval(LOOK_AGAIN);
+    let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = anyhow::anyhow!("the first check did not complete");
     loop {

@@ -64,7 +64,7 @@ impl Worker {
                 keys::isolate_environment(&mut command, &self.log.with_extension("home"));
                 command.env("SCHED_TOKEN", token.to_text().as_str());
             }
-            None => cluster.keys.equip(&mut command),
+            None => cluster.keys.set_credentials(&mut command),
         }
         command
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
@@ -105,7 +105,7 @@ impl Worker {
     ///
     /// # Errors
     /// The worker does not run, or does not end within the limit.
-    pub async fn ended(&mut self, cluster: &mut Cluster, limit: Duration) -> Result<ExitStatus> {
+    pub async fn wait_for_exit(&mut self, cluster: &mut Cluster, limit: Duration) -> Result<ExitStatus> {
         let group = self.pid()?;
         let Some(child) = self.child.as_mut() else {
             bail!("{} does not run", self.name)
@@ -114,7 +114,7 @@ impl Worker {
         let status =
             status.with_context(|| format!("{} has not ended within {limit:?}:\n{}", self.name, self.log()))??;
         self.child = None;
-        cluster.forget(group)?;
+        cluster.cancel_kill_at_end(group)?;
         Ok(status)
     }
 
@@ -124,7 +124,7 @@ impl Worker {
     /// The worker does not run.
     pub async fn kill9(&mut self, cluster: &mut Cluster) -> Result<()> {
         self.signal(Signal::KILL)?;
-        self.ended(cluster, REAP_LIMIT).await.map(drop)
+        self.wait_for_exit(cluster, REAP_LIMIT).await.map(drop)
     }
 
     /// Kills the process, and its supervisors and commands.

@@ -12,14 +12,14 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
 /// Timeout of a short test.
-const SHORT: Duration = Duration::from_secs(240);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout of a proof.
-const LONG: Duration = Duration::from_secs(1800);
+const LONG_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Nodes need no slots of their own for more than a few runs at once.
 const SLOTS: &str = "--slots=16";
 
 /// Whether `make prove` runs this program.
-fn is_thorough() -> bool {
+fn is_prove_run() -> bool {
     std::env::var_os("PROVE").is_some()
 }
 
@@ -35,7 +35,7 @@ async fn run(cluster: &mut Cluster, script: &str) -> Result<()> {
         return Ok(());
     }
     let mut command = Command::new("node");
-    cluster.keys.equip(&mut command);
+    cluster.keys.set_credentials(&mut command);
     let mut child = command
         .arg(top.join("tests/browser").join(script))
         .env("SCHED_ENDPOINT", cluster.endpoints().join(","))
@@ -55,7 +55,9 @@ async fn run(cluster: &mut Cluster, script: &str) -> Result<()> {
     while let Some(line) = lines.next_line().await? {
         match line.strip_prefix('@') {
             Some(wish) => {
-                let answer = grant(cluster, wish).await.with_context(|| format!("{line}\n{shown}"))?;
+                let answer = handle_script_request(cluster, wish)
+                    .await
+                    .with_context(|| format!("{line}\n{shown}"))?;
                 answers.write_all(format!("{answer}\n").as_bytes()).await?;
             }
             None => {
@@ -71,7 +73,7 @@ async fn run(cluster: &mut Cluster, script: &str) -> Result<()> {
 }
 
 /// Does what a script asks for.
-async fn grant(cluster: &mut Cluster, wish: &str) -> Result<String> {
+async fn handle_script_request(cluster: &mut Cluster, wish: &str) -> Result<String> {
     let (verb, number) = wish.split_once(' ').unwrap_or((wish, "0"));
     let number: usize = number.parse()?;
     match verb {
@@ -89,39 +91,39 @@ async fn grant(cluster: &mut Cluster, wish: &str) -> Result<String> {
     Ok("done".to_owned())
 }
 
-fn in_browser(nodes: usize, limit: Duration, script: &str) {
+fn run_browser_test(nodes: usize, limit: Duration, script: &str) {
     let plan = Plan::nodes(nodes).with_arg(SLOTS);
     scenario(plan, limit, async |cluster| run(cluster, script).await);
 }
 
 #[test]
-fn pages_say_what_is_wrong_and_forms_repair_it() {
-    in_browser(1, SHORT, "pages.mjs");
+fn pages_show_problems_and_forms_repair_them() {
+    run_browser_test(1, SHORT_TIMEOUT, "pages.mjs");
 }
 
 #[test]
-fn nothing_moves_while_somebody_works() {
-    in_browser(1, SHORT, "live.mjs");
+fn live_updates_do_not_disturb_user_interaction() {
+    run_browser_test(1, SHORT_TIMEOUT, "live.mjs");
 }
 
 #[test]
 fn logins_and_forms_cannot_be_stolen() {
-    in_browser(1, SHORT, "sessions.mjs");
+    run_browser_test(1, SHORT_TIMEOUT, "sessions.mjs");
 }
 
 #[test]
-fn everything_works_below_a_path_that_a_proxy_removes() {
-    in_browser(1, SHORT, "proxy.mjs");
+fn dashboard_works_behind_a_proxy_that_strips_a_path_prefix() {
+    run_browser_test(1, SHORT_TIMEOUT, "proxy.mjs");
 }
 
 #[test]
-fn one_node_of_three_still_shows_what_it_knows() {
-    in_browser(3, SHORT, "quorum.mjs");
+fn dashboard_shows_local_state_without_a_quorum() {
+    run_browser_test(3, SHORT_TIMEOUT, "quorum.mjs");
 }
 
 #[test]
-fn actions_on_thousands_happen_once() {
-    if is_thorough() {
-        in_browser(3, LONG, "bulk.mjs");
+fn bulk_actions_on_thousands_of_runs_apply_once() {
+    if is_prove_run() {
+        run_browser_test(3, LONG_TIMEOUT, "bulk.mjs");
     }
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::process::Command;
 
 /// Variable with the path of the old `schednode`.
-const OLD: &str = "OLD_SCHEDNODE";
+const OLD_BINARY_VARIABLE: &str = "OLD_SCHEDNODE";
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Restarts a node with the old program, or with the new one for an empty prefix.
 async fn restart(cluster: &mut Cluster, node: usize, prefix: &[String]) -> Result<()> {
@@ -25,7 +25,7 @@ async fn restart(cluster: &mut Cluster, node: usize, prefix: &[String]) -> Resul
 #[test]
 fn nodes_of_two_releases_serve_together() {
     let Ok(old) = std::env::var(OLD) else {
-        eprintln!("NOT RUN: {OLD} is not set; use scripts/mixed.sh");
+        eprintln!("NOT RUN: {OLD_BINARY_VARIABLE} is not set; use scripts/mixed.sh");
         return;
     };
     // The shell gets the new program as its first argument, and runs the old one instead.

@@ -26,16 +26,16 @@ impl Source {
     }
 
     /// Returns the lines with their numbers, without comments, since rules do not apply to prose.
-    fn code(&self) -> impl Iterator<Item = (usize, &str)> {
+    fn code_lines(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines = self.text.lines().enumerate().map(|(index, line)| (index + 1, line));
         lines.map(|(number, line)| (number, line.split("//").next().unwrap_or_default()))
     }
 
     /// Returns the places at which the code contains one of these words.
-    fn places(&self, words: &[&str]) -> Vec<String> {
+    fn find_words(&self, words: &[&str]) -> Vec<String> {
         let hit = |line: &str| words.iter().any(|word| line.contains(word));
         let place = |(number, line): (usize, &str)| format!("{}:{number}: {}", self.path, line.trim());
-        self.code().filter(|(_, line)| hit(line)).map(place).collect()
+        self.code_lines().filter(|(_, line)| hit(line)).map(place).collect()
     }
 }
 
@@ -82,27 +82,27 @@ fn read(top: &Path, path: &Path, found: &mut Vec<Source>) -> Result<()> {
 }
 
 /// Fails with all places, so that one run shows everything to fix.
-fn none(rule: &str, places: impl IntoIterator<Item = String>) {
+fn assert_no_violations(rule: &str, places: impl IntoIterator<Item = String>) {
     let places: Vec<String> = places.into_iter().collect();
     assert!(places.is_empty(), "{rule}:\n  {}", places.join("\n  "));
 }
 
 /// Fails if the code of a Rust file selected by `applies` contains one of `words`.
-fn banned(rule: &str, words: &[&str], applies: impl Fn(&str) -> bool) {
+fn assert_words_absent(rule: &str, words: &[&str], applies: impl Fn(&str) -> bool) {
     let sources = sources();
-    none(
+    assert_no_violations(
         rule,
         sources
             .iter()
             .filter(|s| s.is_rust() && applies(&s.path))
-            .flat_map(|s| s.places(words)),
+            .flat_map(|s| s.find_words(words)),
     );
 }
 
 #[test]
 fn no_ignored_tests_or_todos() {
     // Split, because this file is checked too.
-    banned("no ignored tests", &[concat!("#[ign", "ore")], |_| true);
+    assert_words_absent("no ignored tests", &[concat!("#[ign", "ore")], |_| true);
     let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X:")];
     let sources = sources();
     let marks = sources.iter().filter(|s| s.is_rust()).flat_map(|source| {
@@ -113,18 +113,18 @@ fn no_ignored_tests_or_todos() {
             .filter(|(_, line)| words.iter().any(|word| line.contains(word)));
         lines.map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
     });
-    none("open work belongs into an issue, not a comment", marks);
+    assert_no_violations("open work belongs into an issue, not a comment", marks);
 }
 
 #[test]
 fn no_blocking_sleeps() {
     let rule = "wait for an event, or until a point in time with tokio's timer";
     // The supervisor is a separate process that has nothing else to do. Its tests have no runtime, and attempt files have no events.
-    banned(rule, &[concat!("thread::", "sleep")], |path| {
+    assert_words_absent(rule, &[concat!("thread::", "sleep")], |path| {
         !path.starts_with("worker/supervisor/")
     });
     // A test that sleeps for a fixed time is slow when it passes, and fails on a slow machine.
-    banned(
+    assert_words_absent(
         rule,
         &[concat!("sleep", "(Duration"), concat!("time::", "sleep(")],
         |path| path.starts_with("tests/tests/"),
@@ -145,10 +145,10 @@ fn core_has_no_clock_randomness_or_io() {
         "rand::",
         "getrandom",
     ];
-    banned("core depends only on its inputs", &words, |path| {
+    assert_words_absent("core depends only on its inputs", &words, |path| {
         path.starts_with("core/src/")
     });
-    banned("core uses no unordered maps", &["HashMap", "HashSet"], |path| {
+    assert_words_absent("core uses no unordered maps", &["HashMap", "HashSet"], |path| {
         path.starts_with("core/src/")
     });
 }
@@ -166,7 +166,7 @@ fn engine_has_no_clock_randomness_or_io() {
         "tokio",
         "async",
     ];
-    banned("the engine depends only on its inputs", &words, |path| {
+    assert_words_absent("the engine depends only on its inputs", &words, |path| {
         path.starts_with("clients/engine/src/")
     });
 }
@@ -174,7 +174,7 @@ fn engine_has_no_clock_randomness_or_io() {
 #[test]
 fn only_one_file_reads_the_wall_clock() {
     let rule = "only node/src/clock.rs reads the wall clock, and clients/rust/src/clock.rs for workers";
-    banned(
+    assert_words_absent(
         rule,
         &[
             "SystemTime::now",
@@ -203,7 +203,7 @@ fn only_one_file_reads_the_wall_clock() {
 #[test]
 fn only_one_module_uses_bincode() {
     let is_other = |path: &str| !["core/src/codec.rs", "tests/tests/tidy.rs"].contains(&path);
-    banned("only one module uses bincode", &["bincode"], is_other);
+    assert_words_absent("only one module uses bincode", &["bincode"], is_other);
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn dependencies(manifest: &str) -> Vec<String> {
 }
 
 #[test]
-fn versions_are_stated_once() {
+fn versions_appear_only_in_the_workspace_manifest() {
     let is_number = |value: &str| value.starts_with(|c: char| c.is_ascii_digit() || "=^~<>*".contains(c));
     let states = |line: &&str| {
         let value = line.split_once(" = \"").or_else(|| line.split_once("version = \""));
@@ -259,11 +259,11 @@ fn versions_are_stated_once() {
         let lines = source.text.lines().filter(states);
         lines.map(|line| format!("{}: {line}", source.path)).collect::<Vec<_>>()
     });
-    none("a version belongs into the workspace's Cargo.toml", wrong);
+    assert_no_violations("a version belongs into the workspace's Cargo.toml", wrong);
 }
 
 #[test]
-fn no_paths_of_one_machine() {
+fn no_machine_specific_paths() {
     let words = [
         concat!("/ro", "ot/"),
         concat!("/wo", "rk/"),
@@ -284,7 +284,7 @@ fn no_paths_of_one_machine() {
             .filter(move |(_, line)| hit(line))
             .map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
     });
-    none("no paths of one machine", places);
+    assert_no_violations("no paths of one machine", places);
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn no_registry_is_configured() {
                 .filter(|(_, line)| words.iter().any(|word| line.contains(word)));
             lines.map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
         });
-    none("no registry of one machine", places);
+    assert_no_violations("no registry of one machine", places);
     let lock = sources
         .iter()
         .find(|s| s.path == "Cargo.lock")
@@ -317,7 +317,7 @@ fn no_registry_is_configured() {
         .text
         .lines()
         .filter(|line| line.starts_with("source = ") && !line.contains("github.com/rust-lang/crates.io-index"));
-    none("everything is from crates.io", other.map(str::to_owned));
+    assert_no_violations("everything is from crates.io", other.map(str::to_owned));
 }
 
 #[test]
@@ -331,15 +331,15 @@ fn every_crate_forbids_unsafe_code() {
     // The workspace denies unsafe code; each crate root must repeat it.
     let wrong =
         roots.filter(|s| !s.text.contains("#![forbid(unsafe_code)]") && !s.text.contains("#![deny(unsafe_code)]"));
-    none("#![forbid(unsafe_code)]", wrong.map(|s| s.path.clone()));
+    assert_no_violations("#![forbid(unsafe_code)]", wrong.map(|s| s.path.clone()));
     let holes = sources
         .iter()
         .filter(|s| s.is_rust() && s.path != "tests/tests/tidy.rs")
-        .flat_map(|s| s.places(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]));
+        .flat_map(|s| s.find_words(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]));
     let holes: Vec<String> = holes
         .filter(|place| !place.starts_with("worker/supervisor/src/"))
         .collect();
-    none("unsafe code is in the supervisor or nowhere", holes);
+    assert_no_violations("unsafe code is in the supervisor or nowhere", holes);
 }
 
 /// Returns the parts of a document outside of its code blocks.
@@ -413,12 +413,12 @@ fn links_between_documents_work() {
             wrong.push(format!("{}: {target}: {problem}", source.path));
         }
     }
-    none("links must work on a git host and in the book", wrong);
+    assert_no_violations("links must work on a git host and in the book", wrong);
 }
 
 /// A reader who follows the documents and then submits the example file must keep the tasks that they made before.
 #[test]
-fn example_tasks_replace_no_task_of_the_documents() {
+fn example_task_names_do_not_collide_with_documented_tasks() {
     let sources = sources();
     let file = sched_tests::binaries::repository().join("examples/tasks.yaml");
     let examples = std::fs::read_to_string(file).expect("the example file");
@@ -434,7 +434,7 @@ fn example_tasks_replace_no_task_of_the_documents() {
         let taken = given.filter(|pair| names.contains(pair[1].trim_matches(['"', ',', '`'])));
         places.extend(taken.map(|pair| format!("{}: {}", source.path, pair[1])));
     }
-    none("a task has the name of one in examples/tasks.yaml", places);
+    assert_no_violations("a task has the name of one in examples/tasks.yaml", places);
 }
 
 #[test]
@@ -463,7 +463,7 @@ fn links_and_anchors_are_found_in_documents() {
 
 /// A command line of our programs in the documentation.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Shown {
+struct DocumentedCommand {
     program: &'static str,
     verb: Vec<String>,
     flags: Vec<String>,
@@ -471,7 +471,7 @@ struct Shown {
 
 #[test]
 fn documented_flags_exist() {
-    let mut places: BTreeMap<Shown, String> = BTreeMap::new();
+    let mut places: BTreeMap<DocumentedCommand, String> = BTreeMap::new();
     for source in sources().iter().filter(|s| s.path.ends_with(".md")) {
         for (index, line) in source.text.lines().enumerate() {
             for shown in commands(line) {
@@ -492,11 +492,11 @@ fn documented_flags_exist() {
             )
         }));
     }
-    none("flags in the documentation must exist", wrong);
+    assert_no_violations("flags in the documentation must exist", wrong);
 }
 
 /// Returns the command lines of our programs in a line of a document, with their long flags.
-fn commands(line: &str) -> Vec<Shown> {
+fn commands(line: &str) -> Vec<DocumentedCommand> {
     let mut found = Vec::new();
     for program in ["schednode", "schedworker", "schedcli"] {
         for (at, _) in line.match_indices(&format!("{program} ")) {
@@ -537,7 +537,7 @@ fn commands(line: &str) -> Vec<Shown> {
                 .iter()
                 .filter(|word| word.starts_with("--"))
                 .map(|word| word.split(['=', ']', ')', ',']).next().unwrap_or_default().to_owned());
-            found.push(Shown {
+            found.push(DocumentedCommand {
                 program,
                 verb,
                 flags: flags.collect(),
@@ -572,7 +572,7 @@ fn has_flag(help: &str, flag: &str) -> bool {
 #[test]
 fn command_lines_are_found_in_documents() {
     let found = commands("`schednode run --data-dir D --listen=x`, then `schedcli enqueue --in 1s -- ls --all`");
-    let shown = |program, verb: &str, flags: &[&str]| Shown {
+    let shown = |program, verb: &str, flags: &[&str]| DocumentedCommand {
         program,
         verb: vec![verb.to_owned()],
         flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),

@@ -37,11 +37,11 @@ fn main() -> Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    sandbox::possible()?;
+    sandbox::check_requirements()?;
     if sandbox::is_inside() {
-        return inside(&flags);
+        return run_inside_sandbox(&flags);
     }
-    Ok(if all(&flags)? {
+    Ok(if run_scenarios(&flags)? {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -49,11 +49,11 @@ fn main() -> Result<ExitCode> {
 }
 
 /// Runs one scenario and writes its outcome to a file.
-fn inside(flags: &Flags) -> Result<ExitCode> {
+fn run_inside_sandbox(flags: &Flags) -> Result<ExitCode> {
     let (mixes, seed, folder) = (
-        chosen(&flags.mixes)?,
+        select_mixes(&flags.mixes)?,
         flags.seed.context("inside, --seed is given")?,
-        folder()?,
+        output_folder()?,
     );
     let [mix] = mixes.as_slice() else {
         bail!("inside, one scenario is given");
@@ -73,8 +73,8 @@ fn outcome_file(folder: &Path, mix: &Mix, seed: u64) -> PathBuf {
 }
 
 /// Runs scenarios in turn, each in its own sandbox: every one once, or as many as fit into the given time.
-fn all(flags: &Flags) -> Result<bool> {
-    let (mut mixes, folder) = (chosen(&flags.mixes)?, folder()?);
+fn run_scenarios(flags: &Flags) -> Result<bool> {
+    let (mut mixes, folder) = (select_mixes(&flags.mixes)?, output_folder()?);
     let (start, limit) = (
         Instant::now(),
         flags.minutes.map(|minutes| Duration::from_secs(60 * minutes)),
@@ -98,7 +98,7 @@ fn all(flags: &Flags) -> Result<bool> {
         }
         let (seed, begun) = (first_seed.wrapping_add((index / mixes.len()) as u64), Instant::now());
         eprintln!("{}: {} (seed {seed})", mix.name, mix.about);
-        match one(mix, seed, flags.seconds, &folder) {
+        match run_in_new_sandbox(mix, seed, flags.seconds, &folder) {
             Ok(outcome) => {
                 print_outcome(&outcome);
                 figures.outcomes.push(outcome);
@@ -116,10 +116,10 @@ fn all(flags: &Flags) -> Result<bool> {
     println!("\n{}", figures.table());
     broken.iter().for_each(|broken| println!("BROKEN: {broken}"));
     eprintln!("written: {}", file.display());
-    Ok(broken.is_empty() && figures.kept())
+    Ok(broken.is_empty() && figures.all_passed())
 }
 
-fn one(mix: &Mix, seed: u64, seconds: u64, folder: &Path) -> Result<Outcome> {
+fn run_in_new_sandbox(mix: &Mix, seed: u64, seconds: u64, folder: &Path) -> Result<Outcome> {
     let file = outcome_file(folder, mix, seed);
     // Remove the outcome of an earlier run.
     if file.exists() {
@@ -140,7 +140,7 @@ fn one(mix: &Mix, seed: u64, seconds: u64, folder: &Path) -> Result<Outcome> {
     serde_json::from_slice::<Result<Outcome, String>>(&outcome)?.map_err(Error::msg)
 }
 
-fn chosen(names: &[String]) -> Result<Vec<Mix>> {
+fn select_mixes(names: &[String]) -> Result<Vec<Mix>> {
     let unknown: Vec<_> = names
         .iter()
         .filter(|name| MIXES.iter().all(|mix| mix.name != **name))
@@ -150,7 +150,7 @@ fn chosen(names: &[String]) -> Result<Vec<Mix>> {
     Ok(MIXES.into_iter().filter(wanted).collect())
 }
 
-fn folder() -> Result<PathBuf> {
+fn output_folder() -> Result<PathBuf> {
     let build = binaries::folder()?;
     let folder = build.parent().context("the build folder has a parent")?.join("chaos");
     std::fs::create_dir_all(&folder)?;

@@ -5,7 +5,7 @@
 use anyhow::{Context, Result};
 use clap::Parser;
 use sched_tests::binaries;
-use sched_tests::soak::{self, Soaked};
+use sched_tests::soak::{self, SoakResult};
 use sched_tests::wait::run_until_signal;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -46,7 +46,7 @@ async fn run(flags: Flags) -> Result<ExitCode> {
 }
 
 /// Prints the table and returns whether all limits were kept.
-fn print_table(soaked: &Soaked) -> bool {
+fn print_table(soaked: &SoakResult) -> bool {
     let (slope, error) = soaked.slope_percent_per_hour(|look| look.resident_mib);
     let resident = soaked.range(|look| look.resident_mib);
     let files = soaked.range(|look| look.files as f64);

@@ -1,6 +1,6 @@
 //! A file system for each node, in an image file. It can be full, and it can lose power and all unsynced data.
 
-use super::net::output;
+use super::net::run_tool;
 use anyhow::{Context, Result};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::{File, OpenOptions};
@@ -10,7 +10,7 @@ use std::process::Command;
 /// Size of the image. XFS needs at least 300 MiB. The file is sparse, so it takes only what is written.
 const SIZE_BYTES: u64 = 3 << 30;
 /// Free space left on a full disk: less than any write of a node.
-const LEFT_BYTES: u64 = 64 << 10;
+const FULL_DISK_FREE_BYTES: u64 = 64 << 10;
 
 /// A mounted file system.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ impl Disk {
         File::create(&image)?.set_len(SIZE_BYTES)?;
         let mut mkfs = Command::new("mkfs.xfs");
         mkfs.args(["-q", "-f"]).arg(&image);
-        output(mkfs)?;
+        run_tool(mkfs)?;
         let mount = PathBuf::from("/run/disks").join(name);
         std::fs::create_dir_all(&mount)?;
         let disk = Self { image, mount };
@@ -38,14 +38,14 @@ impl Disk {
     }
 
     /// Returns the node's data folder on this disk.
-    pub(super) fn data(&self) -> PathBuf {
+    pub(super) fn data_folder(&self) -> PathBuf {
         self.mount.join("data")
     }
 
     fn mount(&self) -> Result<()> {
         let mut mount = Command::new("mount");
         mount.args(["-o", "loop"]).arg(&self.image).arg(&self.mount);
-        output(mount).map(drop)
+        run_tool(mount).map(drop)
     }
 
     /// Cuts the power: later reads fail, and unsynced data is lost.
@@ -55,7 +55,7 @@ impl Disk {
     pub(super) fn cut_power(&self) -> Result<()> {
         let mut shut = Command::new("xfs_io");
         shut.args(["-x", "-c", "shutdown"]).arg(&self.mount);
-        output(shut).map(drop)
+        run_tool(shut).map(drop)
     }
 
     /// Returns whether the file system is shut down.
@@ -70,7 +70,7 @@ impl Disk {
     pub(super) fn power_on(&self) -> Result<()> {
         let mut umount = Command::new("umount");
         umount.arg(&self.mount);
-        output(umount)?;
+        run_tool(umount)?;
         self.mount()
     }
 
@@ -79,12 +79,15 @@ impl Disk {
     /// # Errors
     /// The free space cannot be read.
     pub(super) fn fill(&self, left_bytes: u64) -> Result<()> {
-        let balloon = OpenOptions::new().create(true).append(true).open(self.balloon())?;
+        let balloon = OpenOptions::new().create(true).append(true).open(self.filler_path())?;
         let mut size = balloon.metadata()?.len();
         let mut most = u64::MAX;
         loop {
-            let more = self.free_bytes()?.saturating_sub(left_bytes.max(LEFT_BYTES)).min(most);
-            if more <= LEFT_BYTES {
+            let more = self
+                .free_bytes()?
+                .saturating_sub(left_bytes.max(FULL_DISK_FREE_BYTES))
+                .min(most);
+            if more <= FULL_DISK_FREE_BYTES {
                 return Ok(());
             }
             // The node also writes, and the file system reserves some space: the allocation may fail despite enough free space. Retry with
@@ -109,13 +112,13 @@ impl Disk {
     ///
     /// # Errors
     /// The disk was not filled.
-    pub(super) fn empty(&self) -> Result<()> {
-        std::fs::remove_file(self.balloon()).context("the balloon")?;
+    pub(super) fn remove_filler(&self) -> Result<()> {
+        std::fs::remove_file(self.filler_path()).context("the balloon")?;
         // XFS reuses freed blocks only after it has written its log.
         rustix::fs::syncfs(File::open(&self.mount)?).context("freeing the balloon")
     }
 
-    fn balloon(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.mount.join("balloon")
     }
 }

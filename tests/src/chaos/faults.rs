@@ -12,17 +12,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Longest time for a process to end after a kill or a disk failure.
-const END_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest wait for evidence of a fault.
-const SEEN_LIMIT: Duration = Duration::from_secs(15);
+const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Index of a fault in the log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Begun(usize);
+pub(super) struct FaultId(usize);
 
 impl World {
     /// Records the start of a fault.
-    pub(super) fn begin(&mut self, kind: FaultKind, target: impl Into<String>) -> Begun {
+    pub(super) fn begin_fault(&mut self, kind: FaultKind, target: impl Into<String>) -> FaultId {
         self.faults.push(Fault {
             kind,
             target: target.into(),
@@ -30,11 +30,11 @@ impl World {
             healed_at_ms: None,
             evidence: Vec::new(),
         });
-        Begun(self.faults.len() - 1)
+        FaultId(self.faults.len() - 1)
     }
 
     /// Describes the latest faults, for error messages.
-    pub(super) fn last_faults(&self) -> String {
+    pub(super) fn describe_last_faults(&self) -> String {
         let now_ms = self.clock.now_ms();
         let latest = self.faults.iter().rev().take(4).map(|fault| {
             let ago_ms = now_ms - fault.applied_at_ms;
@@ -48,7 +48,7 @@ impl World {
     }
 
     /// Records evidence of a fault.
-    pub(super) fn seen(&mut self, fault: Begun, kind: EvidenceKind, detail: impl Into<String>) {
+    pub(super) fn record_evidence(&mut self, fault: FaultId, kind: EvidenceKind, detail: impl Into<String>) {
         let at_ms = self.clock.now_ms();
         self.faults[fault.0].evidence.push(Evidence {
             at_ms,
@@ -58,12 +58,12 @@ impl World {
     }
 
     /// Records the end of a fault.
-    pub(super) fn healed(&mut self, fault: Begun) {
+    pub(super) fn record_heal(&mut self, fault: FaultId) {
         self.faults[fault.0].healed_at_ms = Some(self.clock.now_ms());
     }
 
     /// Returns the names of nodes, for display.
-    pub(super) fn names(&self, nodes: &[usize]) -> String {
+    pub(super) fn node_names(&self, nodes: &[usize]) -> String {
         let names: Vec<&str> = nodes
             .iter()
             .map(|node| self.cluster.nodes[*node].name.as_str())
@@ -75,7 +75,7 @@ impl World {
     ///
     /// # Errors
     /// A node does not run, or does not end.
-    pub(super) async fn kill(&mut self, nodes: &[usize], leader: usize) -> Result<(Begun, Instant)> {
+    pub(super) async fn kill(&mut self, nodes: &[usize], leader: usize) -> Result<(FaultId, Instant)> {
         let at_ms = self.clock.now_ms();
         let killed = self.kill_daemons(nodes).await?;
         for node in nodes {
@@ -96,7 +96,7 @@ impl World {
         let from_ms = self.clock.now_ms();
         procfs::kill_survivors(&self.cluster.nodes[node].data)?;
         self.deaths.push(checker::Death {
-            worker: self.names(&[node]),
+            worker: self.node_names(&[node]),
             from_ms,
             to_ms: self.clock.now_ms(),
         });
@@ -107,12 +107,12 @@ impl World {
     ///
     /// # Errors
     /// The node does not run, or does not end well.
-    pub(super) async fn terminate(&mut self, node: usize) -> Result<Begun> {
-        let name = self.names(&[node]);
-        let fault = self.begin(FaultKind::Restart, &name);
+    pub(super) async fn terminate(&mut self, node: usize) -> Result<FaultId> {
+        let name = self.node_names(&[node]);
+        let fault = self.begin_fault(FaultKind::Restart, &name);
         let status = self.cluster.sigterm(node).await?;
         ensure!(status.success(), "{name} ended with {status}");
-        self.seen(fault, EvidenceKind::ProcessEnded, format!("{name}: {status}"));
+        self.record_evidence(fault, EvidenceKind::ProcessEnded, format!("{name}: {status}"));
         Ok(fault)
     }
 
@@ -120,21 +120,21 @@ impl World {
     ///
     /// # Errors
     /// A node does not run, or does not end.
-    pub(super) async fn kill_daemons(&mut self, nodes: &[usize]) -> Result<(Begun, Instant)> {
-        let fault = self.begin(FaultKind::Kill, self.names(nodes));
+    pub(super) async fn kill_daemons(&mut self, nodes: &[usize]) -> Result<(FaultId, Instant)> {
+        let fault = self.begin_fault(FaultKind::Kill, self.node_names(nodes));
         let since = Instant::now();
         for node in nodes {
             self.cluster.nodes[*node].signal(rustix::process::Signal::KILL)?;
         }
         for node in nodes {
-            let status = self.cluster.ended(*node, END_LIMIT).await?;
+            let status = self.cluster.wait_for_exit(*node, EXIT_TIMEOUT).await?;
             ensure!(
                 status.signal() == Some(9),
                 "{} ended with {status}, not by SIGKILL",
-                self.names(&[*node])
+                self.node_names(&[*node])
             );
-            let detail = format!("{}: {status}", self.names(&[*node]));
-            self.seen(fault, EvidenceKind::ProcessEnded, detail);
+            let detail = format!("{}: {status}", self.node_names(&[*node]));
+            self.record_evidence(fault, EvidenceKind::ProcessEnded, detail);
         }
         Ok((fault, since))
     }
@@ -143,12 +143,12 @@ impl World {
     ///
     /// # Errors
     /// A node does not become ready.
-    pub(super) async fn restart(&mut self, fault: Begun, nodes: &[usize]) -> Result<()> {
+    pub(super) async fn restart(&mut self, fault: FaultId, nodes: &[usize]) -> Result<()> {
         for node in nodes {
             self.cluster.start(*node)?;
         }
         self.cluster.wait_until_ready().await?;
-        self.healed(fault);
+        self.record_heal(fault);
         Ok(())
     }
 
@@ -156,19 +156,19 @@ impl World {
     ///
     /// # Errors
     /// The node does not run, or does not stop.
-    pub(super) async fn stop(&mut self, node: usize) -> Result<(Begun, Instant)> {
-        let fault = self.begin(FaultKind::Stop, self.names(&[node]));
+    pub(super) async fn stop(&mut self, node: usize) -> Result<(FaultId, Instant)> {
+        let fault = self.begin_fault(FaultKind::Stop, self.node_names(&[node]));
         let since = Instant::now();
         self.cluster.sigstop(node)?;
         let pid = self.cluster.nodes[node].pid()?;
-        let state = eventually("the process is stopped", SEEN_LIMIT, async || {
+        let state = eventually("the process is stopped", EVIDENCE_TIMEOUT, async || {
             let state = procfs::state(pid)?;
             ensure!(state == 'T', "it is {state}");
             Ok(state)
         })
         .await?;
-        let detail = format!("{}: /proc/{pid}/stat says {state}", self.names(&[node]));
-        self.seen(fault, EvidenceKind::ProcessStopped, detail);
+        let detail = format!("{}: /proc/{pid}/stat says {state}", self.node_names(&[node]));
+        self.record_evidence(fault, EvidenceKind::ProcessStopped, detail);
         Ok((fault, since))
     }
 
@@ -176,10 +176,10 @@ impl World {
     ///
     /// # Errors
     /// The node does not become ready.
-    pub(super) async fn thaw(&mut self, fault: Begun, node: usize) -> Result<()> {
+    pub(super) async fn resume_node(&mut self, fault: FaultId, node: usize) -> Result<()> {
         self.cluster.sigcont(node)?;
         self.cluster.wait_until_ready().await?;
-        self.healed(fault);
+        self.record_heal(fault);
         Ok(())
     }
 
@@ -187,8 +187,8 @@ impl World {
     ///
     /// # Errors
     /// The firewall rejects the rules.
-    pub(super) fn cut(&mut self, shape: &str, links: &[Link]) -> Result<(Begun, Instant)> {
-        let fault = self.begin(FaultKind::Partition, shape);
+    pub(super) fn cut_links(&mut self, shape: &str, links: &[Link]) -> Result<(FaultId, Instant)> {
+        let fault = self.begin_fault(FaultKind::Partition, shape);
         let since = Instant::now();
         self.network.cut(links)?;
         Ok((fault, since))
@@ -198,11 +198,11 @@ impl World {
     ///
     /// # Errors
     /// The firewall counters cannot be read, or the cluster does not become ready.
-    pub(super) async fn heal(&mut self, fault: Begun) -> Result<()> {
+    pub(super) async fn heal(&mut self, fault: FaultId) -> Result<()> {
         let packets = self.network.cut_packets()?;
         // Without dropped packets there was no partition, and the history is rejected.
         if packets > 0 {
-            self.seen(
+            self.record_evidence(
                 fault,
                 EvidenceKind::TrafficBlocked,
                 format!("{packets} packets dropped"),
@@ -210,7 +210,7 @@ impl World {
         }
         self.network.heal()?;
         self.cluster.wait_until_ready().await?;
-        self.healed(fault);
+        self.record_heal(fault);
         Ok(())
     }
 
@@ -218,24 +218,24 @@ impl World {
     ///
     /// # Errors
     /// The node does not read the new time.
-    pub(super) async fn set_clock(&mut self, node: usize, ahead_ms: i64) -> Result<Begun> {
+    pub(super) async fn set_clock(&mut self, node: usize, ahead_ms: i64) -> Result<FaultId> {
         let before = self.shims[node].clock_reads()?;
-        let fault = self.begin(
+        let fault = self.begin_fault(
             FaultKind::ClockJump,
-            format!("{} by {ahead_ms} ms", self.names(&[node])),
+            format!("{} by {ahead_ms} ms", self.node_names(&[node])),
         );
         self.shims[node].set_clock(ahead_ms)?;
         let (shim, running) = (&self.shims[node], self.cluster.nodes[node].api_as_member()?);
-        let (reads, says) = eventually("the node reads the other clock", SEEN_LIMIT, async || {
+        let (reads, says) = eventually("the node reads the other clock", EVIDENCE_TIMEOUT, async || {
             let reads = shim.clock_reads()? - before;
             ensure!(reads > 0, "it has not read its wall clock");
-            Ok((reads, watch::own_status(&mut running.clone()).await?.now_unix_ms))
+            Ok((reads, watch::local_status(&mut running.clone()).await?.now_unix_ms))
         })
         .await?;
         // A leader does not use its wall clock: it continues from the time at which its term began.
         let off = says - self.clock.now_ms();
         let detail = format!("{reads} reads of the changed clock; the node reports a time that is {off} ms off");
-        self.seen(fault, EvidenceKind::ClockOffset, detail);
+        self.record_evidence(fault, EvidenceKind::ClockOffset, detail);
         Ok(fault)
     }
 
@@ -243,16 +243,16 @@ impl World {
     ///
     /// # Errors
     /// The node continues, panicked, or logged none of `words`.
-    pub(super) async fn stops_itself(
+    pub(super) async fn expect_exit_with_message(
         &mut self,
         node: usize,
         log_from: usize,
         words: &[&str],
     ) -> Result<(ExitStatus, String)> {
-        let status = self.cluster.ended(node, END_LIMIT).await?;
+        let status = self.cluster.wait_for_exit(node, EXIT_TIMEOUT).await?;
         let log = self.cluster.nodes[node].log()?;
         let said = log.get(log_from..).context("a log only grows")?.to_owned();
-        let name = self.names(&[node]);
+        let name = self.node_names(&[node]);
         ensure!(!status.success(), "{name} ended with {status}, expected a failure");
         ensure!(!said.contains("panicked at"), "{name} panicked:\n{said}");
         let found = words.iter().any(|word| said.contains(word));

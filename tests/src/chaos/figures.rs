@@ -1,6 +1,6 @@
 //! Results of the scenarios, as a table of the project's promises and as JSON.
 
-use crate::checker::{self, Class, Report, Verdict};
+use crate::checker::{self, Report, Verdict, ViolationClass};
 use crate::stats::Samples;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub struct Figures {
 }
 
 /// Minimum number of samples for a percentile.
-const ENOUGH: usize = 20;
+const PERCENTILE_SAMPLES_MIN: usize = 20;
 
 /// A row of the table.
 struct Row {
@@ -61,7 +61,7 @@ struct Row {
 
 impl Figures {
     /// Returns whether all scenarios passed and all figures are within their limits.
-    pub fn kept(&self) -> bool {
+    pub fn all_passed(&self) -> bool {
         self.outcomes.iter().all(Outcome::passed) && self.rows().iter().all(|row| row.kept)
     }
 
@@ -83,7 +83,7 @@ impl Figures {
     }
 
     /// Counts violations of these classes over all scenarios.
-    fn wrongs(&self, classes: &[Class]) -> u64 {
+    fn count_violations(&self, classes: &[ViolationClass]) -> u64 {
         let counts = self.outcomes.iter().map(|outcome| outcome.report.by_class());
         counts
             .map(|counts| classes.iter().map(|class| counts[class]).sum::<u64>())
@@ -104,8 +104,8 @@ impl Figures {
 
     fn rows(&self) -> Vec<Row> {
         let total = self.total();
-        let zero = |what, classes: &[Class], of: String| {
-            let count = self.wrongs(classes);
+        let zero = |what, classes: &[ViolationClass], of: String| {
+            let count = self.count_violations(classes);
             Row {
                 what,
                 promised: "0".to_owned(),
@@ -116,22 +116,22 @@ impl Figures {
         let mut rows = vec![
             zero(
                 "acknowledged calls lost",
-                &[Class::LostAcknowledgement],
+                &[ViolationClass::LostAcknowledgement],
                 total.acknowledged.to_string(),
             ),
             zero(
                 "occurrences missed, early, orphan",
-                &[Class::Missed, Class::Early, Class::Orphan],
+                &[ViolationClass::Missed, ViolationClass::Early, ViolationClass::Orphan],
                 total.occurrences.to_string(),
             ),
             zero(
                 "at-most-once double starts",
-                &[Class::Doubled],
+                &[ViolationClass::Doubled],
                 total.at_most_once.to_string(),
             ),
             zero(
                 "overlap of at-least-once runs not flagged; false successes",
-                &[Class::UnflaggedOverlap, Class::FalseSuccess],
+                &[ViolationClass::UnflaggedOverlap, ViolationClass::FalseSuccess],
                 format!(
                     "{} processes, {} further attempts, {} overlaps flagged",
                     total.processes, total.further_attempts, total.flagged_overlaps
@@ -139,46 +139,50 @@ impl Figures {
             ),
             zero(
                 "needless kills",
-                &[Class::NeedlessKill],
+                &[ViolationClass::NeedlessKill],
                 format!("{} processes survived a fault", total.survivors),
             ),
             zero(
                 "linearizability violations",
-                &[Class::NotLinearizable],
+                &[ViolationClass::NotLinearizable],
                 format!("{} calls", total.operations),
             ),
             zero(
                 "replicas that differ",
-                &[Class::ReplicasDiffer],
+                &[ViolationClass::ReplicasDiffer],
                 format!("{} runs of scenarios", self.outcomes.len()),
             ),
         ];
-        rows.extend(self.leaderless());
+        rows.extend(self.leaderless_rows());
         rows.extend(
-            self.longest("at-least-once run started again after its worker died", 12_000, |o| {
+            self.max_duration_row("at-least-once run started again after its worker died", 12_000, |o| {
                 o.restarted_ms.clone()
             }),
         );
-        rows.extend(self.longest("the same, when the leader died with it", 15_000, |o| {
-            o.restarted_with_leader_ms.clone()
-        }));
+        rows.extend(
+            self.max_duration_row("the same, when the leader died with it", 15_000, |o| {
+                o.restarted_with_leader_ms.clone()
+            }),
+        );
         rows.push(zero(
             "due and neither running nor terminal 15 s after a heal",
-            &[Class::Stuck],
+            &[ViolationClass::Stuck],
             format!(
                 "{} faults; the latest start {} ms after a heal",
                 total.faults.values().sum::<u64>(),
                 total.after_heal_ms_max
             ),
         ));
-        rows.extend(self.longest("serving after a power cut of all nodes", 10_000, |o| {
-            o.serving_ms.clone()
-        }));
-        rows.extend(self.damages());
+        rows.extend(
+            self.max_duration_row("serving after a power cut of all nodes", 10_000, |o| {
+                o.serving_ms.clone()
+            }),
+        );
+        rows.extend(self.damage_row());
         rows
     }
 
-    fn leaderless(&self) -> Vec<Row> {
+    fn leaderless_rows(&self) -> Vec<Row> {
         let mut by_fault: BTreeMap<&str, Samples> = BTreeMap::new();
         let mut all = Samples::default();
         for (fault, ms) in self.outcomes.iter().flat_map(|outcome| &outcome.leaderless_ms) {
@@ -204,11 +208,11 @@ impl Figures {
                 summary.count,
                 each.join(", ")
             ),
-            kept: summary.count < ENOUGH || (summary.p50_ms <= 1000.0 && summary.p99_ms <= 2000.0),
+            kept: summary.count < PERCENTILE_SAMPLES_MIN || (summary.p50_ms <= 1000.0 && summary.p99_ms <= 2000.0),
         }]
     }
 
-    fn longest(&self, what: &'static str, limit_ms: u64, of: impl Fn(&Outcome) -> Vec<u64>) -> Option<Row> {
+    fn max_duration_row(&self, what: &'static str, limit_ms: u64, of: impl Fn(&Outcome) -> Vec<u64>) -> Option<Row> {
         let samples = self.samples(of);
         let summary = samples.summary();
         (!samples.is_empty()).then(|| Row {
@@ -224,7 +228,7 @@ impl Figures {
         })
     }
 
-    fn damages(&self) -> Option<Row> {
+    fn damage_row(&self) -> Option<Row> {
         let mut by_end: BTreeMap<&str, u64> = BTreeMap::new();
         for (end, count) in self.outcomes.iter().flat_map(|outcome| &outcome.damages) {
             *by_end.entry(end).or_default() += count;

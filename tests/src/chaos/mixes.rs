@@ -32,23 +32,23 @@ pub struct Mix {
     setting: Setting,
 }
 
-const USUAL: Setting = Setting::USUAL;
-const DISKS: Setting = Setting {
+const DEFAULT_SETTING: Setting = Setting::DEFAULT;
+const SETTING_WITH_DISKS: Setting = Setting {
     disks: true,
     // Low enough that a disk of this size does not reach the reserve by itself.
     arguments: &["--disk-reserve-mib", "512"],
-    ..USUAL
+    ..DEFAULT_SETTING
 };
 /// Lower rates, because five nodes share two cores.
-const FIVE: Setting = Setting {
+const SETTING_WITH_FIVE_NODES: Setting = Setting {
     nodes: 5,
     rates: Rates {
         periodic: 12,
         one_shots: 8.0,
         submits: 150.0,
-        ..Rates::USUAL
+        ..Rates::DEFAULT
     },
-    ..USUAL
+    ..DEFAULT_SETTING
 };
 
 /// All scenarios.
@@ -57,61 +57,67 @@ pub const MIXES: [Mix; 10] = [
         name: "kill",
         about: "machines die with their commands: the leader, a follower, all",
         intended: &[FaultKind::Kill],
-        setting: USUAL,
+        setting: DEFAULT_SETTING,
     },
     Mix {
         name: "restart",
         about: "SIGTERM and SIGKILL of daemons, whose commands continue",
         intended: &[FaultKind::Restart],
-        setting: USUAL,
+        setting: DEFAULT_SETTING,
     },
     Mix {
         name: "stop",
         about: "SIGSTOP of the leader, of followers and of all, for less and for more than a lease",
         intended: &[FaultKind::Stop],
-        setting: USUAL,
+        setting: DEFAULT_SETTING,
     },
     Mix {
         name: "partition",
         about: "five nodes: the leader alone, halves, one-way, a ring, two groups with one node in common",
         intended: &[FaultKind::Partition],
-        setting: FIVE,
+        setting: SETTING_WITH_FIVE_NODES,
     },
     Mix {
         name: "network",
         about: "loss of packets, delay by proxies, and a killed leader under both",
         intended: &[FaultKind::Loss, FaultKind::Delay],
-        setting: Setting { proxies: true, ..USUAL },
+        setting: Setting {
+            proxies: true,
+            ..DEFAULT_SETTING
+        },
     },
     Mix {
         name: "clock",
         about: "the wall clock of one node jumps by an hour, and elections meanwhile",
         intended: &[FaultKind::ClockJump],
-        setting: USUAL,
+        setting: DEFAULT_SETTING,
     },
     Mix {
         name: "disk",
         about: "disks that are low, full, or fail to sync",
         intended: &[FaultKind::DiskFull, FaultKind::SyncError],
-        setting: DISKS,
+        setting: SETTING_WITH_DISKS,
     },
     Mix {
         name: "power",
         about: "all nodes lose their power, and what was not synced",
         intended: &[FaultKind::PowerCut],
-        setting: DISKS,
+        setting: SETTING_WITH_DISKS,
     },
     Mix {
         name: "members",
         about: "newcomers take the place of members, of the leader too",
         intended: &[FaultKind::Membership],
-        setting: Setting { spares: 1, ..USUAL },
+        setting: Setting {
+            spares: 1,
+            ..DEFAULT_SETTING
+        },
     },
     Mix {
         name: "damage",
         about: "bits turned over and files cut short in the folder of a minority",
         intended: &[FaultKind::Damage],
-        setting: USUAL,
+        setting: DEFAULT_SETTING,
     },
 ];
 
@@ -125,8 +131,8 @@ pub async fn run(mix: &Mix, length: Duration, seed: u64, folder: &Path) -> Resul
         .await
         .with_context(|| format!("{}: the start", mix.name))?;
     let driven = tokio::time::timeout(length + TIMEOUT, async {
-        while world.goes_on() {
-            drive(mix, &mut world).await?;
+        while world.has_time_for_fault() {
+            inject_next_fault(mix, &mut world).await?;
         }
         world.finish(mix.name, mix.intended).await
     });
@@ -136,24 +142,28 @@ pub async fn run(mix: &Mix, length: Duration, seed: u64, folder: &Path) -> Resul
     let (history, measured) = match driven.and_then(|driven| driven) {
         Ok(driven) => driven,
         Err(error) => {
-            world.keep_logs(folder, mix.name)?;
-            return Err(error.context(format!("logs are in {}; {}", folder.display(), world.last_faults())));
+            world.save_logs(folder, mix.name)?;
+            return Err(error.context(format!(
+                "logs are in {}; {}",
+                folder.display(),
+                world.describe_last_faults()
+            )));
         }
     };
     let report = checker::check(&history);
     let (restarted_ms, restarted_with_leader_ms) =
-        world::restarts(&history.processes, &measured.deaths, &history.faults);
+        world::restart_delays(&history.processes, &measured.deaths, &history.faults);
     let outcome = Outcome {
         mix: mix.name.to_owned(),
         seed,
         seconds: start.elapsed().as_secs(),
         report,
         wrongs: measured.wrongs,
-        leaderless_ms: named(measured.leaderless_ms),
+        leaderless_ms: with_owned_keys(measured.leaderless_ms),
         restarted_ms,
         restarted_with_leader_ms,
         serving_ms: measured.serving_ms,
-        damages: named(measured.damages),
+        damages: with_owned_keys(measured.damages),
         refused_for_room: measured.refused_for_room,
     };
     let file = folder.join(format!("{}-{seed}.history.json", mix.name));
@@ -162,28 +172,28 @@ pub async fn run(mix: &Mix, length: Duration, seed: u64, folder: &Path) -> Resul
         let _ = std::fs::remove_file(&file);
     } else {
         std::fs::write(&file, serde_json::to_vec(&history)?)?;
-        world.keep_logs(folder, mix.name)?;
+        world.save_logs(folder, mix.name)?;
     }
     Ok(outcome)
 }
 
-fn named<T>(map: BTreeMap<&'static str, T>) -> BTreeMap<String, T> {
+fn with_owned_keys<T>(map: BTreeMap<&'static str, T>) -> BTreeMap<String, T> {
     map.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 /// Injects the next fault and waits until it is healed.
-async fn drive(mix: &Mix, world: &mut World) -> Result<()> {
-    world.works().await?;
+async fn inject_next_fault(mix: &Mix, world: &mut World) -> Result<()> {
+    world.wait_for_progress().await?;
     match mix.name {
         "kill" => nodes::kill(world).await,
         "restart" => nodes::restart(world).await,
         "stop" => nodes::stop(world).await,
         "partition" => network::partition(world).await,
-        "network" => network::lossy_and_slow(world).await,
-        "clock" => clocks::jump(world).await,
-        "disk" => disks::trouble(world).await,
-        "power" => power::cut(world).await,
-        "members" => members::change(world).await,
-        _ => damage::one(world).await,
+        "network" => network::inject_loss_and_delay(world).await,
+        "clock" => clocks::inject_clock_jump(world).await,
+        "disk" => disks::inject_disk_fault(world).await,
+        "power" => power::inject_power_cut(world).await,
+        "members" => members::replace_random_member(world).await,
+        _ => damage::damage_follower(world).await,
     }
 }

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
 /// Address of the bridge, through which the test reaches the nodes, and the nodes its proxies.
-pub(super) const HUB: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 254);
+pub(super) const BRIDGE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 254);
 
 /// Namespaces of all nodes. They end with the sandbox.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl Network {
         ip("link set lo up")?;
         ip("link add hub type bridge")?;
         ip("link set hub up")?;
-        ip(&format!("addr add {HUB}/24 dev hub"))?;
+        ip(&format!("addr add {BRIDGE_ADDRESS}/24 dev hub"))?;
         for node in 0..nodes {
             let name = name(node);
             ip(&format!("netns add {name}"))?;
@@ -36,7 +36,7 @@ impl Network {
             ip(&format!("-n {name} link set lo up"))?;
             ip(&format!("-n {name} link set eth0 up"))?;
             ip(&format!("-n {name} addr add {}/24 dev eth0", address(node)))?;
-            restore(
+            add_firewall_rules(
                 node,
                 "*filter\n:CUT - [0:0]\n:LOSE - [0:0]\n-A INPUT -j CUT\n-A INPUT -j LOSE\nCOMMIT\n",
             )?;
@@ -56,7 +56,7 @@ impl Network {
                 writeln!(rules, "-A CUT -s {} -j DROP", address(*from))?;
             }
             rules.push_str("COMMIT\n");
-            restore(to, &rules)?;
+            add_firewall_rules(to, &rules)?;
         }
         Ok(())
     }
@@ -73,7 +73,7 @@ impl Network {
     ///
     /// # Errors
     /// The firewall rejects the rules.
-    pub(super) fn lose(&self, share: f64) -> Result<()> {
+    pub(super) fn set_packet_loss(&self, share: f64) -> Result<()> {
         for to in 0..self.nodes {
             let mut rules = "*filter\n:LOSE - [0:0]\n".to_owned();
             // All packets: those through a proxy have the proxy's address.
@@ -84,7 +84,7 @@ impl Network {
                 )?;
             }
             rules.push_str("COMMIT\n");
-            restore(to, &rules)?;
+            add_firewall_rules(to, &rules)?;
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Network {
             "*nat\n-A OUTPUT -p tcp -d {} --dport {} -j DNAT --to-destination {}:{}\nCOMMIT\n",
             from.0, from.1, to.0, to.1
         );
-        restore(node, &rule)
+        add_firewall_rules(node, &rule)
     }
 
     /// Returns the number of packets dropped by partitions, over all nodes.
@@ -106,7 +106,7 @@ impl Network {
     /// # Errors
     /// The firewall counters cannot be read.
     pub(super) fn cut_packets(&self) -> Result<u64> {
-        self.dropped("CUT")
+        self.count_dropped_packets("CUT")
     }
 
     /// Returns the number of packets dropped at random.
@@ -114,15 +114,15 @@ impl Network {
     /// # Errors
     /// The firewall counters cannot be read.
     pub(super) fn lost_packets(&self) -> Result<u64> {
-        self.dropped("LOSE")
+        self.count_dropped_packets("LOSE")
     }
 
-    fn dropped(&self, chain: &str) -> Result<u64> {
+    fn count_dropped_packets(&self, chain: &str) -> Result<u64> {
         let mut packets = 0;
         for node in 0..self.nodes {
-            let mut list = inside(node);
+            let mut list = command_in_namespace(node);
             list.args(["iptables", "-w", "-nvxL", chain]);
-            let listed = output(list)?;
+            let listed = run_tool(list)?;
             for rule in listed.lines().filter(|line| line.contains(" DROP ")) {
                 let count = rule.split_whitespace().next().context("a rule without a count")?;
                 packets += count.parse::<u64>().with_context(|| rule.to_owned())?;
@@ -144,12 +144,12 @@ pub(super) fn address(node: usize) -> Ipv4Addr {
 }
 
 /// Returns the command prefix that runs a program in a node's namespace.
-pub(super) fn prefix(node: usize) -> Vec<String> {
+pub(super) fn nsenter_prefix(node: usize) -> Vec<String> {
     vec!["nsenter".to_owned(), format!("--net=/run/netns/{}", name(node))]
 }
 
-fn inside(node: usize) -> Command {
-    let prefix = prefix(node);
+fn command_in_namespace(node: usize) -> Command {
+    let prefix = nsenter_prefix(node);
     let mut command = Command::new(&prefix[0]);
     command.args(&prefix[1..]);
     command
@@ -158,12 +158,12 @@ fn inside(node: usize) -> Command {
 fn ip(arguments: &str) -> Result<()> {
     let mut command = Command::new("ip");
     command.args(arguments.split_whitespace());
-    output(command).map(drop)
+    run_tool(command).map(drop)
 }
 
 /// Adds rules atomically and keeps the existing ones.
-fn restore(node: usize, rules: &str) -> Result<()> {
-    let mut command = inside(node);
+fn add_firewall_rules(node: usize, rules: &str) -> Result<()> {
+    let mut command = command_in_namespace(node);
     command.args(["iptables-restore", "-w", "--noflush"]);
     let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     child.stdin.take().context("a pipe")?.write_all(rules.as_bytes())?;
@@ -178,7 +178,7 @@ fn restore(node: usize, rules: &str) -> Result<()> {
 }
 
 /// Runs a tool and returns its output.
-pub(super) fn output(mut command: Command) -> Result<String> {
+pub(super) fn run_tool(mut command: Command) -> Result<String> {
     let line = format!("{command:?}");
     let done = command
         .stdin(Stdio::null())
@@ -191,7 +191,7 @@ pub(super) fn output(mut command: Command) -> Result<String> {
 }
 
 /// Returns all links between `left` and `right`, in both directions.
-pub(super) fn between(left: &[usize], right: &[usize]) -> Vec<Link> {
+pub(super) fn links_between(left: &[usize], right: &[usize]) -> Vec<Link> {
     let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b)));
     pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect()
 }

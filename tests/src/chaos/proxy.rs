@@ -1,6 +1,6 @@
 //! A TCP proxy per directed link that delays data. The kernel of the test machines has no delay of its own.
 
-use super::net::{self, HUB, Link, Network};
+use super::net::{self, BRIDGE_ADDRESS, Link, Network};
 use anyhow::{Context, Result};
 use rand::Rng;
 use std::collections::BTreeMap;
@@ -16,13 +16,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 /// Maximum number of delayed chunks per connection and direction. Beyond it, the proxy stops reading.
-const HELD_MAX: usize = 1024;
+const DELAYED_CHUNKS_MAX: usize = 1024;
 /// Maximum chunk size.
 const CHUNK_BYTES: usize = 16 * 1024;
 
 /// Settings and counter shared by all proxies.
 #[derive(Debug, Default)]
-struct Orders {
+struct DelayControl {
     /// Delay in each direction, in milliseconds.
     delay_ms: AtomicU64,
     /// Maximum random extra delay per chunk. The order is kept.
@@ -34,7 +34,7 @@ struct Orders {
 /// Proxies for every directed link and port.
 #[derive(Debug)]
 pub(super) struct Proxies {
-    orders: Arc<Orders>,
+    orders: Arc<DelayControl>,
     listeners: Vec<JoinHandle<()>>,
 }
 
@@ -43,15 +43,17 @@ impl Proxies {
     ///
     /// # Errors
     /// A port cannot be bound, or the firewall rejects a rule.
-    pub(super) async fn between(network: &Network, nodes: usize, ports: &[u16]) -> Result<Self> {
-        let orders = Arc::new(Orders::default());
+    pub(super) async fn start(network: &Network, nodes: usize, ports: &[u16]) -> Result<Self> {
+        let orders = Arc::new(DelayControl::default());
         let mut listeners = Vec::new();
         let links = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
         for (from, to) in links.filter(|link: &Link| link.0 != link.1) {
             for port in ports {
-                let listener = TcpListener::bind((HUB, 0)).await.context("a port for a proxy")?;
+                let listener = TcpListener::bind((BRIDGE_ADDRESS, 0))
+                    .await
+                    .context("a port for a proxy")?;
                 let own = listener.local_addr()?.port();
-                network.divert(from, (net::address(to), *port), (HUB, own))?;
+                network.divert(from, (net::address(to), *port), (BRIDGE_ADDRESS, own))?;
                 let target = SocketAddr::new(IpAddr::V4(net::address(to)), *port);
                 listeners.push(tokio::spawn(serve(listener, target, orders.clone())));
             }
@@ -60,14 +62,14 @@ impl Proxies {
     }
 
     /// Delays all data from now on, in each direction.
-    pub(super) fn delay(&self, delay: Duration, jitter: Duration) {
+    pub(super) fn set_delay(&self, delay: Duration, jitter: Duration) {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         self.orders.delay_ms.store(ms(delay), Ordering::Relaxed);
         self.orders.jitter_ms.store(ms(jitter), Ordering::Relaxed);
     }
 
     /// Bytes delayed so far.
-    pub(super) fn held_bytes(&self) -> u64 {
+    pub(super) fn delayed_bytes(&self) -> u64 {
         self.orders.held_bytes.load(Ordering::Relaxed)
     }
 }
@@ -78,7 +80,7 @@ impl Drop for Proxies {
     }
 }
 
-async fn serve(listener: TcpListener, target: SocketAddr, orders: Arc<Orders>) {
+async fn serve(listener: TcpListener, target: SocketAddr, orders: Arc<DelayControl>) {
     let mut connections = BTreeMap::new();
     for number in 0_u64.. {
         let Ok((near, _)) = listener.accept().await else { return };
@@ -96,7 +98,7 @@ impl Drop for AbortOnDrop {
     }
 }
 
-async fn connect(near: TcpStream, target: SocketAddr, orders: Arc<Orders>) {
+async fn connect(near: TcpStream, target: SocketAddr, orders: Arc<DelayControl>) {
     // If the target is unreachable, close the connection, which the caller sees as broken.
     let Ok(far) = TcpStream::connect(target).await else {
         return;
@@ -106,13 +108,13 @@ async fn connect(near: TcpStream, target: SocketAddr, orders: Arc<Orders>) {
     }
     let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
     tokio::select! {
-        () = pump(near_in, far_out, &orders) => {}
-        () = pump(far_in, near_out, &orders) => {}
+        () = copy_with_delay(near_in, far_out, &orders) => {}
+        () = copy_with_delay(far_in, near_out, &orders) => {}
     }
 }
 
-async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, orders: &Orders) {
-    let (held, mut due) = mpsc::channel::<(Instant, Vec<u8>)>(HELD_MAX);
+async fn copy_with_delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, orders: &DelayControl) {
+    let (held, mut due) = mpsc::channel::<(Instant, Vec<u8>)>(DELAYED_CHUNKS_MAX);
     let read = async move {
         let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(count) = from.read(&mut buffer).await

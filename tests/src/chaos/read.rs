@@ -3,14 +3,14 @@
 use super::recorder::Clock;
 use super::workload::CALLS_PREFIX;
 use crate::Node;
-use crate::checker::{Replica, RunFound, TaskFound};
+use crate::checker::{Replica, StoredRun, StoredTask};
 use anyhow::{Context, Result};
 use sched_proto::v1::ledger_line::Fact;
 use sched_proto::{metadata, v1};
 use std::collections::BTreeMap;
 
 /// Entries per page.
-const PAGE: u32 = 1000;
+const PAGE_SIZE: u32 = 1000;
 
 /// Reads all tasks and runs of a node.
 ///
@@ -34,18 +34,18 @@ pub(super) async fn replica(node: &Node, clock: &Clock) -> Result<Replica> {
     })
 }
 
-async fn tasks(node: &Node) -> Result<BTreeMap<u64, TaskFound>> {
+async fn tasks(node: &Node) -> Result<BTreeMap<u64, StoredTask>> {
     let mut found = BTreeMap::new();
     let mut cursor = String::new();
     loop {
         let request = v1::ListTasksRequest {
-            limit: PAGE,
+            limit: PAGE_SIZE,
             cursor,
             ..v1::ListTasksRequest::default()
         };
         let reply = node.api().list_tasks(request).await?.into_inner();
         for task in reply.tasks {
-            let state = word(task.state().as_str_name(), "TASK_STATE_");
+            let state = strip_enum_prefix(task.state().as_str_name(), "TASK_STATE_");
             let spec = task.spec.unwrap_or_default();
             let key = spec.name.unwrap_or_default();
             if key.starts_with(CALLS_PREFIX) {
@@ -57,7 +57,7 @@ async fn tasks(node: &Node) -> Result<BTreeMap<u64, TaskFound>> {
             } else {
                 Vec::new()
             };
-            let task = TaskFound {
+            let task = StoredTask {
                 key,
                 id: task.id,
                 state,
@@ -88,11 +88,11 @@ async fn ledger(node: &Node, id: u64) -> Result<Vec<(i64, i64)>> {
     Ok(reply.ledger.into_iter().filter_map(range).collect())
 }
 
-async fn runs(node: &Node, tasks: &mut BTreeMap<u64, TaskFound>) -> Result<()> {
+async fn runs(node: &Node, tasks: &mut BTreeMap<u64, StoredTask>) -> Result<()> {
     let mut cursor = String::new();
     loop {
         let request = v1::ListRunsRequest {
-            limit: PAGE,
+            limit: PAGE_SIZE,
             cursor,
             ..v1::ListRunsRequest::default()
         };
@@ -104,7 +104,7 @@ async fn runs(node: &Node, tasks: &mut BTreeMap<u64, TaskFound>) -> Result<()> {
             let id = run.id.context("a run without an id")?;
             // Skip tasks that were created after the tasks were read.
             if let Some(task) = tasks.get_mut(&id.task) {
-                task.runs.push(found(&run, id));
+                task.runs.push(to_stored_run(&run, id));
             }
         }
         cursor = reply.cursor;
@@ -114,12 +114,12 @@ async fn runs(node: &Node, tasks: &mut BTreeMap<u64, TaskFound>) -> Result<()> {
     }
 }
 
-fn found(run: &v1::Run, id: v1::RunId) -> RunFound {
+fn to_stored_run(run: &v1::Run, id: v1::RunId) -> StoredRun {
     let token = |attempt: &v1::Attempt| format!("{}.{}", attempt.token_index, attempt.token_position);
     let succeeded = |attempt: &&v1::Attempt| attempt.ended() == v1::AttemptEnd::Success;
-    RunFound {
+    StoredRun {
         run: format!("{}:{}", id.task, id.number),
-        state: word(run.state().as_str_name(), "RUN_STATE_"),
+        state: strip_enum_prefix(run.state().as_str_name(), "RUN_STATE_"),
         scheduled_at_ms: run.scheduled_at_unix_ms,
         manual: run.manual,
         waits: matches!(
@@ -133,6 +133,6 @@ fn found(run: &v1::Run, id: v1::RunId) -> RunFound {
     }
 }
 
-fn word(name: &str, prefix: &str) -> String {
+fn strip_enum_prefix(name: &str, prefix: &str) -> String {
     name.strip_prefix(prefix).unwrap_or(name).to_owned()
 }

@@ -37,11 +37,11 @@ impl Clock {
 
     /// Returns the current time in microseconds since the Unix epoch.
     pub(super) fn now_us(&self) -> i64 {
-        self.at_boot_us(micros(ClockId::Boottime))
+        self.boot_to_wall_us(micros(ClockId::Boottime))
     }
 
     /// Converts a time since boot.
-    fn at_boot_us(&self, boot_us: i64) -> i64 {
+    fn boot_to_wall_us(&self, boot_us: i64) -> i64 {
         self.wall_us + (boot_us - self.boot_us)
     }
 }
@@ -55,13 +55,13 @@ fn micros(clock: ClockId) -> i64 {
 #[derive(Debug)]
 pub(super) struct Recorder {
     socket: PathBuf,
-    heard: Arc<Heard>,
+    heard: Arc<RecorderState>,
     count: watch::Receiver<usize>,
     listener: JoinHandle<()>,
 }
 
 #[derive(Debug)]
-struct Heard {
+struct RecorderState {
     clock: Clock,
     processes: Mutex<Vec<Process>>,
     /// Invalid messages; each is a bug in the tests or the product.
@@ -76,11 +76,11 @@ impl Recorder {
     ///
     /// # Errors
     /// The socket cannot be created.
-    pub(super) fn at(socket: PathBuf, clock: Clock) -> Result<Self> {
+    pub(super) fn bind(socket: PathBuf, clock: Clock) -> Result<Self> {
         let listener = UnixListener::bind(&socket).with_context(|| format!("socket {}", socket.display()))?;
-        share::with_commands(&socket)?;
+        share::allow_command_access(&socket)?;
         let (counted, count) = watch::channel(0);
-        let heard = Arc::new(Heard {
+        let heard = Arc::new(RecorderState {
             clock,
             processes: Mutex::default(),
             garbage: Mutex::default(),
@@ -114,7 +114,7 @@ impl Recorder {
     }
 
     /// Returns the invalid messages and wrong clocks.
-    pub(super) fn nonsense(&self) -> Vec<String> {
+    pub(super) fn errors(&self) -> Vec<String> {
         [lock(&self.heard.garbage).clone(), lock(&self.heard.astray).clone()].concat()
     }
 
@@ -122,7 +122,7 @@ impl Recorder {
     ///
     /// # Errors
     /// The starts do not happen within the limit.
-    pub(super) async fn further(&self, number: usize, limit: Duration) -> Result<()> {
+    pub(super) async fn wait_for_more_starts(&self, number: usize, limit: Duration) -> Result<()> {
         let mut count = self.count.clone();
         let goal = *count.borrow() + number;
         let waited = timeout(limit, count.wait_for(|count| *count >= goal)).await;
@@ -137,11 +137,11 @@ impl Drop for Recorder {
     }
 }
 
-async fn listen(listener: UnixListener, heard: Arc<Heard>) {
+async fn listen(listener: UnixListener, heard: Arc<RecorderState>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                tokio::spawn(hear(stream, heard.clone()));
+                tokio::spawn(record_process(stream, heard.clone()));
             }
             Err(error) => lock(&heard.garbage).push(format!("the socket: {error}")),
         }
@@ -149,13 +149,13 @@ async fn listen(listener: UnixListener, heard: Arc<Heard>) {
 }
 
 /// Records one process until its connection closes.
-async fn hear(stream: UnixStream, heard: Arc<Heard>) {
+async fn record_process(stream: UnixStream, heard: Arc<RecorderState>) {
     let mut lines = BufReader::new(stream).lines();
     let mut place = None;
     while let Ok(Some(line)) = lines.next_line().await {
         let understood = match place {
-            None => begin(&line, &heard).map(|begun| place = Some(begun)),
-            Some(place) => end(&line, &heard, place),
+            None => record_start(&line, &heard).map(|begun| place = Some(begun)),
+            Some(place) => record_end(&line, &heard, place),
         };
         if let Err(error) = understood {
             lock(&heard.garbage).push(format!("{line:?}: {error:#}"));
@@ -167,11 +167,11 @@ async fn hear(stream: UnixStream, heard: Arc<Heard>) {
     }
 }
 
-fn begin(line: &str, heard: &Heard) -> Result<usize> {
+fn record_start(line: &str, heard: &RecorderState) -> Result<usize> {
     let fields: Vec<&str> = line.split(' ').collect();
     ensure!(fields.len() == 9 && fields[0] == "S", "expected a start of nine fields");
     let boot_us = fields[7].parse::<i64>()? / 1000;
-    let started_us = heard.clock.at_boot_us(boot_us);
+    let started_us = heard.clock.boot_to_wall_us(boot_us);
     let wall_us = fields[8].parse::<i64>()? / 1000;
     // A task process must use the clock of the machine. With another, it inherited its node's.
     if (wall_us - started_us).abs() > 1_000_000 {
@@ -186,7 +186,8 @@ fn begin(line: &str, heard: &Heard) -> Result<usize> {
         run: fields[2].to_owned(),
         attempt: fields[3].parse().with_context(|| format!("attempt {:?}", fields[3]))?,
         token: fields[4].to_owned(),
-        scheduled_at_ms: crate::tasks::instant_ms(fields[5]).with_context(|| format!("due time {:?}", fields[5]))?,
+        scheduled_at_ms: crate::tasks::parse_rfc3339_ms(fields[5])
+            .with_context(|| format!("due time {:?}", fields[5]))?,
         started_at_ms: started_us.div_euclid(1000),
         ended_at_ms: None,
         exit_code: None,
@@ -199,11 +200,11 @@ fn begin(line: &str, heard: &Heard) -> Result<usize> {
     Ok(place)
 }
 
-fn end(line: &str, heard: &Heard, place: usize) -> Result<()> {
+fn record_end(line: &str, heard: &RecorderState, place: usize) -> Result<()> {
     let fields: Vec<&str> = line.split(' ').collect();
     ensure!(fields.len() == 3 && fields[0] == "E", "expected an end of three fields");
     let (code, boot_us) = (fields[1].parse()?, fields[2].parse::<i64>()? / 1000);
-    let ended = heard.clock.at_boot_us(boot_us).div_euclid(1000);
+    let ended = heard.clock.boot_to_wall_us(boot_us).div_euclid(1000);
     let process = &mut lock(&heard.processes)[place];
     process.exit_code = Some(code);
     process.ended_at_ms = Some(ended);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, ExitStatus};
 
 /// Environment variable that is set inside the sandbox.
-const INSIDE: &str = "CHAOS_SANDBOX";
+const SANDBOX_VARIABLE: &str = "CHAOS_SANDBOX";
 /// Tools for fault injection, with their Debian packages.
 const TOOLS: [(&str, &str); 8] = [
     ("unshare", "util-linux"),
@@ -20,14 +20,14 @@ const TOOLS: [(&str, &str); 8] = [
 
 /// Returns whether this program runs in a sandbox.
 pub fn is_inside() -> bool {
-    std::env::var_os(INSIDE).is_some()
+    std::env::var_os(SANDBOX_VARIABLE).is_some()
 }
 
 /// Checks that this machine supports fault injection.
 ///
 /// # Errors
 /// Names the first missing requirement and how to get it.
-pub fn possible() -> Result<()> {
+pub fn check_requirements() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!("fault injection needs root, for namespaces, firewall rules and loop devices");
     }
@@ -71,6 +71,6 @@ pub fn enter(arguments: &[String]) -> Result<ExitStatus> {
         .args(["--", "/bin/sh", "-c", script, "sandbox"])
         .arg(program)
         .args(arguments)
-        .env(INSIDE, "1");
+        .env(SANDBOX_VARIABLE, "1");
     command.status().context("starting unshare")
 }

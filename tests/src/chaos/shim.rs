@@ -8,8 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Sources, compiled at the start of a scenario. Any machine that can build the project has a C compiler.
-const SHIM: &str = include_str!("tools/shim.c");
-const WITNESS: &str = include_str!("tools/witness.c");
+const SHIM_SOURCE: &str = include_str!("tools/shim.c");
+const WITNESS_SOURCE: &str = include_str!("tools/witness.c");
 
 /// Compiled tools.
 #[derive(Clone, Debug)]
@@ -26,8 +26,8 @@ impl Tools {
     /// # Errors
     /// There is no C compiler, or no static C library.
     pub(super) fn compile(folder: &Path) -> Result<Self> {
-        let (shim, witness) = (library(folder)?, folder.join("witness"));
-        compile(folder, WITNESS, &witness, &["-static"])?;
+        let (shim, witness) = (compile_library(folder)?, folder.join("witness"));
+        compile(folder, WITNESS_SOURCE, &witness, &["-static"])?;
         Ok(Self { shim, witness })
     }
 }
@@ -36,9 +36,9 @@ impl Tools {
 ///
 /// # Errors
 /// There is no C compiler.
-pub fn library(folder: &Path) -> Result<PathBuf> {
+pub fn compile_library(folder: &Path) -> Result<PathBuf> {
     let shim = folder.join("shim.so");
-    compile(folder, SHIM, &shim, &["-shared", "-fPIC"])?;
+    compile(folder, SHIM_SOURCE, &shim, &["-shared", "-fPIC"])?;
     Ok(shim)
 }
 
@@ -53,7 +53,7 @@ fn compile(folder: &Path, source: &str, to: &Path, flags: &[&str]) -> Result<()>
         .arg(to)
         .arg(&path)
         .arg("-ldl");
-    super::net::output(command).with_context(|| format!("compiling {}", to.display()))?;
+    super::net::run_tool(command).with_context(|| format!("compiling {}", to.display()))?;
     Ok(())
 }
 

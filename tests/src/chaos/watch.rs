@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 
 /// Polling interval per node, which is the precision of the measurement.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout of a call, short because a node may be unreachable.
-const ANSWER_LIMIT: Duration = Duration::from_millis(400);
+const CALL_TIMEOUT: Duration = Duration::from_millis(400);
 /// Longest wait for a leader.
 const LEADER_LIMIT: Duration = Duration::from_secs(30);
 
@@ -31,22 +31,22 @@ pub(super) async fn next_leader(nodes: &[&Node], since: Instant) -> Result<(usiz
     let looks = apis
         .into_iter()
         .enumerate()
-        .map(|(place, api)| until_it_leads(api).map(move |()| place).boxed());
+        .map(|(place, api)| wait_until_leader(api).map(move |()| place).boxed());
     let found = timeout(LEADER_LIMIT, select_all(looks)).await;
     let (place, ..) =
         found.with_context(|| format!("no leader among {} nodes within {LEADER_LIMIT:?}", nodes.len()))?;
     Ok((place, since.elapsed()))
 }
 
-async fn until_it_leads(mut api: SchedulerClient<Link>) {
-    while !matches!(timeout(ANSWER_LIMIT, leads(&mut api)).await, Ok(Ok(true))) {
-        sleep(LOOK_AGAIN).await;
+async fn wait_until_leader(mut api: SchedulerClient<Link>) {
+    while !matches!(timeout(CALL_TIMEOUT, is_serving_leader(&mut api)).await, Ok(Ok(true))) {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Whether a node leads, and answers a read that needs a quorum. A confirmed status would come too late: for its first second, a leader
 /// waits to hear from all members before it describes them.
-async fn leads(api: &mut SchedulerClient<Link>) -> Result<bool> {
+async fn is_serving_leader(api: &mut SchedulerClient<Link>) -> Result<bool> {
     let mut request = Request::new(StatusRequest {});
     request.metadata_mut().insert(metadata::UNCONFIRMED_READ, "1".parse()?);
     let status = api.status(request).await?.into_inner();
@@ -58,9 +58,9 @@ async fn leads(api: &mut SchedulerClient<Link>) -> Result<bool> {
 ///
 /// # Errors
 /// The node does not answer in time.
-pub(super) async fn own_status(api: &mut SchedulerClient<Link>) -> Result<v1::StatusReply> {
+pub(super) async fn local_status(api: &mut SchedulerClient<Link>) -> Result<v1::StatusReply> {
     let mut request = Request::new(StatusRequest {});
     metadata::set_forwarded_for(request.metadata_mut(), 0, 0);
-    let answer = timeout(ANSWER_LIMIT, api.status(request)).await;
+    let answer = timeout(CALL_TIMEOUT, api.status(request)).await;
     Ok(answer.context("the node does not answer")??.into_inner())
 }

@@ -2,7 +2,7 @@
 
 use super::recorder::{Clock, Recorder};
 use super::shim::Tools;
-use crate::checker::{Answer, Call, Delivery, Operation, Plan, Reply, TaskAsked};
+use crate::checker::{Answer, Call, Delivery, Operation, Plan, Reply, SubmittedTask};
 use crate::{Cluster, tasks};
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
@@ -23,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 /// Key prefix of tasks that exist only for the calls on them. They are checked as calls, not as tasks.
 pub(super) const CALLS_PREFIX: &str = "call-";
 /// Key prefix of tasks whose runs outlast the lease of a session.
-pub(super) const LASTING_PREFIX: &str = "lasting-";
+pub(super) const LONG_LEASE_PREFIX: &str = "lasting-";
 /// Length of their runs.
-const LASTING: Duration = Duration::from_secs(20);
+const LONG_LEASE_RUN_TIME: Duration = Duration::from_secs(20);
 /// Retention of each task: keeps all runs.
-const KEPT: u32 = 100_000;
+const RETAINED_RUNS: u32 = 100_000;
 /// A day: later than the end of any scenario.
-const FAR_MS: i64 = 24 * 3600 * 1000;
+const FAR_FUTURE_MS: i64 = 24 * 3600 * 1000;
 /// Deadline of calls: longer than an election and shorter than some faults, so that both kinds of answers occur.
 const DEADLINE: Duration = Duration::from_secs(8);
 /// Calls per caller on one task. Few, so that the linearizability search stays short.
@@ -52,7 +52,7 @@ pub(super) struct Rates {
 
 impl Rates {
     /// Rates for three nodes on two cores.
-    pub(super) const USUAL: Self = Self {
+    pub(super) const DEFAULT: Self = Self {
         periodic: 20,
         one_shots: 12.0,
         submits: 250.0,
@@ -63,8 +63,8 @@ impl Rates {
 
 /// Calls and answers so far.
 #[derive(Debug, Default)]
-struct Asked {
-    tasks: Vec<TaskAsked>,
+struct CallLog {
+    tasks: Vec<SubmittedTask>,
     operations: Vec<Operation>,
 }
 
@@ -76,7 +76,7 @@ struct Shared {
     witness: PathBuf,
     client: Client,
     at_most_once: bool,
-    asked: Mutex<Asked>,
+    asked: Mutex<CallLog>,
     stop: CancellationToken,
     accepted: AtomicU64,
 }
@@ -109,27 +109,27 @@ impl Workload {
             clock,
             recorder,
             witness: tools.witness.clone(),
-            at_most_once: offers_at_most_once(&client).await?,
+            at_most_once: supports_at_most_once(&client).await?,
             client,
             asked: Mutex::default(),
             stop: CancellationToken::new(),
             accepted: AtomicU64::new(0),
         });
         for number in 0..rates.periodic {
-            shared.periodic(number, until_ms).await?;
+            shared.submit_periodic(number, until_ms).await?;
         }
         let mut callers = JoinSet::new();
-        callers.spawn(one_shots(shared.clone(), rates.one_shots, until_ms, seed));
-        callers.spawn(long(shared.clone(), rates.long, until_ms));
-        callers.spawn(submits(shared.clone(), rates.submits));
+        callers.spawn(submit_one_shots(shared.clone(), rates.one_shots, until_ms, seed));
+        callers.spawn(submit_long_runs(shared.clone(), rates.long, until_ms));
+        callers.spawn(submit_future_tasks(shared.clone(), rates.submits));
         for caller in 0..rates.callers {
-            callers.spawn(calls(shared.clone(), caller, seed));
+            callers.spawn(send_random_calls(shared.clone(), caller, seed));
         }
         Ok(Self { shared, callers })
     }
 
     /// Returns the number of submits acknowledged so far.
-    pub(super) fn accepted(&self) -> u64 {
+    pub(super) fn accepted_count(&self) -> u64 {
         self.shared.accepted.load(Ordering::Relaxed)
     }
 
@@ -137,7 +137,7 @@ impl Workload {
     ///
     /// # Errors
     /// A caller has failed.
-    pub(super) async fn stop(mut self) -> Result<(Vec<TaskAsked>, Vec<Operation>)> {
+    pub(super) async fn stop(mut self) -> Result<(Vec<SubmittedTask>, Vec<Operation>)> {
         self.shared.stop.cancel();
         while let Some(ended) = self.callers.join_next().await {
             ended??;
@@ -157,7 +157,7 @@ impl Shared {
         }
     }
 
-    fn asked(&self, task: TaskAsked) {
+    fn record_task(&self, task: SubmittedTask) {
         if matches!(task.answer, Answer::Accepted { .. }) {
             self.accepted.fetch_add(1, Ordering::Relaxed);
         }
@@ -165,7 +165,13 @@ impl Shared {
     }
 
     /// Returns a named task whose process reports to the recorder.
-    fn witnessed(&self, key: &str, form: v1::schedule::Form, hold: Duration, delivery: Delivery) -> v1::TaskSpec {
+    fn recorded_task_spec(
+        &self,
+        key: &str,
+        form: v1::schedule::Form,
+        hold: Duration,
+        delivery: Delivery,
+    ) -> v1::TaskSpec {
         let mut task = tasks::task(form, tasks::command(self.recorder.argv(&self.witness, key, hold, 0)));
         task.name = Some(key.to_owned());
         let delivery = match delivery {
@@ -177,13 +183,13 @@ impl Shared {
             v1::Param::new("lease", format!("{}ms", lease_ms(key))),
             v1::Param::new("overlap", "allow"),
             v1::Param::new("missed", "all:1000"),
-            v1::Param::new("keep_finished", KEPT.to_string()),
-            v1::Param::new("keep_failed", KEPT.to_string()),
+            v1::Param::new("keep_finished", RETAINED_RUNS.to_string()),
+            v1::Param::new("keep_failed", RETAINED_RUNS.to_string()),
         ];
         task
     }
 
-    async fn periodic(&self, number: u32, until_ms: i64) -> Result<()> {
+    async fn submit_periodic(&self, number: u32, until_ms: i64) -> Result<()> {
         let key = format!("every-{number}");
         let every_ms = 250 * (1 + i64::from(number % 4));
         let asked_at_ms = self.clock.now_ms();
@@ -194,7 +200,7 @@ impl Shared {
             every_ms: every_ms.unsigned_abs(),
             anchor_unix_ms: Some(first_ms),
         });
-        let mut task = self.witnessed(&key, form, Duration::from_millis(u64::from(number % 3) * 20), delivery);
+        let mut task = self.recorded_task_spec(&key, form, Duration::from_millis(u64::from(number % 3) * 20), delivery);
         task.bounds = Some(v1::Bounds {
             not_before_unix_ms: Some(first_ms),
             until_unix_ms: Some(until_ms),
@@ -211,28 +217,40 @@ impl Shared {
             every_ms,
             last_ms: Some(until_ms),
         };
-        self.asked(asked(key, asked_at_ms, answer, delivery, plan));
+        self.record_task(submitted_task(key, asked_at_ms, answer, delivery, plan));
         Ok(())
     }
 
     /// Submits a one-shot task.
-    async fn one_shot(self: Arc<Self>, key: String, due_ms: i64, hold: Duration, delivery: Delivery) -> Result<()> {
+    async fn submit_one_shot(
+        self: Arc<Self>,
+        key: String,
+        due_ms: i64,
+        hold: Duration,
+        delivery: Delivery,
+    ) -> Result<()> {
         let asked_at_ms = self.clock.now_ms();
-        let mut task = self.witnessed(&key, tasks::schedule_at(due_ms), hold, delivery);
+        let mut task = self.recorded_task_spec(&key, tasks::schedule_at(due_ms), hold, delivery);
         // The task still runs if it is accepted late.
         task.policy.push(v1::Param::new("grace", "1h"));
-        let answer = self.answer(&self.client.submit(tasks::submission(task)?).await);
-        self.asked(asked(key, asked_at_ms, answer, delivery, Plan::Times(vec![due_ms])));
+        let answer = self.classify_reply(&self.client.submit(tasks::submission(task)?).await);
+        self.record_task(submitted_task(
+            key,
+            asked_at_ms,
+            answer,
+            delivery,
+            Plan::Times(vec![due_ms]),
+        ));
         Ok(())
     }
 
-    fn answer(&self, reply: &Result<v1::SubmitReply, ClientError>) -> Answer {
+    fn classify_reply(&self, reply: &Result<v1::SubmitReply, ClientError>) -> Answer {
         match reply {
             Ok(reply) => Answer::Accepted {
                 task: reply.id,
                 at_ms: self.clock.now_ms(),
             },
-            Err(error) if is_unknown(error) => Answer::Unknown,
+            Err(error) if is_outcome_unknown(error) => Answer::Unknown,
             Err(error) => Answer::Refused {
                 reason: error.to_string(),
             },
@@ -242,15 +260,15 @@ impl Shared {
 
 /// Returns the lease of a task. The long one outlasts every fault, and ends within a scenario.
 fn lease_ms(key: &str) -> i64 {
-    if key.starts_with(LASTING_PREFIX) {
+    if key.starts_with(LONG_LEASE_PREFIX) {
         50_000
     } else {
         10_000
     }
 }
 
-fn asked(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan: Plan) -> TaskAsked {
-    TaskAsked {
+fn submitted_task(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan: Plan) -> SubmittedTask {
+    SubmittedTask {
         lease_ms: lease_ms(&key),
         key,
         asked_at_ms,
@@ -268,8 +286,8 @@ fn asked(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan
 }
 
 /// Tests for support with a task that is not part of the history.
-async fn offers_at_most_once(client: &Client) -> Result<bool> {
-    let mut task = tasks::task(tasks::schedule_at(tasks::now_ms() + FAR_MS), tasks::sample(0, 0));
+async fn supports_at_most_once(client: &Client) -> Result<bool> {
+    let mut task = tasks::task(tasks::schedule_at(tasks::now_ms() + FAR_FUTURE_MS), tasks::sample(0, 0));
     task.name = Some(format!("{CALLS_PREFIX}at-most-once"));
     task.policy = vec![v1::Param::new("delivery", "at-most-once")];
     match client.submit(tasks::submission(task)?).await {
@@ -282,7 +300,7 @@ async fn offers_at_most_once(client: &Client) -> Result<bool> {
 }
 
 /// Returns whether a failed call may have been carried out.
-fn is_unknown(error: &ClientError) -> bool {
+fn is_outcome_unknown(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { outcome_unknown, .. } => *outcome_unknown,
         ClientError::Protocol { .. } => true,
@@ -294,16 +312,16 @@ fn is_unknown(error: &ClientError) -> bool {
     }
 }
 
-fn between(rate: f64) -> tokio::time::Interval {
+fn interval_for_rate(rate: f64) -> tokio::time::Interval {
     let mut ticks = interval(Duration::from_secs_f64(1.0 / rate.max(0.01)));
     // After an outage, continue at the same rate instead of catching up.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }
 
-async fn one_shots(shared: Arc<Shared>, rate: f64, until_ms: i64, seed: u64) -> Result<()> {
+async fn submit_one_shots(shared: Arc<Shared>, rate: f64, until_ms: i64, seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut ticks = between(rate);
+    let mut ticks = interval_for_rate(rate);
     let mut under_way = JoinSet::new();
     for number in 0_u64.. {
         tokio::select! {
@@ -315,11 +333,12 @@ async fn one_shots(shared: Arc<Shared>, rate: f64, until_ms: i64, seed: u64) -> 
             break;
         }
         let hold = Duration::from_millis(rng.random_range(0..150));
-        under_way.spawn(
-            shared
-                .clone()
-                .one_shot(format!("once-{number}"), due_ms, hold, shared.delivery(number)),
-        );
+        under_way.spawn(shared.clone().submit_one_shot(
+            format!("once-{number}"),
+            due_ms,
+            hold,
+            shared.delivery(number),
+        ));
     }
     while let Some(done) = under_way.join_next().await {
         done??;
@@ -328,8 +347,8 @@ async fn one_shots(shared: Arc<Shared>, rate: f64, until_ms: i64, seed: u64) -> 
 }
 
 /// Submits runs of some seconds. Every third one lasts longer and has a long lease, with either delivery.
-async fn long(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Result<()> {
-    let mut ticks = between(rate);
+async fn submit_long_runs(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Result<()> {
+    let mut ticks = interval_for_rate(rate);
     let mut under_way = JoinSet::new();
     for number in 0_u64.. {
         tokio::select! {
@@ -341,11 +360,15 @@ async fn long(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Result<()> {
             break;
         }
         let (key, hold, delivery) = if number.is_multiple_of(3) {
-            (format!("{LASTING_PREFIX}{number}"), LASTING, shared.delivery(number))
+            (
+                format!("{LONG_LEASE_PREFIX}{number}"),
+                LONG_LEASE_RUN_TIME,
+                shared.delivery(number),
+            )
         } else {
             (format!("long-{number}"), Duration::from_secs(4), Delivery::AtLeastOnce)
         };
-        under_way.spawn(shared.clone().one_shot(key, due_ms, hold, delivery));
+        under_way.spawn(shared.clone().submit_one_shot(key, due_ms, hold, delivery));
     }
     while let Some(done) = under_way.join_next().await {
         done??;
@@ -354,9 +377,9 @@ async fn long(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Result<()> {
 }
 
 /// Submits tasks that must exist at the end, in batches. Each task is acknowledged separately.
-async fn submits(shared: Arc<Shared>, rate: f64) -> Result<()> {
+async fn submit_future_tasks(shared: Arc<Shared>, rate: f64) -> Result<()> {
     const BATCH: u64 = 25;
-    let mut ticks = between(rate / BATCH as f64);
+    let mut ticks = interval_for_rate(rate / BATCH as f64);
     let mut under_way = JoinSet::new();
     for batch in 0_u64.. {
         tokio::select! {
@@ -378,7 +401,7 @@ async fn submits(shared: Arc<Shared>, rate: f64) -> Result<()> {
 
 async fn submit_batch(shared: Arc<Shared>, numbers: std::ops::Range<u64>) -> Result<()> {
     let asked_at_ms = shared.clock.now_ms();
-    let due_ms = asked_at_ms + FAR_MS;
+    let due_ms = asked_at_ms + FAR_FUTURE_MS;
     let mut keys = Vec::new();
     let mut submissions = Vec::new();
     for number in numbers {
@@ -393,23 +416,23 @@ async fn submit_batch(shared: Arc<Shared>, numbers: std::ops::Range<u64>) -> Res
         Err(error) => keys.iter().map(|_| Err(error.clone())).collect(),
     };
     for (key, result) in keys.into_iter().zip(results) {
-        let answer = shared.answer(&result);
-        let task = asked(
+        let answer = shared.classify_reply(&result);
+        let task = submitted_task(
             key,
             asked_at_ms,
             answer,
             Delivery::AtLeastOnce,
             Plan::Times(vec![due_ms]),
         );
-        shared.asked(TaskAsked { watched: false, ..task });
+        shared.record_task(SubmittedTask { watched: false, ..task });
     }
     Ok(())
 }
 
 /// Changes and reads tasks that other callers use at the same time, one call after the other.
-async fn calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Result<()> {
+async fn send_random_calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed ^ (u64::from(caller) << 32));
-    let far = shared.clock.now_ms() + FAR_MS;
+    let far = shared.clock.now_ms() + FAR_FUTURE_MS;
     for round in 0_u32.. {
         let key = format!("{CALLS_PREFIX}{round}");
         for number in 0..CALLS_PER_TASK {
@@ -417,9 +440,9 @@ async fn calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Result<()> {
                 return Ok(());
             }
             let request = format!("{caller}-{round}-{number}");
-            let call = draw(&mut rng, request, far, number == 0);
+            let call = random_call(&mut rng, request, far, number == 0);
             let called_at_us = shared.clock.now_us();
-            let reply = carry_out(&shared.client, &key, &call).await?;
+            let reply = execute_call(&shared.client, &key, &call).await?;
             let answered_at_us = (reply != Reply::Unknown).then(|| shared.clock.now_us());
             let operation = Operation {
                 key: key.clone(),
@@ -437,7 +460,7 @@ async fn calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Result<()> {
     Ok(())
 }
 
-fn draw(rng: &mut StdRng, request: String, far: i64, first: bool) -> Call {
+fn random_call(rng: &mut StdRng, request: String, far: i64, first: bool) -> Call {
     let at_ms = far + rng.random_range(0..3_600_000);
     match rng.random_range(0..10) {
         _ if first => Call::Submit {
@@ -463,7 +486,7 @@ fn draw(rng: &mut StdRng, request: String, far: i64, first: bool) -> Call {
     }
 }
 
-async fn carry_out(client: &Client, key: &str, call: &Call) -> Result<Reply> {
+async fn execute_call(client: &Client, key: &str, call: &Call) -> Result<Reply> {
     let task = TaskRef::Name {
         namespace: "default".to_owned(),
         name: key.to_owned(),
@@ -478,7 +501,7 @@ async fn carry_out(client: &Client, key: &str, call: &Call) -> Result<Reply> {
             spec.name = Some(key.to_owned());
             client.submit(tasks::submission(spec)?).await.map(|reply| reply.id)
         }
-        Call::Get => return Ok(found(client.task(&task).await)),
+        Call::Get => return Ok(reply_from_get(client.task(&task).await)),
         Call::Pause { note, .. } => client.pause(&task, None, note).await.map(|reply| reply.id),
         Call::Resume { .. } => client.resume(&task).await.map(|reply| reply.id),
         Call::Dequeue { .. } => client.dequeue(&task, false).await.map(|reply| reply.id),
@@ -495,14 +518,14 @@ async fn carry_out(client: &Client, key: &str, call: &Call) -> Result<Reply> {
     };
     Ok(match changed {
         Ok(id) => Reply::Done { id },
-        Err(error) => refused(&error),
+        Err(error) => reply_from_error(&error),
     })
 }
 
-fn found(reply: Result<v1::GetTaskReply, ClientError>) -> Reply {
+fn reply_from_get(reply: Result<v1::GetTaskReply, ClientError>) -> Reply {
     let task = match reply {
         Ok(reply) => reply.task.unwrap_or_default(),
-        Err(error) => return refused(&error),
+        Err(error) => return reply_from_error(&error),
     };
     let at_ms = task
         .spec
@@ -519,9 +542,9 @@ fn found(reply: Result<v1::GetTaskReply, ClientError>) -> Reply {
     }
 }
 
-fn refused(error: &ClientError) -> Reply {
+fn reply_from_error(error: &ClientError) -> Reply {
     let ClientError::Refused(failure) = error else {
-        return if is_unknown(error) {
+        return if is_outcome_unknown(error) {
             Reply::Unknown
         } else {
             Reply::NotDone

@@ -5,9 +5,9 @@ use super::net::{self, Network};
 use super::proxy::Proxies;
 use super::recorder::{Clock, Recorder};
 use super::shim::{Shim, Tools};
-use super::workload::{LASTING_PREFIX, Rates, Workload};
+use super::workload::{LONG_LEASE_PREFIX, Rates, Workload};
 use super::{read, watch};
-use crate::checker::{self, Bounds, FORMAT, Fault, FaultKind, History, Process};
+use crate::checker::{self, Bounds, FORMAT_VERSION, Fault, FaultKind, History, Process};
 use crate::{Cluster, Node, Plan, Site, eventually};
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
@@ -23,11 +23,11 @@ pub(super) const CLIENT_PORT: u16 = 7400;
 /// Peer port of every node.
 pub(super) const PEER_PORT: u16 = 7500;
 /// Longest wait for due runs to end after the load: a long lease, and a long run. The checker reports what did not end.
-const SETTLE_LIMIT: Duration = Duration::from_secs(70);
+const RUNS_END_TIMEOUT: Duration = Duration::from_secs(70);
 /// Longest time to read all pages of one node.
 const READ_LIMIT: Duration = Duration::from_secs(60);
 /// Time without faults at the end of the load, in which due runs must end.
-const QUIET: Duration = Duration::from_secs(12);
+const FAULT_FREE_PERIOD: Duration = Duration::from_secs(12);
 
 /// Settings of a scenario's cluster.
 #[derive(Clone, Copy, Debug)]
@@ -46,12 +46,12 @@ pub(super) struct Setting {
 
 impl Setting {
     /// Three nodes with default settings.
-    pub(super) const USUAL: Self = Self {
+    pub(super) const DEFAULT: Self = Self {
         nodes: 3,
         spares: 0,
         disks: false,
         proxies: false,
-        rates: Rates::USUAL,
+        rates: Rates::DEFAULT,
         arguments: &[],
     };
 }
@@ -66,7 +66,7 @@ pub(super) struct Death {
 
 /// Measurements of a scenario.
 #[derive(Debug, Default)]
-pub(super) struct Measured {
+pub(super) struct Measurements {
     /// Milliseconds without a leader, by fault.
     pub(super) leaderless_ms: BTreeMap<&'static str, Vec<u64>>,
     /// Milliseconds from the return of power until calls are answered.
@@ -91,7 +91,7 @@ pub(super) struct World {
     workload: Option<Workload>,
     pub(super) faults: Vec<Fault>,
     pub(super) deaths: Vec<checker::Death>,
-    pub(super) measured: Measured,
+    pub(super) measured: Measurements,
     pub(super) rng: StdRng,
     seed: u64,
     started_at_ms: i64,
@@ -114,13 +114,13 @@ impl World {
         for node in 0..setting.nodes + setting.spares {
             let address = net::address(node);
             let mut site = Site::new(format!("{address}:{CLIENT_PORT}"), format!("{address}:{PEER_PORT}"));
-            site.prefix = net::prefix(node);
+            site.prefix = net::nsenter_prefix(node);
             let shim = Shim::new(folder.join(format!("{}.shim", net::name(node))))?;
             site.environment = shim.environment(&tools.shim);
             shims.push(shim);
             if setting.disks {
                 let disk = Disk::new(&folder, &net::name(node))?;
-                site.data = Some(disk.data());
+                site.data = Some(disk.data_folder());
                 disks.push(disk);
             }
             sites.push(site);
@@ -131,10 +131,10 @@ impl World {
         }
         let spares = sites.split_off(setting.nodes);
         let proxies = match setting.proxies {
-            true => Some(Proxies::between(&network, setting.nodes, &[CLIENT_PORT, PEER_PORT]).await?),
+            true => Some(Proxies::start(&network, setting.nodes, &[CLIENT_PORT, PEER_PORT]).await?),
             false => None,
         };
-        cluster.describe(plan.at(sites))?;
+        cluster.add_initial_nodes(plan.with_sites(sites))?;
         for index in 0..setting.nodes {
             cluster.start(index)?;
         }
@@ -143,14 +143,14 @@ impl World {
             cluster.add_at(site, setting.arguments)?;
         }
         let clock = Clock::start();
-        let recorder = Arc::new(Recorder::at(folder.join("told"), clock)?);
+        let recorder = Arc::new(Recorder::bind(folder.join("told"), clock)?);
         let started_at_ms = clock.now_ms();
         let until_ms = started_at_ms + i64::try_from(length.as_millis())?;
         let load_ends = Instant::now() + length;
         let heard = (clock, recorder.clone(), &tools);
         let workload = Workload::start(&cluster, heard, setting.rates, until_ms, seed).await?;
         recorder
-            .further(20, Duration::from_secs(30))
+            .wait_for_more_starts(20, Duration::from_secs(30))
             .await
             .context("before any fault")?;
         Ok(Self {
@@ -164,7 +164,7 @@ impl World {
             workload: Some(workload),
             faults: Vec::new(),
             deaths: Vec::new(),
-            measured: Measured::default(),
+            measured: Measurements::default(),
             rng: StdRng::seed_from_u64(seed),
             seed,
             started_at_ms,
@@ -173,27 +173,27 @@ impl World {
     }
 
     /// Returns whether there is time for another fault.
-    pub(super) fn goes_on(&self) -> bool {
-        Instant::now() + QUIET < self.load_ends
+    pub(super) fn has_time_for_fault(&self) -> bool {
+        Instant::now() + FAULT_FREE_PERIOD < self.load_ends
     }
 
     /// Returns the number of submits acknowledged so far.
-    pub(super) fn accepted(&self) -> u64 {
-        self.workload.as_ref().map_or(0, Workload::accepted)
+    pub(super) fn accepted_count(&self) -> u64 {
+        self.workload.as_ref().map_or(0, Workload::accepted_count)
     }
 
     /// Returns the number of faults so far, for scenarios that alternate between faults.
-    pub(super) fn turn(&self) -> usize {
+    pub(super) fn fault_count(&self) -> usize {
         self.faults.len()
     }
 
     /// Returns a random number below `bound`.
-    pub(super) fn draw(&mut self, bound: u64) -> u64 {
+    pub(super) fn random_below(&mut self, bound: u64) -> u64 {
         self.rng.random_range(0..bound)
     }
 
     /// Waits for a random time.
-    pub(super) async fn pause(&mut self, from_ms: u64, to_ms: u64) {
+    pub(super) async fn sleep_random(&mut self, from_ms: u64, to_ms: u64) {
         let ms = self.rng.random_range(from_ms..to_ms);
         sleep(Duration::from_millis(ms)).await;
     }
@@ -202,18 +202,18 @@ impl World {
     ///
     /// # Errors
     /// Nothing runs.
-    pub(super) async fn works(&self) -> Result<()> {
+    pub(super) async fn wait_for_progress(&self) -> Result<()> {
         self.recorder
-            .further(20, Duration::from_secs(40))
+            .wait_for_more_starts(20, Duration::from_secs(40))
             .await
             .context("the cluster did not resume work")
     }
 
     /// Returns the running nodes except those in `but`.
-    pub(super) fn others(&self, but: &[usize]) -> Vec<&Node> {
+    pub(super) fn running_nodes_except(&self, but: &[usize]) -> Vec<&Node> {
         let nodes = self.cluster.nodes.iter().enumerate();
         nodes
-            .filter(|(index, node)| !but.contains(index) && node.runs())
+            .filter(|(index, node)| !but.contains(index) && node.is_running())
             .map(|(_, node)| node)
             .collect()
     }
@@ -222,8 +222,13 @@ impl World {
     ///
     /// # Errors
     /// No node becomes leader.
-    pub(super) async fn leaderless(&mut self, fault: &'static str, but: &[usize], since: Instant) -> Result<()> {
-        let (_, time) = watch::next_leader(&self.others(but), since).await?;
+    pub(super) async fn measure_leaderless_time(
+        &mut self,
+        fault: &'static str,
+        but: &[usize],
+        since: Instant,
+    ) -> Result<()> {
+        let (_, time) = watch::next_leader(&self.running_nodes_except(but), since).await?;
         let ms = u64::try_from(time.as_millis())?;
         self.measured.leaderless_ms.entry(fault).or_default().push(ms);
         Ok(())
@@ -233,7 +238,7 @@ impl World {
     ///
     /// # Errors
     /// A node does not run, or does not answer.
-    pub(super) async fn finish(&mut self, label: &str, intended: &[FaultKind]) -> Result<(History, Measured)> {
+    pub(super) async fn finish(&mut self, label: &str, intended: &[FaultKind]) -> Result<(History, Measurements)> {
         self.cluster.wait_until_ready().await?;
         let bounds = Bounds::default();
         tokio::time::sleep_until(self.load_ends).await;
@@ -249,7 +254,7 @@ impl World {
         sleep(Duration::from_millis(u64::try_from(settled.max(0))? + 500)).await;
         // Not an error here: the checker reports runs that did not end.
         let leader = self.cluster.leader().await?;
-        let ended = eventually("everything due has ended", SETTLE_LIMIT, async || {
+        let ended = eventually("everything due has ended", RUNS_END_TIMEOUT, async || {
             let status = self.cluster.nodes[leader].status().await?;
             ensure!(
                 status.ready + status.running == 0,
@@ -264,8 +269,8 @@ impl World {
         }
         let mut replicas = Vec::new();
         let mut nodes = Vec::new();
-        for node in self.cluster.nodes.iter_mut().filter(|node| node.runs()) {
-            node.still_runs()?;
+        for node in self.cluster.nodes.iter_mut().filter(|node| node.is_running()) {
+            node.check_alive()?;
             let node = &*node;
             // An election may interrupt the read on a busy machine.
             let read = eventually("the tables of a node", READ_LIMIT, async || {
@@ -274,11 +279,9 @@ impl World {
             replicas.push(read.await?);
             nodes.push(node.name.clone());
         }
-        self.measured
-            .wrongs
-            .extend(self.recorder.nonsense().into_iter().take(20));
+        self.measured.wrongs.extend(self.recorder.errors().into_iter().take(20));
         let history = History {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             label: label.to_owned(),
             seed: self.seed,
             bounds,
@@ -300,7 +303,7 @@ impl World {
     ///
     /// # Errors
     /// The logs cannot be copied.
-    pub(super) fn keep_logs(&self, folder: &Path, label: &str) -> Result<()> {
+    pub(super) fn save_logs(&self, folder: &Path, label: &str) -> Result<()> {
         for node in self.cluster.nodes.iter().filter(|node| node.log_path().exists()) {
             std::fs::copy(node.log_path(), folder.join(format!("{label}-{}.log", node.name)))?;
         }
@@ -310,13 +313,13 @@ impl World {
 
 /// Returns how long interrupted runs took to start again after their worker died, in milliseconds: first where the leader survived, then
 /// where it died too. Deaths followed by another fault are skipped, because a new leader renews all leases in full.
-pub(super) fn restarts(processes: &[Process], deaths: &[Death], faults: &[Fault]) -> (Vec<u64>, Vec<u64>) {
+pub(super) fn restart_delays(processes: &[Process], deaths: &[Death], faults: &[Fault]) -> (Vec<u64>, Vec<u64>) {
     /// The processes of a machine die within this time.
-    const KILLED_MS: i64 = 3000;
+    const KILL_WINDOW_MS: i64 = 3000;
     /// Longer than a lease and an election.
-    const ALONE_MS: i64 = 13_000;
+    const FAULT_FREE_WINDOW_MS: i64 = 13_000;
     let alone = |death: &&Death| {
-        let after = death.at_ms + 1..death.at_ms + ALONE_MS;
+        let after = death.at_ms + 1..death.at_ms + FAULT_FREE_WINDOW_MS;
         !faults.iter().any(|fault| after.contains(&fault.applied_at_ms))
     };
     let deaths: Vec<&Death> = deaths.iter().filter(alone).collect();
@@ -324,7 +327,7 @@ pub(super) fn restarts(processes: &[Process], deaths: &[Death], faults: &[Fault]
     // Those with long leases wait for longer.
     for process in processes
         .iter()
-        .filter(|process| !process.key.starts_with(LASTING_PREFIX))
+        .filter(|process| !process.key.starts_with(LONG_LEASE_PREFIX))
     {
         by_run.entry(&process.run).or_default().push(process);
     }
@@ -335,7 +338,7 @@ pub(super) fn restarts(processes: &[Process], deaths: &[Death], faults: &[Fault]
             let Some(ended) = pair[0].ended_at_ms.filter(|_| pair[0].exit_code.is_none()) else {
                 continue;
             };
-            let killed = |death: &&&Death| (death.at_ms..death.at_ms + KILLED_MS).contains(&ended);
+            let killed = |death: &&&Death| (death.at_ms..death.at_ms + KILL_WINDOW_MS).contains(&ended);
             let Some(death) = deaths.iter().find(killed) else {
                 continue;
             };

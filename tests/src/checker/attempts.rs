@@ -1,18 +1,18 @@
 //! Checks the attempts of one run: double starts, unflagged overlaps, false successes, and restarts after a loss.
 
-use super::case::{Case, Seen};
-use super::history::{Delivery, Process, RunFound};
-use super::report::{Class, Report};
+use super::case::{ObservedRun, TaskCase};
+use super::history::{Delivery, Process, StoredRun};
+use super::report::{Report, ViolationClass};
 use std::collections::BTreeMap;
 
-pub(super) fn check(case: &Case<'_>, report: &mut Report) {
+pub(super) fn check(case: &TaskCase<'_>, report: &mut Report) {
     for seen in &case.seen {
         report.figures.further_attempts += seen.processes.len().saturating_sub(1) as u64;
         match case.task.delivery {
-            Delivery::AtMostOnce => doubled(case, seen, report),
-            Delivery::AtLeastOnce => overlap(case, seen, report),
+            Delivery::AtMostOnce => check_double_start(case, seen, report),
+            Delivery::AtLeastOnce => check_overlap(case, seen, report),
         }
-        restarts(case, seen, report);
+        check_restarts(case, seen, report);
     }
     let processes: BTreeMap<&str, &[&Process]> = case
         .seen
@@ -23,19 +23,19 @@ pub(super) fn check(case: &Case<'_>, report: &mut Report) {
         report.figures.lost += u64::from(found.state == "LOST");
         if case.task.watched && found.state == "FINISHED" {
             let processes = processes.get(found.run.as_str()).copied().unwrap_or_default();
-            success(case, found, processes, report);
+            check_success(case, found, processes, report);
         }
     }
 }
 
-fn succeeded(case: &Case<'_>, process: &Process) -> bool {
+fn succeeded(case: &TaskCase<'_>, process: &Process) -> bool {
     process
         .exit_code
         .is_some_and(|code| case.task.success_codes.contains(&code))
 }
 
 /// An at-most-once run may start again only after an attempt that is known to have failed, and only if its policy allows more tries.
-fn doubled(case: &Case<'_>, seen: &Seen<'_>, report: &mut Report) {
+fn check_double_start(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Report) {
     for pair in seen.processes.windows(2) {
         let (first, second) = (pair[0], pair[1]);
         let failed = first.exit_code.is_some() && !succeeded(case, first);
@@ -52,18 +52,18 @@ fn doubled(case: &Case<'_>, seen: &Seen<'_>, report: &mut Report) {
                 first.ended_at_ms,
                 first.exit_code
             );
-            report.add_violation(Class::Doubled, seen.run, detail);
+            report.add_violation(ViolationClass::Doubled, seen.run, detail);
         }
     }
 }
 
 /// Overlapping attempts must be flagged.
-fn overlap(case: &Case<'_>, seen: &Seen<'_>, report: &mut Report) {
+fn check_overlap(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Report) {
     let flagged = seen.found.is_some_and(|found| found.stale_reports > 0);
     let mut longest: Option<&Process> = None;
     for process in &seen.processes {
         if let Some(before) = longest
-            && ends(before).saturating_sub(case.history.bounds.overlap_ms_max) > process.started_at_ms
+            && end_time_ms(before).saturating_sub(case.history.bounds.overlap_ms_max) > process.started_at_ms
         {
             if flagged {
                 report.figures.flagged_overlaps += 1;
@@ -72,21 +72,21 @@ fn overlap(case: &Case<'_>, seen: &Seen<'_>, report: &mut Report) {
                     "{} from {} to {:?} and {} from {}",
                     before.token, before.started_at_ms, before.ended_at_ms, process.token, process.started_at_ms
                 );
-                report.add_violation(Class::UnflaggedOverlap, seen.run, detail);
+                report.add_violation(ViolationClass::UnflaggedOverlap, seen.run, detail);
             }
         }
-        if longest.is_none_or(|before| ends(before) < ends(process)) {
+        if longest.is_none_or(|before| end_time_ms(before) < end_time_ms(process)) {
             longest = Some(process);
         }
     }
 }
 
-fn ends(process: &Process) -> i64 {
+fn end_time_ms(process: &Process) -> i64 {
     process.ended_at_ms.unwrap_or(i64::MAX)
 }
 
 /// A FINISHED run needs a successful process: the one with the run's success token, if the run has one.
-fn success(case: &Case<'_>, found: &RunFound, processes: &[&Process], report: &mut Report) {
+fn check_success(case: &TaskCase<'_>, found: &StoredRun, processes: &[&Process], report: &mut Report) {
     let succeeded_once = processes.iter().any(|process| {
         succeeded(case, process) && found.success_token.as_ref().is_none_or(|token| *token == process.token)
     });
@@ -97,33 +97,38 @@ fn success(case: &Case<'_>, found: &RunFound, processes: &[&Process], report: &m
             .collect();
         let by = found.success_token.as_deref().unwrap_or("unknown");
         let detail = format!("FINISHED by {by}, but its processes ended with: [{}]", ended.join(", "));
-        report.add_violation(Class::FalseSuccess, &found.run, detail);
+        report.add_violation(ViolationClass::FalseSuccess, &found.run, detail);
     }
 }
 
 /// If a process ends without completing its run, the next attempt must start in time.
-fn restarts(case: &Case<'_>, seen: &Seen<'_>, report: &mut Report) {
+fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Report) {
     // A dead worker is given up when the lease expires. The shortest one takes about as long as recovery after a heal.
     let bound = case.history.bounds.heal_ms_max.max(case.history.bounds.start_ms_max);
     let longer = case.task.lease_ms.saturating_sub(10_000).max(0);
     let by = |ended: i64| {
         let paused = ended.saturating_add(case.task.retry_delay_ms_max);
-        let since = paused.max(case.timeline.lease_extended(ended, bound, longer));
+        let since = paused.max(case.timeline.short_lease_start_ms(ended, bound, longer));
         case.timeline.deadline_within(since, bound)
     };
     let mut over = i64::MIN;
     for pair in seen.processes.windows(2) {
-        over = over.max(ends(pair[0]));
+        over = over.max(end_time_ms(pair[0]));
         let deadline = by(over);
         if pair[1].started_at_ms > deadline.at_ms {
             let detail = format!(
                 "no attempt ran since {over}; the next was expected by {} and started at {}",
                 deadline.at_ms, pair[1].started_at_ms
             );
-            report.add_violation(Class::Stuck, seen.run, detail);
+            report.add_violation(ViolationClass::Stuck, seen.run, detail);
         }
     }
-    over = seen.processes.iter().map(|process| ends(process)).max().unwrap_or(over);
+    over = seen
+        .processes
+        .iter()
+        .map(|process| end_time_ms(process))
+        .max()
+        .unwrap_or(over);
     let Some(found) = seen.found else { return };
     let open = match found.state.as_str() {
         "PENDING" => !found.waits,
@@ -136,12 +141,12 @@ fn restarts(case: &Case<'_>, seen: &Seen<'_>, report: &mut Report) {
             "no attempt runs since {over}; it is {} at {}, expected to be running or terminal by {}",
             found.state, case.read_at_ms, deadline.at_ms
         );
-        report.add_violation(Class::Stuck, seen.run, detail);
+        report.add_violation(ViolationClass::Stuck, seen.run, detail);
     }
 }
 
 /// An attempt token is started only once, over all runs.
-pub(super) fn tokens(case: &Case<'_>, report: &mut Report) {
+pub(super) fn check_unique_tokens(case: &TaskCase<'_>, report: &mut Report) {
     let mut processes: Vec<&Process> = case
         .seen
         .iter()
@@ -154,7 +159,7 @@ pub(super) fn tokens(case: &Case<'_>, report: &mut Report) {
                 "token {} started at {} and at {}",
                 pair[0].token, pair[0].started_at_ms, pair[1].started_at_ms
             );
-            report.add_violation(Class::Doubled, &pair[0].run, detail);
+            report.add_violation(ViolationClass::Doubled, &pair[0].run, detail);
         }
     }
 }

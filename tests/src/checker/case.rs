@@ -1,21 +1,21 @@
 //! Everything known about one task.
 
-use super::history::{History, Process, RunFound, TaskAsked, TaskFound};
+use super::history::{History, Process, StoredRun, StoredTask, SubmittedTask};
 use super::timeline::Timeline;
 use std::collections::BTreeMap;
 
 /// A run, as seen by the recorder.
 #[derive(Debug)]
-pub(super) struct Seen<'a> {
+pub(super) struct ObservedRun<'a> {
     /// `task:number`.
     pub(super) run: &'a str,
     /// Sorted by start; never empty.
     pub(super) processes: Vec<&'a Process>,
     /// The run in the checked replica.
-    pub(super) found: Option<&'a RunFound>,
+    pub(super) found: Option<&'a StoredRun>,
 }
 
-impl Seen<'_> {
+impl ObservedRun<'_> {
     /// Returns the start of the first process.
     pub(super) fn started_at_ms(&self) -> i64 {
         self.processes.first().map_or(i64::MAX, |process| process.started_at_ms)
@@ -23,21 +23,21 @@ impl Seen<'_> {
 }
 
 /// A task, its processes, and its record in a replica.
-pub(super) struct Case<'a> {
-    pub(super) task: &'a TaskAsked,
+pub(super) struct TaskCase<'a> {
+    pub(super) task: &'a SubmittedTask,
     pub(super) history: &'a History,
     pub(super) timeline: &'a Timeline,
     /// Sorted by first start.
-    pub(super) seen: Vec<Seen<'a>>,
+    pub(super) seen: Vec<ObservedRun<'a>>,
     /// The task in the checked replica. If several have this key, the accepted one.
-    pub(super) found: Option<&'a TaskFound>,
+    pub(super) found: Option<&'a StoredTask>,
     /// Time at which that replica was read.
     pub(super) read_at_ms: i64,
 }
 
-impl<'a> Case<'a> {
+impl<'a> TaskCase<'a> {
     /// Returns the runs in the checked replica.
-    pub(super) fn runs(&self) -> &'a [RunFound] {
+    pub(super) fn runs(&self) -> &'a [StoredRun] {
         self.found.map_or(&[], |found| &found.runs)
     }
 }
@@ -45,7 +45,7 @@ impl<'a> Case<'a> {
 /// Returns a case for each task, and the processes that belong to no task.
 ///
 /// The first replica is checked; the others are compared with it.
-pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<Case<'a>>, Vec<&'a Process>) {
+pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<TaskCase<'a>>, Vec<&'a Process>) {
     let mut by_key: BTreeMap<&str, BTreeMap<&str, Vec<&Process>>> = BTreeMap::new();
     for process in &history.processes {
         by_key
@@ -59,9 +59,9 @@ pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<Ca
     let accepted: BTreeMap<&str, u64> = history
         .tasks
         .iter()
-        .filter_map(|task| Some((task.key.as_str(), super::accepted(&task.answer)?.0)))
+        .filter_map(|task| Some((task.key.as_str(), super::accepted_id_and_time(&task.answer)?.0)))
         .collect();
-    let mut found: BTreeMap<&str, &TaskFound> = BTreeMap::new();
+    let mut found: BTreeMap<&str, &StoredTask> = BTreeMap::new();
     for task in replica.iter().flat_map(|replica| &replica.tasks) {
         // Two tasks with one key are reported elsewhere. Here, check the accepted one.
         if !found.contains_key(task.key.as_str()) || accepted.get(task.key.as_str()) == Some(&task.id) {
@@ -73,19 +73,19 @@ pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<Ca
         .iter()
         .map(|task| {
             let found = found.get(task.key.as_str()).copied();
-            let runs: BTreeMap<&str, &RunFound> = found
+            let runs: BTreeMap<&str, &StoredRun> = found
                 .iter()
                 .flat_map(|task| &task.runs)
                 .map(|run| (run.run.as_str(), run))
                 .collect();
-            let mut seen: Vec<Seen<'_>> = by_key
+            let mut seen: Vec<ObservedRun<'_>> = by_key
                 .remove(task.key.as_str())
                 .unwrap_or_default()
                 .into_iter()
-                .map(|(run, processes)| together(run, processes, &runs))
+                .map(|(run, processes)| observed_run(run, processes, &runs))
                 .collect();
-            seen.sort_by_key(Seen::started_at_ms);
-            Case {
+            seen.sort_by_key(ObservedRun::started_at_ms);
+            TaskCase {
                 task,
                 history,
                 timeline,
@@ -99,8 +99,12 @@ pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<Ca
     (cases, orphans)
 }
 
-fn together<'a>(run: &'a str, mut processes: Vec<&'a Process>, found: &BTreeMap<&'a str, &'a RunFound>) -> Seen<'a> {
+fn observed_run<'a>(
+    run: &'a str,
+    mut processes: Vec<&'a Process>,
+    found: &BTreeMap<&'a str, &'a StoredRun>,
+) -> ObservedRun<'a> {
     processes.sort_by_key(|process| (process.started_at_ms, process.attempt));
     let found = found.get(run).copied();
-    Seen { run, processes, found }
+    ObservedRun { run, processes, found }
 }

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Format version of a saved history. Other versions are rejected.
-pub const FORMAT: u32 = 2;
+pub const FORMAT_VERSION: u32 = 2;
 
 /// A test run of a cluster under load and faults.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct History {
-    /// [`FORMAT`].
+    /// [`FORMAT_VERSION`].
     pub format: u32,
     /// Name of the scenario, for display.
     pub label: String,
@@ -29,7 +29,7 @@ pub struct History {
     /// Nodes whose tables must have been read.
     pub nodes: Vec<String>,
     /// Submitted tasks, including rejected ones: those must not run.
-    pub tasks: Vec<TaskAsked>,
+    pub tasks: Vec<SubmittedTask>,
     /// Processes seen by the recorder, in any order.
     pub processes: Vec<Process>,
     /// Fault kinds that the scenario must inject. If one is missing from [`History::faults`], the history is rejected.
@@ -73,7 +73,7 @@ impl Default for Bounds {
 /// A submitted task.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TaskAsked {
+pub struct SubmittedTask {
     /// Unique key, passed to each of its processes. Joins processes, tasks and replicas. The task's name serves well.
     pub key: String,
     /// Time before the first call was sent.
@@ -104,10 +104,10 @@ pub struct TaskAsked {
     pub retry_delay_ms_max: i64,
     /// A call that dequeued the task. Later occurrences need not run, and live runs may end in any way.
     #[serde(default)]
-    pub dequeued: Option<Asked>,
+    pub dequeued: Option<RecordedCall>,
     /// Calls that triggered the task. Each creates one run.
     #[serde(default)]
-    pub triggers: Vec<Asked>,
+    pub triggers: Vec<RecordedCall>,
 }
 
 fn yes() -> bool {
@@ -125,7 +125,7 @@ fn one() -> u32 {
 /// A call and its answer.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Asked {
+pub struct RecordedCall {
     /// Time before the call was sent.
     pub at_ms: i64,
     /// Final answer.
@@ -167,7 +167,7 @@ pub enum Delivery {
 #[serde(rename_all = "snake_case")]
 pub enum Plan {
     /// At these times, ascending. A time that had passed when the task was accepted counts from then. For a task due at once, use
-    /// [`TaskAsked::asked_at_ms`].
+    /// [`SubmittedTask::asked_at_ms`].
     Times(Vec<i64>),
     /// Every `every_ms` from `first_ms` to `last_ms`.
     Every {
@@ -189,7 +189,7 @@ pub enum Plan {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Process {
-    /// [`TaskAsked::key`], as passed to the process.
+    /// [`SubmittedTask::key`], as passed to the process.
     pub key: String,
     /// `task:number`.
     pub run: String,
@@ -316,7 +316,7 @@ pub enum EvidenceKind {
 
 impl FaultKind {
     /// Returns the evidence for this kind of fault; one of these is enough.
-    pub fn proofs(self) -> &'static [EvidenceKind] {
+    pub fn evidence_kinds(self) -> &'static [EvidenceKind] {
         use EvidenceKind as E;
         match self {
             FaultKind::Kill | FaultKind::KillWorker => &[E::ProcessEnded],
@@ -355,21 +355,21 @@ pub struct Replica {
     #[serde(default)]
     pub state_hash: Option<String>,
     /// All tasks, in any order.
-    pub tasks: Vec<TaskFound>,
+    pub tasks: Vec<StoredTask>,
 }
 
 /// A task, as stored by a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TaskFound {
-    /// [`TaskAsked::key`], from the task's name or command line.
+pub struct StoredTask {
+    /// [`SubmittedTask::key`], from the task's name or command line.
     pub key: String,
     /// Task id.
     pub id: u64,
     /// State, as named by the API (`QUEUED` and so on).
     pub state: String,
     /// Stored runs, in any order. Retention must keep all runs that are checked.
-    pub runs: Vec<RunFound>,
+    pub runs: Vec<StoredRun>,
     /// Occurrences that the ledger reports as missed or skipped, as ranges from first to last.
     #[serde(default)]
     pub ledger: Vec<(i64, i64)>,
@@ -378,7 +378,7 @@ pub struct TaskFound {
 /// A run, as stored by a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RunFound {
+pub struct StoredRun {
     /// `task:number`.
     pub run: String,
     /// State, as named by the API: `PENDING`, `ASSIGNED`, `RUNNING`, `LOST`, `FINISHED`, `FAILED`, `TERMINATED`.

@@ -6,7 +6,7 @@
 //! harness along.
 
 use super::history::{Call, History, Operation, Reply};
-use super::report::{Class, Report};
+use super::report::{Report, ViolationClass};
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 
@@ -16,7 +16,7 @@ const CONFIGURATIONS_MAX: usize = 2_000_000;
 
 /// Result of the search for one task.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Order {
+pub(super) enum SearchResult {
     /// An order exists.
     Found,
     /// No order exists. Holds the length of the longest partial order, and the first call that does not fit.
@@ -33,13 +33,13 @@ pub(super) fn check(history: &History, report: &mut Report) {
     for (key, operations) in by_key {
         report.figures.operations += operations.len() as u64;
         let calls = operations.len();
-        match order(operations) {
-            Order::Found => {}
-            Order::None { ordered, stuck } => {
+        match find_order(operations) {
+            SearchResult::Found => {}
+            SearchResult::None { ordered, stuck } => {
                 let detail = format!("{calls} calls, at most {ordered} can be put in an order; then there is {stuck}");
-                report.add_violation(Class::NotLinearizable, key, detail);
+                report.add_violation(ViolationClass::NotLinearizable, key, detail);
             }
-            Order::Undecided => {
+            SearchResult::Undecided => {
                 report.figures.operations_undecided += 1;
                 report.reject(format!(
                     "{key}: no order found among {calls} calls within {CONFIGURATIONS_MAX} steps"
@@ -70,7 +70,7 @@ struct Record {
 
 impl Record {
     /// Returns whether this record can have that id, and assigns it if none was known.
-    fn is(&mut self, id: u64, id_max: &mut u64) -> bool {
+    fn match_id(&mut self, id: u64, id_max: &mut u64) -> bool {
         match self.id {
             Some(known) => known == id,
             None if id > *id_max => {
@@ -84,8 +84,8 @@ impl Record {
 }
 
 /// Applies a call and returns whether the answer is possible. An unknown answer always is.
-fn take(copy: &mut Register, call: &Call, reply: &Reply, repeated: &HashSet<&str>) -> bool {
-    if let Some(request) = request(call)
+fn apply_with_deduplication(copy: &mut Register, call: &Call, reply: &Reply, repeated: &HashSet<&str>) -> bool {
+    if let Some(request) = request_key(call)
         && let Some(answer) = copy.remembered.get_mut(request)
     {
         return match (reply, &answer) {
@@ -95,17 +95,17 @@ fn take(copy: &mut Register, call: &Call, reply: &Reply, repeated: &HashSet<&str
                 *answer = Some(*id);
                 // The record that this call created, if it still exists.
                 match &mut copy.task {
-                    Some(record) if record.id.is_none() => record.is(*id, &mut copy.id_max),
+                    Some(record) if record.id.is_none() => record.match_id(*id, &mut copy.id_max),
                     _ => true,
                 }
             }
             _ => false,
         };
     }
-    let agreed = carry_out(copy, call, reply);
+    let agreed = apply_call(copy, call, reply);
     if let Some(done) = agreed
         && done
-        && let Some(request) = request(call).filter(|request| repeated.contains(request))
+        && let Some(request) = request_key(call).filter(|request| repeated.contains(request))
     {
         let id = match reply {
             Reply::Done { id } => Some(*id),
@@ -116,7 +116,7 @@ fn take(copy: &mut Register, call: &Call, reply: &Reply, repeated: &HashSet<&str
     agreed.is_some()
 }
 
-fn request(call: &Call) -> Option<&str> {
+fn request_key(call: &Call) -> Option<&str> {
     match call {
         Call::Get => None,
         Call::Submit { request, .. }
@@ -128,7 +128,7 @@ fn request(call: &Call) -> Option<&str> {
 }
 
 /// Returns `None` if the answer is impossible, else whether the call changed anything.
-fn carry_out(copy: &mut Register, call: &Call, reply: &Reply) -> Option<bool> {
+fn apply_call(copy: &mut Register, call: &Call, reply: &Reply) -> Option<bool> {
     let Register { task, id_max, .. } = copy;
     match call {
         Call::Submit { at_ms, .. } => submit(task, id_max, *at_ms, reply),
@@ -143,7 +143,7 @@ fn carry_out(copy: &mut Register, call: &Call, reply: &Reply) -> Option<bool> {
 fn submit(task: &mut Option<Record>, id_max: &mut u64, at_ms: Option<i64>, reply: &Reply) -> Option<bool> {
     if let Some(record) = task {
         return match reply {
-            Reply::NameTaken { by } => record.is(*by, id_max).then_some(false),
+            Reply::NameTaken { by } => record.match_id(*by, id_max).then_some(false),
             Reply::Unknown => Some(false),
             _ => None,
         };
@@ -180,7 +180,7 @@ fn get(task: &mut Option<Record>, id_max: &mut u64, reply: &Reply) -> bool {
             record.generation == *generation
                 && record.paused.as_deref() == paused.as_deref()
                 && record.at_ms == *at_ms
-                && record.is(*id, id_max)
+                && record.match_id(*id, id_max)
         }
         _ => false,
     }
@@ -203,7 +203,7 @@ fn change(task: &mut Option<Record>, id_max: &mut u64, call: &Call, reply: &Repl
         return (*reply == refused || *reply == Reply::Unknown).then_some(false);
     }
     match reply {
-        Reply::Done { id } if !record.is(*id, id_max) => return None,
+        Reply::Done { id } if !record.match_id(*id, id_max) => return None,
         Reply::Done { .. } | Reply::Unknown => {}
         // The leader computes these from the task it read. If another change comes between, nothing is done.
         Reply::Conflict { .. } if matches!(call, Call::Resume { .. } | Call::Move { generation: None, .. }) => {
@@ -224,14 +224,14 @@ fn change(task: &mut Option<Record>, id_max: &mut u64, call: &Call, reply: &Repl
 
 /// Set of the calls that are in the order so far.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct Taken(Vec<u64>);
+struct CallSet(Vec<u64>);
 
-impl Taken {
-    fn none(len: usize) -> Self {
+impl CallSet {
+    fn empty(len: usize) -> Self {
         Self(vec![0; len.div_ceil(64)])
     }
 
-    fn has(&self, index: usize) -> bool {
+    fn contains(&self, index: usize) -> bool {
         self.0[index / 64] & (1 << (index % 64)) != 0
     }
 
@@ -243,14 +243,14 @@ impl Taken {
 }
 
 /// Searches for an order of the calls on one task.
-pub(super) fn order(mut calls: Vec<&Operation>) -> Order {
+pub(super) fn find_order(mut calls: Vec<&Operation>) -> SearchResult {
     // Skip calls that had no effect, and reads without an answer.
     calls.retain(|op| op.reply != Reply::NotDone && !(op.reply == Reply::Unknown && op.call == Call::Get));
     calls.sort_by_key(|op| op.called_at_us);
     let mut keys = HashSet::new();
     let repeated: HashSet<&str> = calls
         .iter()
-        .filter_map(|op| request(&op.call))
+        .filter_map(|op| request_key(&op.call))
         .filter(|request| !keys.insert(*request))
         .collect();
     let answered = |op: &Operation| match op.reply {
@@ -258,20 +258,20 @@ pub(super) fn order(mut calls: Vec<&Operation>) -> Order {
         _ => op.answered_at_us.unwrap_or(i64::MAX),
     };
     let wanted = calls.iter().filter(|op| op.reply != Reply::Unknown).count();
-    let mut refuted: HashSet<(Taken, Register)> = HashSet::new();
+    let mut refuted: HashSet<(CallSet, Register)> = HashSet::new();
     // Configurations to continue from: the calls taken, the state after them, the number of answered calls among them, and the first call
     // not taken.
-    let mut open = vec![(Taken::none(calls.len()), Register::default(), 0, 0)];
+    let mut open = vec![(CallSet::empty(calls.len()), Register::default(), 0, 0)];
     let mut best = (0, String::from("nothing"));
     while let Some((taken, copy, ordered, first)) = open.pop() {
         if ordered == wanted {
-            return Order::Found;
+            return SearchResult::Found;
         }
         if refuted.len() >= CONFIGURATIONS_MAX {
-            return Order::Undecided;
+            return SearchResult::Undecided;
         }
         let first = (first..calls.len())
-            .find(|index| !taken.has(*index))
+            .find(|index| !taken.contains(*index))
             .unwrap_or(calls.len());
         // Every call sent before the earliest outstanding answer may be next.
         let mut until = i64::MAX;
@@ -280,7 +280,7 @@ pub(super) fn order(mut calls: Vec<&Operation>) -> Order {
             if op.called_at_us > until {
                 break;
             }
-            if !taken.has(index) {
+            if !taken.contains(index) {
                 until = until.min(answered(op));
                 next.push(index);
             }
@@ -294,7 +294,7 @@ pub(super) fn order(mut calls: Vec<&Operation>) -> Order {
         for index in next.into_iter().rev() {
             let op = calls[index];
             let mut after = copy.clone();
-            if op.called_at_us > until || !take(&mut after, &op.call, &op.reply, &repeated) {
+            if op.called_at_us > until || !apply_with_deduplication(&mut after, &op.call, &op.reply, &repeated) {
                 continue;
             }
             let unknown = op.reply == Reply::Unknown;
@@ -308,7 +308,7 @@ pub(super) fn order(mut calls: Vec<&Operation>) -> Order {
             }
         }
     }
-    Order::None {
+    SearchResult::None {
         ordered: best.0,
         stuck: best.1,
     }

@@ -25,10 +25,10 @@ mod timeline;
 mod validity;
 
 pub use history::{
-    Answer, Asked, Bounds, Call, Death, Delivery, Evidence, EvidenceKind, FORMAT, Fault, FaultKind, History, Operation,
-    Plan, Process, Replica, Reply, RunFound, TaskAsked, TaskFound,
+    Answer, Bounds, Call, Death, Delivery, Evidence, EvidenceKind, FORMAT_VERSION, Fault, FaultKind, History,
+    Operation, Plan, Process, RecordedCall, Replica, Reply, StoredRun, StoredTask, SubmittedTask,
 };
-pub use report::{Class, Figures, Report, Verdict, Violation};
+pub use report::{Figures, Report, Verdict, Violation, ViolationClass};
 
 use timeline::Timeline;
 
@@ -52,7 +52,7 @@ pub fn check(history: &History) -> Report {
     for case in &cases {
         starts::check(case, &mut report);
         attempts::check(case, &mut report);
-        attempts::tokens(case, &mut report);
+        attempts::check_unique_tokens(case, &mut report);
         kills::check(case, &mut report);
     }
     for process in orphans {
@@ -60,7 +60,7 @@ pub fn check(history: &History) -> Report {
             "started at {} for {:?}, which was never submitted",
             process.started_at_ms, process.key
         );
-        report.add_violation(Class::Orphan, &process.run, detail);
+        report.add_violation(ViolationClass::Orphan, &process.run, detail);
     }
     replicas::check(history, &mut report);
     linear::check(history, &mut report);
@@ -68,7 +68,7 @@ pub fn check(history: &History) -> Report {
 }
 
 /// Returns the task's id and the time of the reply, if it was accepted.
-fn accepted(answer: &Answer) -> Option<(u64, i64)> {
+fn accepted_id_and_time(answer: &Answer) -> Option<(u64, i64)> {
     match answer {
         Answer::Accepted { task, at_ms } => Some((*task, *at_ms)),
         Answer::Refused { .. } | Answer::Unknown => None,

@@ -7,7 +7,7 @@ use std::fmt;
 /// Kinds of violations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Class {
+pub enum ViolationClass {
     /// An occurrence did not run, or started after its deadline without a fault to excuse it.
     Missed,
     /// A run started before its occurrence was due.
@@ -32,37 +32,37 @@ pub enum Class {
     NeedlessKill,
 }
 
-impl Class {
+impl ViolationClass {
     /// All kinds.
-    pub const ALL: [Class; 11] = [
-        Class::Missed,
-        Class::Early,
-        Class::Orphan,
-        Class::Doubled,
-        Class::UnflaggedOverlap,
-        Class::FalseSuccess,
-        Class::LostAcknowledgement,
-        Class::Stuck,
-        Class::ReplicasDiffer,
-        Class::NotLinearizable,
-        Class::NeedlessKill,
+    pub const ALL: [ViolationClass; 11] = [
+        ViolationClass::Missed,
+        ViolationClass::Early,
+        ViolationClass::Orphan,
+        ViolationClass::Doubled,
+        ViolationClass::UnflaggedOverlap,
+        ViolationClass::FalseSuccess,
+        ViolationClass::LostAcknowledgement,
+        ViolationClass::Stuck,
+        ViolationClass::ReplicasDiffer,
+        ViolationClass::NotLinearizable,
+        ViolationClass::NeedlessKill,
     ];
 }
 
-impl fmt::Display for Class {
+impl fmt::Display for ViolationClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Class::Missed => "missed",
-            Class::Early => "early",
-            Class::Orphan => "orphan",
-            Class::Doubled => "doubled",
-            Class::UnflaggedOverlap => "unflagged overlap",
-            Class::FalseSuccess => "false success",
-            Class::LostAcknowledgement => "lost acknowledgement",
-            Class::Stuck => "stuck after heal",
-            Class::ReplicasDiffer => "replicas differ",
-            Class::NotLinearizable => "not linearizable",
-            Class::NeedlessKill => "needless kill",
+            ViolationClass::Missed => "missed",
+            ViolationClass::Early => "early",
+            ViolationClass::Orphan => "orphan",
+            ViolationClass::Doubled => "doubled",
+            ViolationClass::UnflaggedOverlap => "unflagged overlap",
+            ViolationClass::FalseSuccess => "false success",
+            ViolationClass::LostAcknowledgement => "lost acknowledgement",
+            ViolationClass::Stuck => "stuck after heal",
+            ViolationClass::ReplicasDiffer => "replicas differ",
+            ViolationClass::NotLinearizable => "not linearizable",
+            ViolationClass::NeedlessKill => "needless kill",
         })
     }
 }
@@ -71,7 +71,7 @@ impl fmt::Display for Class {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Violation {
     /// What.
-    pub class: Class,
+    pub class: ViolationClass,
     /// Task, run or node.
     pub subject: String,
     /// Observed and expected behaviour, with times.
@@ -177,15 +177,20 @@ impl Report {
     }
 
     /// Returns the number of violations of each kind, including zeros.
-    pub fn by_class(&self) -> BTreeMap<Class, u64> {
-        let mut counts: BTreeMap<Class, u64> = Class::ALL.iter().map(|class| (*class, 0)).collect();
+    pub fn by_class(&self) -> BTreeMap<ViolationClass, u64> {
+        let mut counts: BTreeMap<ViolationClass, u64> = ViolationClass::ALL.iter().map(|class| (*class, 0)).collect();
         for violation in &self.violations {
             *counts.entry(violation.class).or_default() += 1;
         }
         counts
     }
 
-    pub(super) fn add_violation(&mut self, class: Class, subject: impl Into<String>, detail: impl Into<String>) {
+    pub(super) fn add_violation(
+        &mut self,
+        class: ViolationClass,
+        subject: impl Into<String>,
+        detail: impl Into<String>,
+    ) {
         self.violations.push(Violation {
             class,
             subject: subject.into(),
@@ -205,12 +210,12 @@ impl fmt::Display for Report {
             writeln!(f, "rejected: {why}")?;
         }
         // Show only the first ones: in a broken cluster, they are all alike.
-        const SHOWN: usize = 50;
-        for violation in self.violations.iter().take(SHOWN) {
+        const PRINTED_VIOLATIONS_MAX: usize = 50;
+        for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
             writeln!(f, "{violation}")?;
         }
-        if self.violations.len() > SHOWN {
-            writeln!(f, "and {} more", self.violations.len() - SHOWN)?;
+        if self.violations.len() > PRINTED_VIOLATIONS_MAX {
+            writeln!(f, "and {} more", self.violations.len() - PRINTED_VIOLATIONS_MAX)?;
         }
         for (class, count) in self.by_class() {
             writeln!(f, "{count:>8}  {class}")?;

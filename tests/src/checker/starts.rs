@@ -1,16 +1,16 @@
 //! Checks that every occurrence started once and in time, and that nothing else ran.
 
-use super::case::{Case, Seen};
-use super::history::{Answer, Delivery, RunFound};
-use super::report::{Class, Report};
-use super::sweep::{Fit, Swept, sweep};
+use super::case::{ObservedRun, TaskCase};
+use super::history::{Answer, Delivery, StoredRun};
+use super::report::{Report, ViolationClass};
+use super::sweep::{Fit, SweepResult, sweep};
 use super::targets::{self, Target};
 use super::timeline::Deadline;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) fn check(case: &Case<'_>, report: &mut Report) {
+pub(super) fn check(case: &TaskCase<'_>, report: &mut Report) {
     let ledger = case.found.map_or(&[][..], |found| &found.ledger);
-    let targets = targets::of(case.task, case.history, case.timeline, ledger);
+    let targets = targets::task_targets(case.task, case.history, case.timeline, ledger);
     let musts = targets.iter().filter(|target| target.must).count() as u64;
     report.figures.occurrences += musts;
     if case.task.delivery == Delivery::AtMostOnce {
@@ -23,34 +23,34 @@ pub(super) fn check(case: &Case<'_>, report: &mut Report) {
                 .any(|target| !target.manual && target.must && (*first..=*last).contains(&target.due_ms))
             {
                 let detail = format!("the ledger reports {first} to {last} as not run, which the task does not allow");
-                report.add_violation(Class::Missed, &case.task.key, detail);
+                report.add_violation(ViolationClass::Missed, &case.task.key, detail);
             }
         }
     }
     if case.task.watched || matches!(case.task.answer, Answer::Refused { .. }) {
-        watched(case, targets, report);
+        check_by_processes(case, targets, report);
     } else {
-        unwatched(case, targets, report);
+        check_by_stored_runs(case, targets, report);
     }
 }
 
-fn watched(case: &Case<'_>, targets: Vec<Target>, report: &mut Report) {
+fn check_by_processes(case: &TaskCase<'_>, targets: Vec<Target>, report: &mut Report) {
     let early = case.history.bounds.early_ms_max;
     let mut twice = BTreeSet::new();
     let mut due_times = BTreeSet::new();
-    let mut runs: Vec<&Seen<'_>> = Vec::new();
+    let mut runs: Vec<&ObservedRun<'_>> = Vec::new();
     for seen in &case.seen {
         let first = seen.processes[0];
         if first.started_at_ms < first.scheduled_at_ms.saturating_sub(early) {
             let detail = format!("started at {} for {}", first.started_at_ms, first.scheduled_at_ms);
-            report.add_violation(Class::Early, seen.run, detail);
+            report.add_violation(ViolationClass::Early, seen.run, detail);
         }
         let manual = seen.found.is_some_and(|found| found.manual);
         // Two runs of one occurrence. The recorder cannot confuse them, since each process was passed the name of its run.
         if !manual && !due_times.insert(first.scheduled_at_ms) && twice.insert(seen.run) {
             let class = match case.task.delivery {
-                Delivery::AtMostOnce => Class::Doubled,
-                Delivery::AtLeastOnce => Class::Orphan,
+                Delivery::AtMostOnce => ViolationClass::Doubled,
+                Delivery::AtLeastOnce => ViolationClass::Orphan,
             };
             report.add_violation(
                 class,
@@ -66,57 +66,63 @@ fn watched(case: &Case<'_>, targets: Vec<Target>, report: &mut Report) {
         let manual = seen.found.is_some_and(|found| found.manual);
         let named = occurrences.take(seen.processes[0].scheduled_at_ms, manual);
         if let Some(target) = named {
-            fits_in(case, seen, fit(target, seen.started_at_ms(), early), report);
+            report_fit(case, seen, classify_start(target, seen.started_at_ms(), early), report);
         }
         named.is_none()
     });
-    let mut targets = occurrences.left();
-    unstarted(case, &mut targets, report);
+    let mut targets = occurrences.into_remaining();
+    check_unstarted_runs(case, &mut targets, report);
     // Triggered and scheduled runs do not stand in for each other.
     let (by_hand, by_time): (Vec<Target>, Vec<Target>) = targets.into_iter().partition(|target| target.manual);
     let (manual, scheduled): (Vec<_>, Vec<_>) = runs
         .into_iter()
         .partition(|seen| seen.found.is_some_and(|found| found.manual));
-    let mut unserved = served(case, &manual, by_hand, &mut Vec::new(), report);
-    unserved.extend(served(case, &scheduled, by_time, &mut unserved.clone(), report));
+    let mut unserved = match_runs_by_time(case, &manual, by_hand, &mut Vec::new(), report);
+    unserved.extend(match_runs_by_time(
+        case,
+        &scheduled,
+        by_time,
+        &mut unserved.clone(),
+        report,
+    ));
     for target in unserved.iter().filter(|target| target.must) {
-        let detail = format!("{}: no process and no run", due(target));
-        report.add_violation(Class::Missed, &case.task.key, detail);
+        let detail = format!("{}: no process and no run", format_due_time(target));
+        report.add_violation(ViolationClass::Missed, &case.task.key, detail);
     }
 }
 
 /// Matches runs with targets by time and returns the unserved targets. A run that is in no replica may belong to a trigger in `spare`.
-fn served(
-    case: &Case<'_>,
-    runs: &[&Seen<'_>],
+fn match_runs_by_time(
+    case: &TaskCase<'_>,
+    runs: &[&ObservedRun<'_>],
     targets: Vec<Target>,
     spare: &mut Vec<Target>,
     report: &mut Report,
 ) -> Vec<Target> {
     let early = case.history.bounds.early_ms_max;
     let starts: Vec<i64> = runs.iter().map(|seen| seen.started_at_ms()).collect();
-    let Swept { fits, unserved } = sweep(targets, &starts, early);
+    let SweepResult { fits, unserved } = sweep(targets, &starts, early);
     for (seen, found) in runs.iter().zip(fits) {
         let start = seen.started_at_ms();
         let place = spare
             .iter()
-            .position(|target| fit(*target, start, early) == Fit::InTime(*target));
+            .position(|target| classify_start(*target, start, early) == Fit::InTime(*target));
         match (found, place) {
             (Fit::Orphan, Some(place)) if seen.found.is_none() => {
                 spare.remove(place);
             }
-            _ => fits_in(case, seen, found, report),
+            _ => report_fit(case, seen, found, report),
         }
     }
     unserved
 }
 
-fn due(target: &Target) -> String {
+fn format_due_time(target: &Target) -> String {
     format!(
         "due at {}, to start by {}{}",
         target.due_ms,
         target.deadline.at_ms,
-        after(target.deadline.healed_at_ms)
+        format_heal_suffix(target.deadline.healed_at_ms)
     )
 }
 
@@ -146,12 +152,12 @@ impl Occurrences {
         self.targets[number].take()
     }
 
-    fn left(self) -> Vec<Target> {
+    fn into_remaining(self) -> Vec<Target> {
         self.targets.into_iter().flatten().collect()
     }
 }
 
-fn fit(target: Target, start: i64, early_ms_max: i64) -> Fit {
+fn classify_start(target: Target, start: i64, early_ms_max: i64) -> Fit {
     if start < target.release_ms.saturating_sub(early_ms_max) {
         Fit::Early(target)
     } else if start > target.deadline.at_ms {
@@ -161,7 +167,7 @@ fn fit(target: Target, start: i64, early_ms_max: i64) -> Fit {
     }
 }
 
-fn fits_in(case: &Case<'_>, seen: &Seen<'_>, fit: Fit, report: &mut Report) {
+fn report_fit(case: &TaskCase<'_>, seen: &ObservedRun<'_>, fit: Fit, report: &mut Report) {
     let start = seen.started_at_ms();
     match fit {
         Fit::InTime(target) => {
@@ -179,16 +185,16 @@ fn fits_in(case: &Case<'_>, seen: &Seen<'_>, fit: Fit, report: &mut Report) {
             let detail = format!(
                 "due at {}, to start by {at_ms}, started at {start}{}",
                 target.due_ms,
-                after(healed_at_ms)
+                format_heal_suffix(healed_at_ms)
             );
-            report.add_violation(late(target.deadline), seen.run, detail);
+            report.add_violation(late_start_class(target.deadline), seen.run, detail);
         }
         Fit::Early(target) => {
             let due = seen.processes[0].scheduled_at_ms;
             // Already reported if the start is early by the due time that the process was passed.
             if start >= due.saturating_sub(case.history.bounds.early_ms_max) {
                 report.add_violation(
-                    Class::Early,
+                    ViolationClass::Early,
                     seen.run,
                     format!("started at {start}, the next occurrence is due at {}", target.due_ms),
                 );
@@ -196,27 +202,27 @@ fn fits_in(case: &Case<'_>, seen: &Seen<'_>, fit: Fit, report: &mut Report) {
         }
         Fit::Orphan => {
             let detail = format!("started at {start}; {:?} has no unserved occurrence", case.task.key);
-            report.add_violation(Class::Orphan, seen.run, detail);
+            report.add_violation(ViolationClass::Orphan, seen.run, detail);
         }
     }
 }
 
 /// Returns the violation for a late start: stuck if a fault delayed it, else missed.
-fn late(deadline: Deadline) -> Class {
+fn late_start_class(deadline: Deadline) -> ViolationClass {
     if deadline.healed_at_ms.is_some() {
-        Class::Stuck
+        ViolationClass::Stuck
     } else {
-        Class::Missed
+        ViolationClass::Missed
     }
 }
 
-fn after(healed_at_ms: Option<i64>) -> String {
+fn format_heal_suffix(healed_at_ms: Option<i64>) -> String {
     healed_at_ms.map_or_else(String::new, |healed| format!(", after the heal at {healed}"))
 }
 
 /// Checks runs without a process. The cluster reports their occurrence and that they have not started. Their targets are removed before the
 /// sweep, in which another start would serve them.
-fn unstarted(case: &Case<'_>, targets: &mut Vec<Target>, report: &mut Report) {
+fn check_unstarted_runs(case: &TaskCase<'_>, targets: &mut Vec<Target>, report: &mut Report) {
     let started: BTreeSet<&str> = case.seen.iter().map(|seen| seen.run).collect();
     for found in case.runs().iter().filter(|found| !started.contains(found.run.as_str())) {
         let of_found = |target: &Target| target.manual == found.manual && target.due_ms == found.scheduled_at_ms;
@@ -233,69 +239,73 @@ fn unstarted(case: &Case<'_>, targets: &mut Vec<Target>, report: &mut Report) {
         let Some((place, _)) = place else { continue };
         let target = targets.swap_remove(place);
         if target.must {
-            never_started(case, &target, found, report);
+            report_unstarted_run(case, &target, found, report);
         }
     }
 }
 
-fn never_started(case: &Case<'_>, target: &Target, found: &RunFound, report: &mut Report) {
-    let due = due(target);
+fn report_unstarted_run(case: &TaskCase<'_>, target: &Target, found: &StoredRun, report: &mut Report) {
+    let due = format_due_time(target);
     match found.state.as_str() {
         // The worker died between grant and process start, and the cluster reports the outcome as unknown.
         "LOST" if case.task.delivery == Delivery::AtMostOnce => {}
         "PENDING" if found.waits => {}
         "PENDING" | "ASSIGNED" | "RUNNING" => {
             report.add_violation(
-                Class::Stuck,
+                ViolationClass::Stuck,
                 &found.run,
                 format!("{due}: no process, state {}", found.state),
             );
         }
         // Reported as a false success.
         "FINISHED" => {}
-        state => report.add_violation(Class::Missed, &found.run, format!("{due}: no process, state {state}")),
+        state => report.add_violation(
+            ViolationClass::Missed,
+            &found.run,
+            format!("{due}: no process, state {state}"),
+        ),
     }
 }
 
 /// Checks a task whose processes do not report to the recorder, by the runs in the replica.
-fn unwatched(case: &Case<'_>, targets: Vec<Target>, report: &mut Report) {
-    let mut runs: Vec<&RunFound> = case.runs().iter().collect();
+fn check_by_stored_runs(case: &TaskCase<'_>, targets: Vec<Target>, report: &mut Report) {
+    let mut runs: Vec<&StoredRun> = case.runs().iter().collect();
     runs.sort_by_key(|found| found.scheduled_at_ms);
     let mut occurrences = Occurrences::new(targets);
     runs.retain(|found| {
         let named = occurrences.take(found.scheduled_at_ms, found.manual);
         if let Some(target) = named {
-            still_open(case, found, &target, report);
+            check_run_not_stuck(case, found, &target, report);
         }
         named.is_none()
     });
     let starts: Vec<i64> = runs.iter().map(|found| found.scheduled_at_ms).collect();
-    let Swept { fits, unserved } = sweep(occurrences.left(), &starts, case.history.bounds.early_ms_max);
+    let SweepResult { fits, unserved } = sweep(occurrences.into_remaining(), &starts, case.history.bounds.early_ms_max);
     for (found, fit) in runs.iter().zip(fits) {
         match fit {
-            Fit::InTime(target) => still_open(case, found, &target, report),
+            Fit::InTime(target) => check_run_not_stuck(case, found, &target, report),
             Fit::Late(_) | Fit::Early(_) | Fit::Orphan => {
                 let detail = format!(
                     "{} is not an unserved occurrence of {:?}",
                     found.scheduled_at_ms, case.task.key
                 );
-                report.add_violation(Class::Orphan, &found.run, detail);
+                report.add_violation(ViolationClass::Orphan, &found.run, detail);
             }
         }
     }
     for target in unserved.iter().filter(|target| target.must) {
         report.add_violation(
-            Class::Missed,
+            ViolationClass::Missed,
             &case.task.key,
             format!("due at {}: no run", target.due_ms),
         );
     }
 }
 
-fn still_open(case: &Case<'_>, found: &RunFound, target: &Target, report: &mut Report) {
+fn check_run_not_stuck(case: &TaskCase<'_>, found: &StoredRun, target: &Target, report: &mut Report) {
     let open = matches!(found.state.as_str(), "PENDING" | "ASSIGNED") && !found.waits;
     if open && target.must && target.deadline.at_ms < case.read_at_ms {
         let detail = format!("due at {}, state {}", target.due_ms, found.state);
-        report.add_violation(Class::Stuck, &found.run, detail);
+        report.add_violation(ViolationClass::Stuck, &found.run, detail);
     }
 }

@@ -21,7 +21,7 @@ pub(super) enum Fit {
 
 /// Result of a sweep.
 #[derive(Debug, Default)]
-pub(super) struct Swept {
+pub(super) struct SweepResult {
     /// One match per start, in the same order.
     pub(super) fits: Vec<Fit>,
     /// Targets without a start.
@@ -29,14 +29,14 @@ pub(super) struct Swept {
 }
 
 /// Matches `starts`, in ascending order, with `targets`. A start may be early by `early_ms_max`.
-pub(super) fn sweep(mut targets: Vec<Target>, starts: &[i64], early_ms_max: i64) -> Swept {
+pub(super) fn sweep(mut targets: Vec<Target>, starts: &[i64], early_ms_max: i64) -> SweepResult {
     targets.sort_by_key(|target| (target.release_ms, target.deadline.at_ms, !target.must));
     let mut coming = targets.into_iter().peekable();
     // Sorted by deadline, required targets before optional ones.
     let mut open: Vec<Option<Target>> = Vec::new();
     let mut order: BTreeSet<(i64, bool, usize)> = BTreeSet::new();
     let mut over: Vec<Target> = Vec::new();
-    let mut swept = Swept::default();
+    let mut swept = SweepResult::default();
     for start in starts {
         while let Some(target) = coming.next_if(|target| target.release_ms.saturating_sub(early_ms_max) <= *start) {
             order.insert((target.deadline.at_ms, !target.must, open.len()));
@@ -84,7 +84,7 @@ mod tests {
         }
     }
 
-    fn words(targets: &[(i64, i64)], starts: &[i64]) -> (String, usize) {
+    fn describe_sweep(targets: &[(i64, i64)], starts: &[i64]) -> (String, usize) {
         let targets = targets.iter().map(|(due, deadline)| target(*due, *deadline)).collect();
         let swept = sweep(targets, starts, 5);
         let word = |fit: &Fit| match fit {
@@ -114,7 +114,7 @@ mod tests {
         ];
         for (targets, starts, fits, unserved) in cases {
             assert_eq!(
-                words(targets, starts),
+                describe_sweep(targets, starts),
                 ((*fits).to_owned(), *unserved),
                 "{targets:?} {starts:?}"
             );

@@ -1,7 +1,7 @@
 //! Occurrences that must or may run.
 
-use super::accepted;
-use super::history::{Answer, History, Plan, TaskAsked};
+use super::accepted_id_and_time;
+use super::history::{Answer, History, Plan, SubmittedTask};
 use super::timeline::{Deadline, Timeline};
 
 /// An occurrence of a task.
@@ -19,33 +19,38 @@ pub(super) struct Target {
     pub(super) manual: bool,
 }
 
-const NEVER: Deadline = Deadline {
+const NO_DEADLINE: Deadline = Deadline {
     at_ms: i64::MAX,
     healed_at_ms: None,
 };
 
 /// Maximum number of occurrences per task. More are a mistake in the plan and would fill the memory.
-const PER_TASK_MAX: usize = 1_000_000;
+const OCCURRENCES_PER_TASK_MAX: usize = 1_000_000;
 
 /// Returns the targets of a task, in no particular order.
-pub(super) fn of(task: &TaskAsked, history: &History, timeline: &Timeline, ledger: &[(i64, i64)]) -> Vec<Target> {
+pub(super) fn task_targets(
+    task: &SubmittedTask,
+    history: &History,
+    timeline: &Timeline,
+    ledger: &[(i64, i64)],
+) -> Vec<Target> {
     if matches!(task.answer, Answer::Refused { .. }) {
         return Vec::new();
     }
-    let mut targets: Vec<Target> = due(&task.plan, history.ended_at_ms)
+    let mut targets: Vec<Target> = due_times(&task.plan, history.ended_at_ms)
         .into_iter()
-        .filter_map(|due| scheduled(task, due, history, timeline, ledger))
+        .filter_map(|due| scheduled_target(task, due, history, timeline, ledger))
         .collect();
     targets.extend(task.triggers.iter().filter_map(|trigger| {
         let (deadline, must) = match trigger.answer {
             Answer::Refused { .. } => return None,
-            Answer::Unknown => (NEVER, false),
+            Answer::Unknown => (NO_DEADLINE, false),
             Answer::Accepted { at_ms, .. } => {
                 let deadline = timeline.deadline(at_ms);
-                if required(task, deadline, history) {
+                if is_required(task, deadline, history) {
                     (deadline, true)
                 } else {
-                    (NEVER, false)
+                    (NO_DEADLINE, false)
                 }
             }
         };
@@ -60,7 +65,7 @@ pub(super) fn of(task: &TaskAsked, history: &History, timeline: &Timeline, ledge
     targets
 }
 
-fn due(plan: &Plan, ended: i64) -> Vec<i64> {
+fn due_times(plan: &Plan, ended: i64) -> Vec<i64> {
     match plan {
         Plan::Times(times) => times.iter().copied().filter(|at| *at <= ended).collect(),
         Plan::Manual => Vec::new(),
@@ -72,7 +77,7 @@ fn due(plan: &Plan, ended: i64) -> Vec<i64> {
             let last = last_ms.unwrap_or(ended).min(ended);
             let mut times = Vec::new();
             let mut at = *first_ms;
-            while at <= last && times.len() < PER_TASK_MAX {
+            while at <= last && times.len() < OCCURRENCES_PER_TASK_MAX {
                 times.push(at);
                 at = at.saturating_add((*every_ms).max(1));
             }
@@ -81,42 +86,46 @@ fn due(plan: &Plan, ended: i64) -> Vec<i64> {
     }
 }
 
-fn scheduled(
-    task: &TaskAsked,
+fn scheduled_target(
+    task: &SubmittedTask,
     due: i64,
     history: &History,
     timeline: &Timeline,
     ledger: &[(i64, i64)],
 ) -> Option<Target> {
     let release_ms = due.max(task.asked_at_ms);
-    let (deadline, must) = match accepted(&task.answer) {
-        None => (NEVER, false),
+    let (deadline, must) = match accepted_id_and_time(&task.answer) {
+        None => (NO_DEADLINE, false),
         Some((_, at)) => {
             let deadline = timeline.deadline(due.max(at));
-            (deadline, required(task, deadline, history))
+            (deadline, is_required(task, deadline, history))
         }
     };
     // Occurrences after an acknowledged dequeue must not run.
-    let gone = task.dequeued.as_ref().and_then(|asked| accepted(&asked.answer));
+    let gone = task
+        .dequeued
+        .as_ref()
+        .and_then(|asked| accepted_id_and_time(&asked.answer));
     if gone.is_some_and(|(_, at)| due > at.saturating_add(history.bounds.early_ms_max)) {
         return None;
     }
     // If the task was due when submitted, the leader set its due time, between submission and answer.
-    let latest = accepted(&task.answer).map_or(due, |(_, at)| due.max(if due <= task.asked_at_ms { at } else { due }));
+    let latest = accepted_id_and_time(&task.answer)
+        .map_or(due, |(_, at)| due.max(if due <= task.asked_at_ms { at } else { due }));
     if task.may_skip && ledger.iter().any(|(first, last)| *first <= latest && *last >= due) {
         return None;
     }
     Some(Target {
         due_ms: due,
         release_ms,
-        deadline: if must { deadline } else { NEVER },
+        deadline: if must { deadline } else { NO_DEADLINE },
         must,
         manual: false,
     })
 }
 
 /// Returns whether the occurrence must have started: its deadline is within the history and before any attempt to dequeue the task.
-fn required(task: &TaskAsked, deadline: Deadline, history: &History) -> bool {
+fn is_required(task: &SubmittedTask, deadline: Deadline, history: &History) -> bool {
     let dequeued = task
         .dequeued
         .as_ref()

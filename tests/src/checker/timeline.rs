@@ -60,7 +60,7 @@ impl Timeline {
     /// Returns the time from which the shortest lease remains, of one that is `longer_ms` longer, if its worker fell silent at `since_ms`.
     ///
     /// Each new leader counts anew, until one has stored the silence. That takes up to `bound_ms` without a fault.
-    pub(super) fn lease_extended(&self, since_ms: i64, bound_ms: i64, longer_ms: i64) -> i64 {
+    pub(super) fn short_lease_start_ms(&self, since_ms: i64, bound_ms: i64, longer_ms: i64) -> i64 {
         match longer_ms {
             0 => since_ms,
             _ => (self.deadline_within(since_ms, bound_ms).at_ms - bound_ms).saturating_add(longer_ms),
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_long_lease_counts_from_the_last_fault_before_its_silence_is_stored() {
-        let extended = |faults: &[(i64, i64)], longer| timeline(faults).lease_extended(100_000, 15_000, longer);
+        let extended = |faults: &[(i64, i64)], longer| timeline(faults).short_lease_start_ms(100_000, 15_000, longer);
         assert_eq!(extended(&[], 40_000), 140_000);
         assert_eq!(extended(&[(110_000, 111_000), (120_000, 121_000)], 40_000), 161_000);
         assert_eq!(extended(&[(120_000, 121_000)], 40_000), 140_000);

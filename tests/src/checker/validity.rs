@@ -1,32 +1,39 @@
 //! Rejects histories that prove nothing: faults that did not take place, or missing data.
 
-use super::history::{FORMAT, Fault, History, Reply};
+use super::history::{FORMAT_VERSION, Fault, History, Reply};
 use super::report::Report;
 use super::timeline::Timeline;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn check(history: &History, timeline: &Timeline, report: &mut Report) {
-    if history.format != FORMAT {
-        report.reject(format!("format is {}, this checker reads {FORMAT}", history.format));
+    if history.format != FORMAT_VERSION {
+        report.reject(format!(
+            "format is {}, this checker reads {FORMAT_VERSION}",
+            history.format
+        ));
     }
-    if !history.tasks.iter().any(|task| super::accepted(&task.answer).is_some()) {
+    if !history
+        .tasks
+        .iter()
+        .any(|task| super::accepted_id_and_time(&task.answer).is_some())
+    {
         report.reject("no task was accepted: there is nothing to check");
     }
-    keys(history, report);
+    check_unique_keys(history, report);
     for fault in &history.faults {
-        took_place(history, fault, report);
+        check_fault_evidence(history, fault, report);
     }
     for kind in &history.intended {
         if !history.faults.iter().any(|fault| fault.kind == *kind) {
             report.reject(format!("{kind:?} was intended but not injected"));
         }
     }
-    reads(history, timeline, report);
-    recorder(history, report);
-    calls(history, report);
+    check_replica_reads(history, timeline, report);
+    check_process_times(history, report);
+    check_call_times(history, report);
 }
 
-fn keys(history: &History, report: &mut Report) {
+fn check_unique_keys(history: &History, report: &mut Report) {
     let mut seen = BTreeSet::new();
     for task in &history.tasks {
         if !seen.insert(&task.key) {
@@ -36,7 +43,7 @@ fn keys(history: &History, report: &mut Report) {
 }
 
 /// A fault needs evidence from outside while it lasted, and a cluster that had work to do.
-fn took_place(history: &History, fault: &Fault, report: &mut Report) {
+fn check_fault_evidence(history: &History, fault: &Fault, report: &mut Report) {
     let Some(healed) = fault.healed_at_ms else {
         report.reject(format!("{fault} was never healed"));
         return;
@@ -46,12 +53,12 @@ fn took_place(history: &History, fault: &Fault, report: &mut Report) {
         return;
     }
     let seen = fault.evidence.iter().any(|evidence| {
-        fault.kind.proofs().contains(&evidence.kind) && (fault.applied_at_ms..=healed).contains(&evidence.at_ms)
+        fault.kind.evidence_kinds().contains(&evidence.kind) && (fault.applied_at_ms..=healed).contains(&evidence.at_ms)
     });
     if !seen {
         report.reject(format!(
             "{fault} has no evidence of {:?} between its beginning and its heal: {:?}",
-            fault.kind.proofs(),
+            fault.kind.evidence_kinds(),
             fault.evidence
         ));
     }
@@ -67,7 +74,7 @@ fn took_place(history: &History, fault: &Fault, report: &mut Report) {
     }
 }
 
-fn reads(history: &History, timeline: &Timeline, report: &mut Report) {
+fn check_replica_reads(history: &History, timeline: &Timeline, report: &mut Report) {
     if history.nodes.is_empty() {
         report.reject("no nodes are listed");
     }
@@ -99,7 +106,7 @@ fn reads(history: &History, timeline: &Timeline, report: &mut Report) {
     }
 }
 
-fn recorder(history: &History, report: &mut Report) {
+fn check_process_times(history: &History, report: &mut Report) {
     let within = history.started_at_ms..=history.ended_at_ms;
     for process in &history.processes {
         let ends = process.ended_at_ms;
@@ -114,7 +121,7 @@ fn recorder(history: &History, report: &mut Report) {
     }
 }
 
-fn calls(history: &History, report: &mut Report) {
+fn check_call_times(history: &History, report: &mut Report) {
     let mut last: BTreeMap<(u32, &str), i64> = BTreeMap::new();
     let mut operations: Vec<_> = history.operations.iter().collect();
     operations.sort_by_key(|operation| operation.called_at_us);

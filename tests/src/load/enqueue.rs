@@ -74,14 +74,14 @@ pub struct Enqueue {
 
 /// Results of a caller.
 #[derive(Default)]
-struct Seen {
+struct CallerStats {
     ops: u64,
     errors: u64,
     last_error: Option<String>,
     latency: Samples,
 }
 
-impl Seen {
+impl CallerStats {
     fn add(&mut self, other: Self) {
         self.ops += other.ops;
         self.errors += other.errors;
@@ -91,7 +91,7 @@ impl Seen {
 }
 
 /// State shared by all callers.
-struct Course {
+struct LoadContext {
     /// Start of the measurement.
     from: Instant,
     /// End of the load.
@@ -101,7 +101,7 @@ struct Course {
     payload: usize,
 }
 
-impl Course {
+impl LoadContext {
     fn request(&self) -> v1::SubmitRequest {
         tasks::submit_request(tasks::task(
             tasks::schedule_at(self.due_ms),
@@ -109,12 +109,12 @@ impl Course {
         ))
     }
 
-    fn over(&self) -> bool {
+    fn is_over(&self) -> bool {
         Instant::now() >= self.to || self.stop.is_cancelled()
     }
 
     /// Counts `ops` successes that started at `start` and ended now.
-    fn count(&self, seen: &mut Seen, start: Instant, ops: u64) {
+    fn record_successes(&self, seen: &mut CallerStats, start: Instant, ops: u64) {
         let end = Instant::now();
         if start >= self.from && end <= self.to {
             seen.ops += ops;
@@ -122,7 +122,7 @@ impl Course {
         }
     }
 
-    fn error(&self, seen: &mut Seen, error: impl std::fmt::Display) {
+    fn record_error(&self, seen: &mut CallerStats, error: impl std::fmt::Display) {
         seen.errors += 1;
         seen.last_error = Some(error.to_string());
     }
@@ -140,7 +140,7 @@ impl Enqueue {
         );
         let links = self.connect().await?;
         let from = Instant::now() + self.warm_up;
-        let course = Arc::new(Course {
+        let course = Arc::new(LoadContext {
             from,
             to: from + self.duration,
             stop: self.stop.clone(),
@@ -159,7 +159,7 @@ impl Enqueue {
             () = self.stop.cancelled() => {}
         }
         let seconds = from.elapsed().as_secs_f64();
-        let mut total = Seen::default();
+        let mut total = CallerStats::default();
         while let Some(seen) = callers.join_next().await {
             total.add(seen.context("a caller panicked")?);
         }
@@ -192,32 +192,32 @@ impl Enqueue {
         &self,
         index: usize,
         client: SchedulerClient<Link>,
-        course: Arc<Course>,
-    ) -> impl Future<Output = Seen> + use<> {
+        course: Arc<LoadContext>,
+    ) -> impl Future<Output = CallerStats> + use<> {
         let (way, arrival, callers) = (self.way, self.arrival, self.callers);
         async move {
             match (way, arrival) {
-                (SubmitMode::Unary, Arrival::Open(rate)) => open(client, course, index, rate, callers).await,
-                (SubmitMode::Unary, Arrival::Closed) => unary(client, course).await,
-                (SubmitMode::Batch(size), _) => batch(client, course, size).await,
-                (SubmitMode::Stream(window), _) => stream(client, course, window).await,
+                (SubmitMode::Unary, Arrival::Open(rate)) => run_open_loop(client, course, index, rate, callers).await,
+                (SubmitMode::Unary, Arrival::Closed) => run_closed_loop(client, course).await,
+                (SubmitMode::Batch(size), _) => run_batches(client, course, size).await,
+                (SubmitMode::Stream(window), _) => run_stream(client, course, window).await,
             }
         }
     }
 }
 
 /// Sends one call after the other.
-async fn unary(mut client: SchedulerClient<Link>, course: Arc<Course>) -> Seen {
-    let mut seen = Seen::default();
-    while !course.over() {
+async fn run_closed_loop(mut client: SchedulerClient<Link>, course: Arc<LoadContext>) -> CallerStats {
+    let mut seen = CallerStats::default();
+    while !course.is_over() {
         let start = Instant::now();
         match timeout(CALL_LIMIT, client.submit(course.request())).await {
-            Ok(Ok(_)) => course.count(&mut seen, start, 1),
+            Ok(Ok(_)) => course.record_successes(&mut seen, start, 1),
             Ok(Err(status)) => {
-                course.error(&mut seen, status);
+                course.record_error(&mut seen, status);
                 sleep_until(Instant::now() + BACK_OFF).await;
             }
-            Err(elapsed) => course.error(&mut seen, elapsed),
+            Err(elapsed) => course.record_error(&mut seen, elapsed),
         }
     }
     seen
@@ -225,25 +225,31 @@ async fn unary(mut client: SchedulerClient<Link>, course: Arc<Course>) -> Seen {
 
 /// Calls at fixed times, which are spread over the callers. Late calls are sent at once. A caller sends one call at a time, so the rate
 /// needs enough callers.
-async fn open(mut client: SchedulerClient<Link>, course: Arc<Course>, index: usize, rate: f64, callers: usize) -> Seen {
-    let mut seen = Seen::default();
+async fn run_open_loop(
+    mut client: SchedulerClient<Link>,
+    course: Arc<LoadContext>,
+    index: usize,
+    rate: f64,
+    callers: usize,
+) -> CallerStats {
+    let mut seen = CallerStats::default();
     let step = Duration::from_secs_f64(callers as f64 / rate);
     let mut intended = Instant::now() + step.mul_f64(index as f64 / callers as f64);
     while intended < course.to && !course.stop.is_cancelled() {
         sleep_until(intended).await;
         match timeout(CALL_LIMIT, client.submit(course.request())).await {
-            Ok(Ok(_)) => course.count(&mut seen, intended, 1),
-            Ok(Err(status)) => course.error(&mut seen, status),
-            Err(elapsed) => course.error(&mut seen, elapsed),
+            Ok(Ok(_)) => course.record_successes(&mut seen, intended, 1),
+            Ok(Err(status)) => course.record_error(&mut seen, status),
+            Err(elapsed) => course.record_error(&mut seen, elapsed),
         }
         intended += step;
     }
     seen
 }
 
-async fn batch(mut client: SchedulerClient<Link>, course: Arc<Course>, size: usize) -> Seen {
-    let mut seen = Seen::default();
-    while !course.over() {
+async fn run_batches(mut client: SchedulerClient<Link>, course: Arc<LoadContext>, size: usize) -> CallerStats {
+    let mut seen = CallerStats::default();
+    while !course.is_over() {
         let start = Instant::now();
         let items = (0..size).map(|_| course.request()).collect();
         match timeout(CALL_LIMIT, client.submit_many(v1::SubmitManyRequest { items })).await {
@@ -252,36 +258,38 @@ async fn batch(mut client: SchedulerClient<Link>, course: Arc<Course>, size: usi
                 for result in reply.into_inner().results {
                     match result.result {
                         Some(v1::submit_result::Result::Accepted(_)) => accepted += 1,
-                        Some(v1::submit_result::Result::Refused(failure)) => course.error(&mut seen, failure.message),
-                        None => course.error(&mut seen, "an empty result"),
+                        Some(v1::submit_result::Result::Refused(failure)) => {
+                            course.record_error(&mut seen, failure.message)
+                        }
+                        None => course.record_error(&mut seen, "an empty result"),
                     }
                 }
-                course.count(&mut seen, start, accepted);
+                course.record_successes(&mut seen, start, accepted);
             }
             Ok(Err(status)) => {
-                course.error(&mut seen, status);
+                course.record_error(&mut seen, status);
                 sleep_until(Instant::now() + BACK_OFF).await;
             }
-            Err(elapsed) => course.error(&mut seen, elapsed),
+            Err(elapsed) => course.record_error(&mut seen, elapsed),
         }
     }
     seen
 }
 
-async fn stream(mut client: SchedulerClient<Link>, course: Arc<Course>, window: usize) -> Seen {
-    let mut seen = Seen::default();
+async fn run_stream(mut client: SchedulerClient<Link>, course: Arc<LoadContext>, window: usize) -> CallerStats {
+    let mut seen = CallerStats::default();
     let (send, requests) = tokio::sync::mpsc::channel(window.max(1));
     let mut replies = match client.submit_stream(ReceiverStream::new(requests)).await {
         Ok(reply) => reply.into_inner(),
         Err(status) => {
-            course.error(&mut seen, status);
+            course.record_error(&mut seen, status);
             return seen;
         }
     };
     let mut under_way = std::collections::BTreeMap::new();
     let mut seq = 0;
     loop {
-        while under_way.len() < window.max(1) && !course.over() {
+        while under_way.len() < window.max(1) && !course.is_over() {
             under_way.insert(seq, Instant::now());
             let request = v1::SubmitStreamRequest {
                 seq,
@@ -298,21 +306,21 @@ async fn stream(mut client: SchedulerClient<Link>, course: Arc<Course>, window: 
         match timeout(CALL_LIMIT, replies.next()).await {
             Ok(Some(Ok(reply))) => {
                 let Some(start) = under_way.remove(&reply.seq) else {
-                    course.error(&mut seen, format!("an answer to the unknown request {}", reply.seq));
+                    course.record_error(&mut seen, format!("an answer to the unknown request {}", reply.seq));
                     continue;
                 };
                 match reply.result.and_then(|result| result.result) {
-                    Some(v1::submit_result::Result::Accepted(_)) => course.count(&mut seen, start, 1),
-                    refused => course.error(&mut seen, format!("{refused:?}")),
+                    Some(v1::submit_result::Result::Accepted(_)) => course.record_successes(&mut seen, start, 1),
+                    refused => course.record_error(&mut seen, format!("{refused:?}")),
                 }
             }
             Ok(Some(Err(status))) => {
-                course.error(&mut seen, status);
+                course.record_error(&mut seen, status);
                 return seen;
             }
             Ok(None) => return seen,
             Err(elapsed) => {
-                course.error(&mut seen, elapsed);
+                course.record_error(&mut seen, elapsed);
                 return seen;
             }
         }

@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep_until};
 /// Label of the tasks of one measurement.
 const LABEL: &str = "lateness";
 /// Tasks per call.
-const BATCH: usize = 500;
+const BATCH_SIZE: usize = 500;
 /// Runs per page.
-const PAGE: u32 = 1000;
+const PAGE_SIZE: u32 = 1000;
 /// Longest time for all runs to end after the last task was due.
-const END_LIMIT: Duration = Duration::from_secs(60);
+const RUNS_END_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One-shots with the `sample` action, due at equal intervals.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ impl Lateness {
         // Submitting is not measured. This allows for 2,000 tasks per second.
         let loading = Duration::from_secs_f64(count as f64 / 2_000.0);
         let first_ms = tasks::now_ms() + i64::try_from((loading + self.lead).as_millis())?;
-        let ids = self.hand_over(client, count, first_ms).await?;
+        let ids = self.submit_tasks(client, count, first_ms).await?;
         ensure!(
             tasks::now_ms() < first_ms,
             "submitting {count} tasks took longer than {:?}",
@@ -56,7 +56,9 @@ impl Lateness {
         let meter = Meter::start(&self.pids)?;
         sleep_until(begin + self.duration).await;
         let (seconds, cost) = meter.stop(count as u64)?;
-        let latency = self.collect(client, &ids, begin + self.duration + END_LIMIT).await?;
+        let latency = self
+            .collect(client, &ids, begin + self.duration + RUNS_END_TIMEOUT)
+            .await?;
         Ok(Report {
             name: name.to_owned(),
             seconds,
@@ -69,11 +71,11 @@ impl Lateness {
         })
     }
 
-    async fn hand_over(&self, client: &mut SchedulerClient<Link>, count: usize, first_ms: i64) -> Result<Vec<u64>> {
+    async fn submit_tasks(&self, client: &mut SchedulerClient<Link>, count: usize, first_ms: i64) -> Result<Vec<u64>> {
         let mut ids = Vec::with_capacity(count);
         let label = first_ms.to_string();
-        for start in (0..count).step_by(BATCH) {
-            let items = (start..count.min(start + BATCH)).map(|index| {
+        for start in (0..count).step_by(BATCH_SIZE) {
+            let items = (start..count.min(start + BATCH_SIZE)).map(|index| {
                 let due = first_ms + (index as f64 * 1000.0 / self.rate) as i64;
                 let mut task = tasks::task(tasks::schedule_at(due), tasks::sample(0, 0));
                 task.labels.insert(LABEL.to_owned(), label.clone());
@@ -104,7 +106,7 @@ impl Lateness {
                 let states = vec![v1::RunState::Finished.into()];
                 let request = v1::ListRunsRequest {
                     states,
-                    limit: PAGE,
+                    limit: PAGE_SIZE,
                     cursor,
                     ..v1::ListRunsRequest::default()
                 };

@@ -42,7 +42,7 @@ impl Register {
         reply
     }
 
-    fn carry_out(&mut self, call: &Call) -> Reply {
+    fn execute(&mut self, call: &Call) -> Reply {
         let Some(task) = &mut self.task else {
             if let Call::Submit { at_ms, .. } = call {
                 self.next_id += 3;
@@ -94,7 +94,7 @@ impl Register {
     }
 }
 
-fn call(rng: &mut StdRng, request: String) -> Call {
+fn random_call(rng: &mut StdRng, request: String) -> Call {
     match rng.random_range(0..12) {
         0..3 => Call::Submit {
             request,
@@ -125,7 +125,7 @@ pub(crate) fn history(rng: &mut StdRng, started_us: i64) -> Vec<Operation> {
     operations
 }
 
-fn of_task(rng: &mut StdRng, started_us: i64, key: &str) -> Vec<Operation> {
+fn generate_task_operations(rng: &mut StdRng, started_us: i64, key: &str) -> Vec<Operation> {
     // Calls, with the time at which they take effect.
     let mut calls: Vec<(i64, Operation)> = Vec::new();
     let mut unknown = 0;
@@ -188,7 +188,7 @@ fn of_task(rng: &mut StdRng, started_us: i64, key: &str) -> Vec<Operation> {
 }
 
 /// Makes the calls on one task contradict each other. Returns a description, or `None` if this is not possible.
-pub(crate) fn spoil(rng: &mut StdRng, operations: &mut Vec<Operation>) -> Option<&'static str> {
+pub(crate) fn add_contradiction(rng: &mut StdRng, operations: &mut Vec<Operation>) -> Option<&'static str> {
     let last = operations.iter().filter_map(|op| op.answered_at_us).max()?;
     let fresh = |at: i64, call: Call, reply: Reply| Operation {
         key: "spoiled".to_owned(),

@@ -10,7 +10,7 @@ use sched_tests::checker::{
     RunFound, TaskAsked, TaskFound,
 };
 
-const KINDS: [FaultKind; 14] = [
+const FAULT_KINDS: [FaultKind; 14] = [
     FaultKind::Kill,
     FaultKind::Stop,
     FaultKind::KillWorker,
@@ -27,11 +27,11 @@ const KINDS: [FaultKind; 14] = [
     FaultKind::Restart,
 ];
 /// Time from the last heal to the end of a history, so that everything can be checked.
-const QUIET_MS: i64 = 60_000;
+const FAULT_FREE_TAIL_MS: i64 = 60_000;
 
 /// A run of a generated history, for choosing mutations.
 #[derive(Clone, Debug)]
-pub(crate) struct Fact {
+pub(crate) struct GeneratedRun {
     pub(crate) task: usize,
     pub(crate) run: String,
     /// The run was required, and its deadline was long before the end.
@@ -43,7 +43,7 @@ pub(crate) struct Fact {
     pub(crate) healed_ms: Option<i64>,
 }
 
-pub(crate) struct Made {
+pub(crate) struct GeneratedHistory {
     pub(crate) history: History,
     pub(crate) facts: Vec<Fact>,
     pub(crate) rng: StdRng,
@@ -127,18 +127,18 @@ impl Made {
         self.rng.random_bool(share)
     }
 
-    fn between(&mut self, from: i64, to: i64) -> i64 {
+    fn random_between(&mut self, from: i64, to: i64) -> i64 {
         self.rng.random_range(from..to.max(from + 1))
     }
 
-    fn token(&mut self) -> String {
+    fn next_token(&mut self) -> String {
         self.token += self.rng.random_range(1..5);
         format!("{}.{}", self.token, self.rng.random_range(0..4))
     }
 
     /// Returns the heal that delays a start at this time. It covers all faults in progress or just healed, and those that begin before that
     /// heal.
-    fn heal(&self, at: i64) -> Option<i64> {
+    fn blocking_fault_end(&self, at: i64) -> Option<i64> {
         let mut healed = None;
         for fault in &self.history.faults {
             let (applied, heal) = (fault.applied_at_ms, fault.healed_at_ms?);
@@ -150,14 +150,14 @@ impl Made {
         healed
     }
 
-    fn calm(&self, at: i64) -> bool {
+    fn is_far_from_faults(&self, at: i64) -> bool {
         self.history.faults.iter().all(|fault| {
             fault.applied_at_ms > at + 40_000 || fault.healed_at_ms.is_some_and(|healed| healed < at - 40_000)
         })
     }
 
     /// Returns the start of something that may start from `at` on, and the heal that delayed it.
-    fn begins(&mut self, at: i64) -> (i64, Option<i64>) {
+    fn pick_start_time(&mut self, at: i64) -> (i64, Option<i64>) {
         match self.heal(at) {
             Some(healed) if self.chance(0.7) => (healed + self.between(0, 10_000), Some(healed)),
             Some(healed) => (at + self.between(0, 200), Some(healed)),
@@ -220,7 +220,7 @@ impl Made {
         carried_out.then(|| self.carried_out(number, id, since))
     }
 
-    fn plan(&mut self, asked: i64, since: i64, steady: bool) -> Plan {
+    fn random_plan(&mut self, asked: i64, since: i64, steady: bool) -> Plan {
         let ended = self.history.ended_at_ms;
         match if steady { 3 } else { self.rng.random_range(0..4) } {
             0 => Plan::Times(vec![asked]),
@@ -234,7 +234,7 @@ impl Made {
         }
     }
 
-    fn carried_out(&mut self, number: usize, id: u64, since: i64) -> TaskFound {
+    fn generate_stored_task(&mut self, number: usize, id: u64, since: i64) -> TaskFound {
         let ended = self.history.ended_at_ms;
         self.asked_more(number, since);
         let task = self.history.tasks[number].clone();
@@ -281,7 +281,7 @@ impl Made {
     }
 
     /// Adds triggers and a dequeue.
-    fn asked_more(&mut self, number: usize, since: i64) {
+    fn add_triggers_and_dequeue(&mut self, number: usize, since: i64) {
         let id = number as u64 * 3 + 1;
         let until = self.history.ended_at_ms - QUIET_MS;
         let ask = |made: &mut Self, at: i64| {
@@ -318,7 +318,7 @@ impl Made {
         }
     }
 
-    fn run(&mut self, number: usize, run: &str, due: i64, manual: bool, gone: i64) -> Option<RunFound> {
+    fn generate_run(&mut self, number: usize, run: &str, due: i64, manual: bool, gone: i64) -> Option<RunFound> {
         let task = self.history.tasks[number].clone();
         let (start, healed_ms) = self.begins(due);
         let ended = self.history.ended_at_ms;
@@ -384,7 +384,7 @@ impl Made {
     }
 
     /// Lets the machine of each killed process die, from this process on, unless its lease has run out in a fault.
-    fn explain_kills(&mut self, task: &TaskAsked, first: usize) {
+    fn add_deaths_for_kills(&mut self, task: &TaskAsked, first: usize) {
         let History {
             processes,
             faults,
@@ -404,7 +404,7 @@ impl Made {
         }
     }
 
-    fn attempts(&mut self, task: &TaskAsked, found: &mut RunFound, mut start: i64) {
+    fn generate_attempts(&mut self, task: &TaskAsked, found: &mut RunFound, mut start: i64) {
         let ended = self.history.ended_at_ms;
         loop {
             let token = self.token();
@@ -474,7 +474,7 @@ impl Made {
         }
     }
 
-    fn replicas(&mut self, found: &[TaskFound]) {
+    fn add_replicas(&mut self, found: &[TaskFound]) {
         let applied = self.chance(0.5).then_some(4_711);
         for node in self.history.nodes.clone() {
             let mut tasks = found.to_vec();

@@ -10,9 +10,9 @@ use sched_tests::checker::{
 };
 use std::collections::BTreeMap;
 
-const VALID: u64 = 1_500;
+const VALID_HISTORIES: u64 = 1_500;
 /// Corrupted histories per class of violation.
-const WRONG: usize = 150;
+const CORRUPTED_HISTORIES_PER_CLASS: usize = 150;
 
 /// Returns the seed from `SEED`. The default is fixed, so that failures are the same on all machines.
 fn seed() -> u64 {
@@ -44,14 +44,14 @@ fn valid_histories_pass() {
         lost += report.figures.lost;
     }
     println!(
-        "checker: {VALID} valid histories, {occurrences} occurrences, {faults} faults, {calls} calls: no violations"
+        "checker: {VALID_HISTORIES} valid histories, {occurrences} occurrences, {faults} faults, {calls} calls: no violations"
     );
     // The histories must contain enough to check.
     assert!(occurrences > 20 * VALID && faults as u64 > VALID && calls > 10 * VALID && flagged > 20 && lost > 100);
 }
 
 /// Saves a history and returns the command that checks it.
-fn saved(history: &History) -> String {
+fn save_history(history: &History) -> String {
     let file = std::env::temp_dir().join(format!("history-{}.json", history.seed));
     match std::fs::write(&file, serde_json::to_vec_pretty(history).expect("plain data")) {
         Ok(()) => format!("cargo run -p sched-tests --bin sched-check {}", file.display()),
@@ -60,7 +60,7 @@ fn saved(history: &History) -> String {
 }
 
 /// Corrupts histories with each mutation in turn, and returns how often each was applied.
-fn corrupted(
+fn check_corrupted_histories(
     first: u64,
     ways: &[Mutation],
     wanted: usize,

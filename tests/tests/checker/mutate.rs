@@ -12,7 +12,7 @@ use sched_tests::checker::{
 pub(crate) type Mutation = fn(&mut Made) -> Option<&'static str>;
 
 /// Mutations by the violation that they cause.
-pub(crate) const WRONGS: &[(Class, &[Mutation])] = &[
+pub(crate) const VIOLATING_MUTATIONS: &[(Class, &[Mutation])] = &[
     (
         Class::Missed,
         &[never_ran, began_late, failed_unstarted, dropped_by_the_ledger],
@@ -47,7 +47,7 @@ pub(crate) const WRONGS: &[(Class, &[Mutation])] = &[
 ];
 
 /// Mutations that make a history inconclusive.
-pub(crate) const EMPTY: &[Mutation] = &[
+pub(crate) const INCONCLUSIVE_MUTATIONS: &[Mutation] = &[
     no_evidence,
     evidence_of_another_kind,
     evidence_too_late,
@@ -58,7 +58,7 @@ pub(crate) const EMPTY: &[Mutation] = &[
 ];
 
 impl Made {
-    fn pick(&mut self, which: impl Fn(&Made, &Fact) -> bool) -> Option<Fact> {
+    fn pick_run(&mut self, which: impl Fn(&Made, &Fact) -> bool) -> Option<Fact> {
         let facts: Vec<Fact> = self.facts.iter().filter(|fact| which(self, fact)).cloned().collect();
         facts.choose(&mut self.rng).cloned()
     }
@@ -67,7 +67,7 @@ impl Made {
         &self.history.tasks[fact.task]
     }
 
-    fn started(&self, fact: &Fact) -> Vec<usize> {
+    fn process_indices(&self, fact: &Fact) -> Vec<usize> {
         let processes = self.history.processes.iter().enumerate();
         processes
             .filter(|(_, process)| process.run == fact.run)
@@ -76,7 +76,7 @@ impl Made {
     }
 
     /// Returns the run in the checked replica.
-    fn found(&self, fact: &Fact) -> Option<&RunFound> {
+    fn stored_run(&self, fact: &Fact) -> Option<&RunFound> {
         let runs = self.history.replicas[0].tasks.iter().flat_map(|task| &task.runs);
         runs.into_iter().find(|run| run.run == fact.run)
     }
@@ -85,7 +85,7 @@ impl Made {
         self.found(fact).map_or("", |run| &run.state)
     }
 
-    fn every_run(&mut self, fact: &Fact, change: impl Fn(&mut RunFound)) {
+    fn update_run_on_all_replicas(&mut self, fact: &Fact, change: impl Fn(&mut RunFound)) {
         let tasks = self.history.replicas.iter_mut().flat_map(|replica| &mut replica.tasks);
         tasks
             .flat_map(|task| &mut task.runs)
@@ -93,7 +93,7 @@ impl Made {
             .for_each(change);
     }
 
-    fn every_task(&mut self, key: &str, mut change: impl FnMut(&mut TaskFound)) {
+    fn update_task_on_all_replicas(&mut self, key: &str, mut change: impl FnMut(&mut TaskFound)) {
         let tasks = self.history.replicas.iter_mut().flat_map(|replica| &mut replica.tasks);
         tasks.filter(|task| task.key == key).for_each(&mut change);
     }
@@ -107,18 +107,18 @@ impl Made {
 }
 
 /// Returns whether the run has a due time from its task's plan, so that it cannot be confused with another.
-fn named(made: &Made, fact: &Fact) -> bool {
+fn has_planned_due_time(made: &Made, fact: &Fact) -> bool {
     let due = made.found(fact).map(|run| run.scheduled_at_ms);
     !made.found(fact).is_some_and(|run| run.manual) && due.is_some_and(|due| due > made.task(fact).asked_at_ms)
 }
 
-fn never_ran(made: &mut Made) -> Option<&'static str> {
+fn remove_required_run(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| fact.must && made.found(fact).is_some())?;
     made.remove_run(&fact);
     Some("never ran")
 }
 
-fn began_late(made: &mut Made) -> Option<&'static str> {
+fn start_run_late(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| fact.must && fact.calm && named(made, fact) && made.started(fact).len() == 1)?;
     let index = made.started(&fact)[0];
     let late = made.rng.random_range(2_310..20_000);
@@ -128,7 +128,7 @@ fn began_late(made: &mut Made) -> Option<&'static str> {
     Some("began late")
 }
 
-fn failed_unstarted(made: &mut Made) -> Option<&'static str> {
+fn fail_run_without_process(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| fact.must && !made.started(fact).is_empty())?;
     made.history.processes.retain(|process| process.run != fact.run);
     made.every_run(&fact, |run| {
@@ -138,7 +138,7 @@ fn failed_unstarted(made: &mut Made) -> Option<&'static str> {
     Some("failed without a process")
 }
 
-fn dropped_by_the_ledger(made: &mut Made) -> Option<&'static str> {
+fn replace_run_with_ledger_line(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| {
         let task = made.task(fact);
         fact.must
@@ -152,7 +152,7 @@ fn dropped_by_the_ledger(made: &mut Made) -> Option<&'static str> {
     Some("dropped, and the ledger says so")
 }
 
-fn began_early(made: &mut Made) -> Option<&'static str> {
+fn start_run_early(made: &mut Made) -> Option<&'static str> {
     let started_at_ms = made.history.started_at_ms;
     let fact = made.pick(|made, fact| {
         let asked = made.task(fact).asked_at_ms;
@@ -165,7 +165,7 @@ fn began_early(made: &mut Made) -> Option<&'static str> {
     Some("began early")
 }
 
-fn process(made: &mut Made, key: &str, run: &str) -> Process {
+fn random_process(made: &mut Made, key: &str, run: &str) -> Process {
     let (from, to) = (made.history.started_at_ms, made.history.ended_at_ms);
     let started_at_ms = made.rng.random_range(from..to - 1_000);
     Process {
@@ -181,13 +181,13 @@ fn process(made: &mut Made, key: &str, run: &str) -> Process {
     }
 }
 
-fn unknown_process(made: &mut Made) -> Option<&'static str> {
+fn add_process_of_unknown_task(made: &mut Made) -> Option<&'static str> {
     let process = process(made, "nobody", "900:1");
     made.history.processes.push(process);
     Some("a process of an unknown task")
 }
 
-fn one_run_more(made: &mut Made) -> Option<&'static str> {
+fn add_second_run_of_occurrence(made: &mut Made) -> Option<&'static str> {
     let at_least_once = |task: &TaskAsked| task.delivery == Delivery::AtLeastOnce && task.watched;
     let fact = made.pick(|made, fact| fact.must && at_least_once(made.task(fact)) && !made.started(fact).is_empty())?;
     let index = made.started(&fact)[0];
@@ -201,7 +201,7 @@ fn one_run_more(made: &mut Made) -> Option<&'static str> {
         .then_some("two runs of one occurrence")
 }
 
-fn ran_though_refused(made: &mut Made) -> Option<&'static str> {
+fn add_process_of_refused_task(made: &mut Made) -> Option<&'static str> {
     let task = made
         .history
         .tasks
@@ -213,7 +213,7 @@ fn ran_though_refused(made: &mut Made) -> Option<&'static str> {
     Some("a refused task ran")
 }
 
-fn task_found(key: &str, id: u64) -> TaskFound {
+fn stored_task(key: &str, id: u64) -> TaskFound {
     TaskFound {
         key: key.to_owned(),
         id,
@@ -223,14 +223,14 @@ fn task_found(key: &str, id: u64) -> TaskFound {
     }
 }
 
-fn one_task_more(made: &mut Made) -> Option<&'static str> {
+fn add_unknown_task(made: &mut Made) -> Option<&'static str> {
     for replica in &mut made.history.replicas {
         replica.tasks.push(task_found("nobody's", 902));
     }
     Some("an unknown task")
 }
 
-fn submitted_twice(made: &mut Made) -> Option<&'static str> {
+fn duplicate_task(made: &mut Made) -> Option<&'static str> {
     let key = made.history.replicas[0].tasks.first()?.key.clone();
     for replica in &mut made.history.replicas {
         replica.tasks.push(task_found(&key, 903));
@@ -239,7 +239,7 @@ fn submitted_twice(made: &mut Made) -> Option<&'static str> {
 }
 
 /// Returns a killed process of a task that was not dequeued, and its task.
-fn killed(made: &Made, which: impl Fn(&Process, &TaskAsked) -> bool) -> Option<(Process, usize)> {
+fn find_killed_process(made: &Made, which: impl Fn(&Process, &TaskAsked) -> bool) -> Option<(Process, usize)> {
     let processes = made.history.processes.iter();
     let mut killed = processes.filter(|process| process.exit_code.is_none() && process.ended_at_ms.is_some());
     killed.find_map(|process| {
@@ -256,7 +256,7 @@ fn is_in_a_fault(made: &Made, process: &Process, after_ms: i64) -> bool {
     })
 }
 
-fn killed_without_a_fault(made: &mut Made) -> Option<&'static str> {
+fn kill_without_fault(made: &mut Made) -> Option<&'static str> {
     killed(made, |process, task| {
         task.delivery == Delivery::AtLeastOnce && !is_in_a_fault(made, process, 15_000)
     })?;
@@ -264,7 +264,7 @@ fn killed_without_a_fault(made: &mut Made) -> Option<&'static str> {
     Some("killed without a fault")
 }
 
-fn killed_with_its_daemon(made: &mut Made) -> Option<&'static str> {
+fn kill_on_surviving_machine(made: &mut Made) -> Option<&'static str> {
     killed(made, |process, task| {
         task.delivery == Delivery::AtMostOnce && is_in_a_fault(made, process, 0)
     })?;
@@ -272,7 +272,7 @@ fn killed_with_its_daemon(made: &mut Made) -> Option<&'static str> {
     Some("an at-most-once process killed in a fault that its machine survived")
 }
 
-fn killed_within_its_lease(made: &mut Made) -> Option<&'static str> {
+fn kill_within_lease(made: &mut Made) -> Option<&'static str> {
     let (process, task) = killed(made, |process, task| {
         task.delivery == Delivery::AtLeastOnce && is_in_a_fault(made, process, 0)
     })?;
@@ -281,14 +281,14 @@ fn killed_within_its_lease(made: &mut Made) -> Option<&'static str> {
     Some("killed in a fault that was shorter than its lease")
 }
 
-fn another_machine_died(made: &mut Made) -> Option<&'static str> {
+fn move_death_to_other_machine(made: &mut Made) -> Option<&'static str> {
     let (process, _) = killed(made, |_, task| task.delivery == Delivery::AtMostOnce)?;
     let mut deaths = made.history.deaths.iter_mut();
     deaths.find(|death| death.worker == process.worker)?.worker = "another".to_owned();
     Some("killed when another machine died")
 }
 
-fn started_again(made: &mut Made) -> Option<&'static str> {
+fn restart_at_most_once_run(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| {
         made.task(fact).delivery == Delivery::AtMostOnce
             && made.task(fact).tries_max == 1
@@ -306,7 +306,7 @@ fn started_again(made: &mut Made) -> Option<&'static str> {
     Some("an at-most-once run started again")
 }
 
-fn one_token_twice(made: &mut Made) -> Option<&'static str> {
+fn start_token_twice(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| !made.started(fact).is_empty())?;
     let index = made.started(&fact)[0];
     let again = made.history.processes[index].clone();
@@ -314,7 +314,7 @@ fn one_token_twice(made: &mut Made) -> Option<&'static str> {
     Some("a token started again")
 }
 
-fn overlapped(made: &mut Made) -> Option<&'static str> {
+fn add_overlapping_attempt(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| {
         let task = made.task(fact);
         let flagged = made.found(fact).is_some_and(|run| run.stale_reports > 0);
@@ -341,13 +341,13 @@ fn overlapped(made: &mut Made) -> Option<&'static str> {
     Some("two attempts at once")
 }
 
-fn flag_lost(made: &mut Made) -> Option<&'static str> {
+fn clear_overlap_flag(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| made.found(fact).is_some_and(|run| run.stale_reports > 0))?;
     made.every_run(&fact, |run| run.stale_reports = 0);
     Some("the flag of an overlap is gone")
 }
 
-fn finished_without_success(made: &mut Made) -> Option<&'static str> {
+fn fail_processes_of_finished_run(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| made.state(fact) == "FINISHED" && !made.started(fact).is_empty())?;
     let code = [None, Some(1), Some(75)][made.rng.random_range(0..3)];
     for index in made.started(&fact) {
@@ -356,17 +356,17 @@ fn finished_without_success(made: &mut Made) -> Option<&'static str> {
     Some("finished, and no process ended well")
 }
 
-fn finished_by_another(made: &mut Made) -> Option<&'static str> {
+fn set_unknown_success_token(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| made.state(fact) == "FINISHED" && !made.started(fact).is_empty())?;
     made.every_run(&fact, |run| run.success_token = Some("1.0".to_owned()));
     Some("finished by a token that never ran")
 }
 
-fn accepted(task: &TaskAsked) -> bool {
+fn is_accepted(task: &TaskAsked) -> bool {
     matches!(task.answer, Answer::Accepted { .. })
 }
 
-fn task_lost(made: &mut Made) -> Option<&'static str> {
+fn remove_accepted_task(made: &mut Made) -> Option<&'static str> {
     let tasks: Vec<String> = made
         .history
         .tasks
@@ -386,7 +386,7 @@ fn task_lost(made: &mut Made) -> Option<&'static str> {
     Some("an accepted task is gone")
 }
 
-fn dequeue_lost(made: &mut Made) -> Option<&'static str> {
+fn undo_acknowledged_dequeue(made: &mut Made) -> Option<&'static str> {
     let done = |task: &&TaskAsked| {
         matches!(
             task.dequeued,
@@ -401,7 +401,7 @@ fn dequeue_lost(made: &mut Made) -> Option<&'static str> {
     Some("an acknowledged dequeue had no effect")
 }
 
-fn trigger_lost(made: &mut Made) -> Option<&'static str> {
+fn remove_triggered_runs(made: &mut Made) -> Option<&'static str> {
     let acknowledged = |asked: &Asked| matches!(asked.answer, Answer::Accepted { .. });
     let task = made
         .history
@@ -413,7 +413,7 @@ fn trigger_lost(made: &mut Made) -> Option<&'static str> {
     Some("an acknowledged trigger left no run")
 }
 
-fn pending_for_ever(made: &mut Made) -> Option<&'static str> {
+fn leave_run_pending(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| fact.must && made.found(fact).is_some())?;
     made.history.processes.retain(|process| process.run != fact.run);
     let state = ["PENDING", "ASSIGNED"][made.rng.random_range(0..2)];
@@ -424,7 +424,7 @@ fn pending_for_ever(made: &mut Made) -> Option<&'static str> {
     Some("pending for ever")
 }
 
-fn late_after_heal(made: &mut Made) -> Option<&'static str> {
+fn start_late_after_heal(made: &mut Made) -> Option<&'static str> {
     let last = made
         .history
         .faults
@@ -442,7 +442,7 @@ fn late_after_heal(made: &mut Made) -> Option<&'static str> {
     Some("began too late after the heal")
 }
 
-fn restarted_late(made: &mut Made) -> Option<&'static str> {
+fn restart_run_late(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| {
         let calm = made.history.faults.is_empty();
         calm && made.task(fact).delivery == Delivery::AtLeastOnce && made.started(fact).len() == 1
@@ -461,7 +461,7 @@ fn restarted_late(made: &mut Made) -> Option<&'static str> {
     within.then_some("ran again too late")
 }
 
-fn another_end(made: &mut Made) -> Option<&'static str> {
+fn change_result_on_one_replica(made: &mut Made) -> Option<&'static str> {
     let fact = made.pick(|made, fact| ["FINISHED", "FAILED"].contains(&made.state(fact)))?;
     let last = made.history.replicas.last_mut()?;
     let run = last
@@ -473,14 +473,14 @@ fn another_end(made: &mut Made) -> Option<&'static str> {
     Some("two ends of one run")
 }
 
-fn another_hash(made: &mut Made) -> Option<&'static str> {
+fn change_hash_on_one_replica(made: &mut Made) -> Option<&'static str> {
     let last = made.history.replicas.last_mut()?;
     last.applied?;
     last.state_hash = Some("123456".to_owned());
     Some("another hash at the same index")
 }
 
-fn run_on_one_only(made: &mut Made) -> Option<&'static str> {
+fn remove_run_from_one_replica(made: &mut Made) -> Option<&'static str> {
     let ended = made.history.ended_at_ms;
     let fact = made.pick(|made, fact| fact.due_ms < ended - 20_000 && made.found(fact).is_some())?;
     let last = made.history.replicas.last_mut()?;
@@ -490,16 +490,16 @@ fn run_on_one_only(made: &mut Made) -> Option<&'static str> {
     Some("a run that one replica does not have")
 }
 
-fn contradiction(made: &mut Made) -> Option<&'static str> {
+fn add_contradictory_calls(made: &mut Made) -> Option<&'static str> {
     calls::spoil(&mut made.rng, &mut made.history.operations)
 }
 
-fn no_evidence(made: &mut Made) -> Option<&'static str> {
+fn remove_evidence(made: &mut Made) -> Option<&'static str> {
     made.history.faults.first_mut()?.evidence.clear();
     Some("no evidence")
 }
 
-fn evidence_of_another_kind(made: &mut Made) -> Option<&'static str> {
+fn change_evidence_kind(made: &mut Made) -> Option<&'static str> {
     let fault = made.history.faults.last_mut()?;
     let other = if fault.kind.proofs().contains(&EvidenceKind::ClockOffset) {
         EvidenceKind::ProcessEnded
@@ -510,29 +510,29 @@ fn evidence_of_another_kind(made: &mut Made) -> Option<&'static str> {
     Some("evidence of something else")
 }
 
-fn evidence_too_late(made: &mut Made) -> Option<&'static str> {
+fn move_evidence_after_heal(made: &mut Made) -> Option<&'static str> {
     let fault = made.history.faults.first_mut()?;
     fault.evidence[0].at_ms = fault.healed_at_ms? + 1;
     Some("evidence after the heal")
 }
 
-fn not_injected(made: &mut Made) -> Option<&'static str> {
+fn remove_intended_fault(made: &mut Made) -> Option<&'static str> {
     let kind = made.history.faults.first()?.kind;
     made.history.faults.retain(|fault| fault.kind != kind);
     Some("not injected")
 }
 
-fn never_healed(made: &mut Made) -> Option<&'static str> {
+fn remove_heal(made: &mut Made) -> Option<&'static str> {
     made.history.faults.last_mut()?.healed_at_ms = None;
     Some("never healed")
 }
 
-fn replica_not_read(made: &mut Made) -> Option<&'static str> {
+fn remove_replica(made: &mut Made) -> Option<&'static str> {
     made.history.replicas.pop()?;
     Some("a replica was not read")
 }
 
-fn read_too_soon(made: &mut Made) -> Option<&'static str> {
+fn read_replica_too_soon(made: &mut Made) -> Option<&'static str> {
     let last = made
         .history
         .faults

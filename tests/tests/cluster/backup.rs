@@ -1,6 +1,6 @@
 //! Backups: a restored cluster repeats nothing, incomplete files write nothing, and the cluster makes backups by itself.
 
-use crate::{LIMIT, rows};
+use crate::{SCENARIO_TIMEOUT, rows};
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::USAGE;
 use sched_tests::{Cluster, Plan, Recorder, Site, binaries, ports, scenario};
@@ -13,7 +13,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// Timeout for a run that has lost its worker to start again.
-const AGAIN_LIMIT: Duration = Duration::from_secs(60);
+const RUN_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a restore.
 const RESTORE_LIMIT: Duration = Duration::from_secs(30);
 
@@ -39,14 +39,14 @@ async fn restore(file: &Path, data: &Path) -> Result<(bool, String)> {
 }
 
 /// Restores a backup and starts the new cluster, which has the cluster key of the old one.
-async fn restored(old: &Cluster, file: &Path) -> Result<Cluster> {
+async fn start_restored_cluster(old: &Cluster, file: &Path) -> Result<Cluster> {
     let mut new = Cluster::new(Plan::empty()).await?;
     new.use_key(&ClusterKey::read(&old.keys.file()?)?.context("the cluster key")?)?;
     let ports = ports::free(2)?;
     let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let data = new.file("restored");
     site.data = Some(data.clone());
-    new.describe(Plan::empty().at(vec![site]))?;
+    new.add_initial_nodes(Plan::empty().with_sites(vec![site]))?;
     let (success, said) = restore(file, &data).await?;
     ensure!(success && said.contains("schedcli start"), "{said}");
     // It is in the backup.
@@ -56,21 +56,21 @@ async fn restored(old: &Cluster, file: &Path) -> Result<Cluster> {
     Ok(new)
 }
 
-fn shown(path: &Path) -> Result<&str> {
+fn path_to_str(path: &Path) -> Result<&str> {
     path.to_str().context("the path is text")
 }
 
 #[test]
 fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let deliveries = ["at-most-once", "at-least-once"];
         for delivery in deliveries {
-            let script = recorder.argv_then(delivery, "exec sleep 300");
+            let script = recorder.argv_with_script(delivery, "exec sleep 300");
             let mut line = vec!["--name", delivery, "--delivery", delivery, "--"];
             line.extend(script.iter().map(String::as_str));
             cluster.enqueue(&line).await?;
-            recorder.hear(delivery, 1, AGAIN_LIMIT).await?;
+            recorder.wait_for_starts(delivery, 1, RUN_RESTART_TIMEOUT).await?;
         }
         cluster
             .enqueue(&["--name", "later", "--in", "1h", "--sample", "ok"])
@@ -78,18 +78,18 @@ fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
         let file = cluster.file("backup");
         let (leader, made) = (cluster.leader().await?, cluster.file("made"));
         let reply = cluster
-            .cli_at(leader, &["--output", "json", "cluster", "backup", shown(&file)?])
+            .cli_at(leader, &["--output", "json", "cluster", "backup", path_to_str(&file)?])
             .await?;
         let reply = reply.json()?;
         ensure!(reply["bytes"] == fs::metadata(&file)?.len(), "{reply}");
         let follower = cluster.follower().await?;
         cluster
-            .cli_at(follower, &["cluster", "backup", shown(&made)?])
+            .cli_at(follower, &["cluster", "backup", path_to_str(&made)?])
             .await?
-            .done()?;
+            .expect_success()?;
 
         // Both clusters live, and only the old one does anything.
-        let new = restored(cluster, &file).await?;
+        let new = start_restored_cluster(cluster, &file).await?;
         let status = new.json(&["status"]).await?;
         ensure!(status["state"] == "SHUTDOWN", "{status}");
         let tasks = new.json(&["list"]).await?;
@@ -100,26 +100,37 @@ fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
         for node in 0..3 {
             cluster.kill9(node).await?;
         }
-        new.cli(&["start"]).await?.done()?;
-        let starts = recorder.hear("at-least-once", 2, AGAIN_LIMIT).await?;
+        new.cli(&["start"]).await?.expect_success()?;
+        let starts = recorder
+            .wait_for_starts("at-least-once", 2, RUN_RESTART_TIMEOUT)
+            .await?;
         ensure!(starts[0].token != starts[1].token, "{starts:?}");
-        ensure!(recorder.by_note()["at-most-once"].len() == 1, "{:?}", recorder.starts());
+        ensure!(
+            recorder.starts_by_note()["at-most-once"].len() == 1,
+            "{:?}",
+            recorder.starts()
+        );
         new.cli(&["resolve", "at-most-once:1", "--as", "finished"])
             .await?
-            .done()?;
-        new.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+            .expect_success()?;
+        new.cli(&["enqueue", "--sample", "ok", "--wait"])
+            .await?
+            .expect_success()?;
         Ok(())
     });
 }
 
 #[test]
 fn incomplete_and_existing_files_are_refused() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (file, new) = (cluster.file("backup"), cluster.file("new"));
-        cluster.cli(&["cluster", "backup", shown(&file)?]).await?.done()?;
-        let again = cluster.cli(&["cluster", "backup", shown(&file)?]).await?;
-        again.failed(USAGE, &["exists already"])?;
-        let printed = cluster.cli(&["cluster", "backup", "-"]).await?.done()?;
+        cluster
+            .cli(&["cluster", "backup", path_to_str(&file)?])
+            .await?
+            .expect_success()?;
+        let again = cluster.cli(&["cluster", "backup", path_to_str(&file)?]).await?;
+        again.expect_failure(USAGE, &["exists already"])?;
+        let printed = cluster.cli(&["cluster", "backup", "-"]).await?.expect_success()?;
         ensure!(printed.starts_with("sched backup 1\n"), "{printed:.100}");
 
         let (success, said) = restore(&file, &cluster.nodes[0].data).await?;
@@ -133,8 +144,8 @@ fn incomplete_and_existing_files_are_refused() {
 }
 
 #[test]
-fn the_last_node_of_a_lost_cluster_gives_its_copy() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+fn last_surviving_node_can_make_a_restorable_backup() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         cluster
             .enqueue(&["--name", "later", "--in", "1h", "--sample", "ok"])
             .await?;
@@ -145,19 +156,19 @@ fn the_last_node_of_a_lost_cluster_gives_its_copy() {
         }
         let file = cluster.file("backup");
         cluster
-            .cli_at(last, &["cluster", "backup", shown(&file)?])
+            .cli_at(last, &["cluster", "backup", path_to_str(&file)?])
             .await?
-            .done()?;
+            .expect_success()?;
         cluster.kill9(last).await?;
-        let new = restored(cluster, &file).await?;
-        new.cli(&["start"]).await?.done()?;
-        new.cli(&["get", "later"]).await?.done().map(drop)
+        let new = start_restored_cluster(cluster, &file).await?;
+        new.cli(&["start"]).await?.expect_success()?;
+        new.cli(&["get", "later"]).await?.expect_success().map(drop)
     });
 }
 
 #[test]
 fn the_cluster_makes_backups_and_keeps_the_newest() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let folder = cluster.file("backups");
         let order = json!({"backup": folder, "keep": 2}).to_string();
         let line = [
@@ -171,16 +182,16 @@ fn the_cluster_makes_backups_and_keeps_the_newest() {
         ];
         cluster.enqueue(&line).await?;
         for _ in 0..3 {
-            cluster.cli(&["run", "nightly", "--wait"]).await?.done()?;
+            cluster.cli(&["run", "nightly", "--wait"]).await?.expect_success()?;
         }
         let mut files: Vec<_> = fs::read_dir(&folder)?
             .map(|entry| Ok(entry?.path()))
             .collect::<Result<_>>()?;
         files.sort();
         ensure!(files.len() == 2, "{files:?}");
-        let said = cluster.cli(&["logs", "nightly"]).await?.done()?;
+        let said = cluster.cli(&["logs", "nightly"]).await?.expect_success()?;
         ensure!(said.contains("deleted"), "{said}");
-        let new = restored(cluster, &files[1]).await?;
+        let new = start_restored_cluster(cluster, &files[1]).await?;
         let tasks = new.json(&["list"]).await?;
         ensure!(rows(&tasks)?.len() == 1, "{tasks}");
 

@@ -13,18 +13,18 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 /// Time for an election, a comparison of clocks, and the next look for sources that are due.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
 
 /// A web server with one page, which changes.
-struct Page {
+struct CalendarServer {
     url: String,
     answer: watch::Sender<String>,
 }
 
-impl Page {
-    async fn open() -> Result<Self> {
+impl CalendarServer {
+    async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}/holidays.ics?key=canary", listener.local_addr()?);
         let (answer, current) = watch::channel(String::new());
@@ -56,22 +56,29 @@ impl Page {
 }
 
 #[test]
-fn a_calendar_follows_its_address_under_every_leader() {
+fn calendar_syncs_from_its_url_across_leader_changes() {
     scenario(Plan::empty(), Duration::from_secs(360), async |cluster| {
-        let (page, hook) = (Page::open().await?, Hook::start().await?);
-        let (library, shim) = (shim::library(cluster.folder())?, Shim::new(cluster.file("clock"))?);
+        let (page, hook) = (CalendarServer::start().await?, Hook::start().await?);
+        let (library, shim) = (
+            shim::compile_library(cluster.folder())?,
+            Shim::new(cluster.file("clock"))?,
+        );
         let ports = ports::free(6)?;
         let site = |pair: &[u16]| Site {
             environment: shim.environment(&library),
             ..Site::new(format!("127.0.0.1:{}", pair[0]), format!("127.0.0.1:{}", pair[1]))
         };
-        cluster.describe(Plan::nodes(3).at(ports.chunks(2).map(site).collect()).not_started())?;
+        cluster.add_initial_nodes(
+            Plan::nodes(3)
+                .with_sites(ports.chunks(2).map(site).collect())
+                .not_started(),
+        )?;
         for node in 0..3 {
             cluster.start(node)?;
         }
         cluster.wait_until_ready().await?;
         let alarms = format!("alarms={}", hook.url);
-        cluster.cli(&["config", "set", &alarms]).await?.done()?;
+        cluster.cli(&["config", "set", &alarms]).await?.expect_success()?;
 
         // An address that cannot be read is not stored.
         let import = ["calendar", "import", "holidays", "--url", &page.url, "--tz", "UTC"];
@@ -85,31 +92,31 @@ fn a_calendar_follows_its_address_under_every_leader() {
             page.refuse(status);
             let refused = cluster.cli(&import).await?;
             ensure!(!refused.stderr.contains("canary"), "{refused}");
-            refused.failed(REFUSED, &[problem])?;
+            refused.expect_failure(REFUSED, &[problem])?;
         }
         cluster
             .cli(&["calendar", "get", "holidays"])
             .await?
-            .failed(NOT_FOUND, &["does not exist"])?;
+            .expect_failure(NOT_FOUND, &["does not exist"])?;
         page.serve("2090-01-01");
-        cluster.cli(&import).await?.done()?;
-        follows(cluster, "2090-01-01", 0).await?;
+        cluster.cli(&import).await?.expect_success()?;
+        wait_for_calendar(cluster, "2090-01-01", 0).await?;
 
         page.serve("2090-01-02");
         let mut ahead_ms = DAY_MS + MINUTE_MS;
-        pass(cluster, &shim, ahead_ms).await?;
-        follows(cluster, "2090-01-02", 0).await?;
+        advance_clocks(cluster, &shim, ahead_ms).await?;
+        wait_for_calendar(cluster, "2090-01-02", 0).await?;
 
         // A source that fails changes nothing. Each new leader knows when to try again.
         page.refuse("503 Service Unavailable");
         for (failures, pause_ms) in [(1, DAY_MS), (2, 5 * MINUTE_MS), (3, 15 * MINUTE_MS)] {
             ahead_ms += pause_ms + MINUTE_MS;
-            pass(cluster, &shim, ahead_ms).await?;
-            let source = follows(cluster, "2090-01-02", failures).await?;
+            advance_clocks(cluster, &shim, ahead_ms).await?;
+            let source = wait_for_calendar(cluster, "2090-01-02", failures).await?;
             ensure!(text(&source, "problem")?.contains("answered 503"), "{source}");
         }
         let alarm = hook
-            .hear("an alarm", PATIENCE, |one| {
+            .wait_for_notification("an alarm", SYNC_TIMEOUT, |one| {
                 one.body["alarm"] == "calendar:default/holidays"
             })
             .await?;
@@ -118,14 +125,14 @@ fn a_calendar_follows_its_address_under_every_leader() {
         ensure!(found.contains("could not be read from its source since"), "{found}");
 
         page.serve("2090-01-03");
-        pass(cluster, &shim, ahead_ms + 46 * MINUTE_MS).await?;
-        follows(cluster, "2090-01-03", 0).await?;
+        advance_clocks(cluster, &shim, ahead_ms + 46 * MINUTE_MS).await?;
+        wait_for_calendar(cluster, "2090-01-03", 0).await?;
         Ok(())
     });
 }
 
 /// Sets the clocks of all nodes ahead, and lets another node lead, because a leader's time does not jump.
-async fn pass(cluster: &mut Cluster, shim: &Shim, ahead_ms: i64) -> Result<()> {
+async fn advance_clocks(cluster: &mut Cluster, shim: &Shim, ahead_ms: i64) -> Result<()> {
     shim.set_clock(ahead_ms)?;
     let leader = cluster.leader().await?;
     cluster.kill9(leader).await?;
@@ -134,8 +141,8 @@ async fn pass(cluster: &mut Cluster, shim: &Shim, ahead_ms: i64) -> Result<()> {
 }
 
 /// Waits until the calendar has this day, and its source this number of failures. Returns the source.
-async fn follows(cluster: &Cluster, day: &str, failures: u32) -> Result<Value> {
-    eventually("the calendar follows", PATIENCE, async || {
+async fn wait_for_calendar(cluster: &Cluster, day: &str, failures: u32) -> Result<Value> {
+    eventually("the calendar follows", SYNC_TIMEOUT, async || {
         let calendar = cluster.json(&["calendar", "get", "holidays"]).await?;
         let source = &calendar["source"];
         ensure!(

@@ -1,6 +1,6 @@
 //! A node's wall clock is years off: it is reported, does not affect the cluster's time, and nothing starts early or is lost.
 
-use crate::SOON;
+use crate::EVENT_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::chaos::shim::{self, Shim};
@@ -10,71 +10,74 @@ use serde_json::json;
 use std::time::Duration;
 
 /// Three years and half a day, so that the number of whole days is the same with small differences in either direction.
-const OFF_MS: i64 = 3 * 365 * 86_400_000 + 43_200_000;
+const CLOCK_SKEW_MS: i64 = 3 * 365 * 86_400_000 + 43_200_000;
 /// Node with the wrong clock.
-const OFF: usize = 0;
+const SKEWED_NODE: usize = 0;
 /// Timeout of a scenario.
-const LIMIT: Duration = Duration::from_secs(240);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(240);
 /// Maximum deviation of leader time from true time.
-const CLOCK_MS_MAX: i64 = 500;
+const CLOCK_ERROR_MS_MAX: i64 = 500;
 /// Time in which the leader compares the clocks several times.
-const COMPARED: Duration = Duration::from_secs(40);
+const CLOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(40);
 /// Logged by a leader that cannot tell which of two clocks is right.
-const UNSETTLED: &str = "no majority of the voters' clocks agrees";
+const NO_CLOCK_MAJORITY_MESSAGE: &str = "no majority of the voters' clocks agrees";
 
 #[test]
 fn node_clock_three_years_ahead_does_not_affect_the_cluster() {
-    far_off(OFF_MS, "ahead");
+    run_skewed_clock_scenario(CLOCK_SKEW_MS, "ahead");
 }
 
 #[test]
 fn node_clock_three_years_behind_does_not_affect_the_cluster() {
-    far_off(-OFF_MS, "behind");
+    run_skewed_clock_scenario(-CLOCK_SKEW_MS, "behind");
 }
 
 #[test]
 fn single_node_continues_after_a_clock_correction() {
-    corrected(1);
+    run_clock_correction_scenario(1);
 }
 
 #[test]
 fn three_nodes_continue_after_a_clock_correction() {
-    corrected(3);
+    run_clock_correction_scenario(3);
 }
 
 /// All clocks start a year ahead, as on machines without a battery, and NTP corrects them later. The cluster must not wait a year for
 /// occurrences planned with the wrong clocks, and must run new tasks at the true time.
-fn corrected(nodes: usize) {
-    scenario(Plan::empty(), LIMIT, async |cluster| {
-        let (library, shim) = (shim::library(cluster.folder())?, Shim::new(cluster.file("clock"))?);
+fn run_clock_correction_scenario(nodes: usize) {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
+        let (library, shim) = (
+            shim::compile_library(cluster.folder())?,
+            Shim::new(cluster.file("clock"))?,
+        );
         shim.set_clock(365 * 86_400_000)?;
         let ports = ports::free(2 * nodes)?;
         let mut sites = sites(&ports);
         for site in &mut sites {
             site.environment = shim.environment(&library);
         }
-        cluster.describe(Plan::nodes(nodes).at(sites).not_started())?;
+        cluster.add_initial_nodes(Plan::nodes(nodes).with_sites(sites).not_started())?;
         for node in 0..nodes {
             cluster.start(node)?;
         }
         cluster.wait_until_ready().await?;
-        let recorder = Recorder::at(cluster.file("starts"))?;
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let every = recorder.argv("every");
         // The request ids of a client with a correct clock have expired by the cluster's time. An id set by the user does not expire.
         let line = ["--every", "1s", "--request-id", "first", "--"]
             .into_iter()
             .chain(every.iter().map(String::as_str));
         cluster.enqueue(&line.collect::<Vec<_>>()).await?;
-        recorder.hear("every", 2, SOON).await?;
+        recorder.wait_for_starts("every", 2, EVENT_TIMEOUT).await?;
 
         shim.set_clock(0)?;
-        let before = recorder.by_note()["every"].len();
-        let patience = COMPARED * 2;
-        recorder.hear("every", before + 3, patience).await?;
+        let before = recorder.starts_by_note()["every"].len();
+        let patience = CLOCK_CHECK_TIMEOUT * 2;
+        recorder.wait_for_starts("every", before + 3, patience).await?;
         for node in 0..nodes {
             eventually("a new task runs at the true time", patience, async || {
                 let once = cluster.cli_at(node, &["enqueue", "--in", "1s", "--sample", "ok", "--wait"]);
-                once.await?.done().map(drop)
+                once.await?.expect_success().map(drop)
             })
             .await?;
         }
@@ -85,7 +88,10 @@ fn corrected(nodes: usize) {
             .context("no creation time")?
             .parse::<sched_core::Timestamp>()?
             .as_millis();
-        ensure!((created - now_ms()).abs() < COMPARED.as_millis() as i64, "{newest}");
+        ensure!(
+            (created - now_ms()).abs() < CLOCK_CHECK_TIMEOUT.as_millis() as i64,
+            "{newest}"
+        );
         Ok(())
     });
 }
@@ -95,19 +101,19 @@ fn sites(ports: &[u16]) -> Vec<Site> {
     ports.chunks(2).map(site).collect()
 }
 
-fn far_off(ahead_ms: i64, way: &str) {
-    scenario(Plan::empty(), LIMIT, async |cluster| {
+fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let begun_ms = now_ms();
-        let off = formed(cluster, ahead_ms).await?.to_string();
-        led_by_another(cluster).await?;
-        reported(cluster, &off, way).await?;
-        let recorder = Recorder::at(cluster.file("starts"))?;
+        let off = start_skewed_cluster(cluster, ahead_ms).await?.to_string();
+        wait_for_unskewed_leader(cluster).await?;
+        check_skew_reported(cluster, &off, way).await?;
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let canary = cluster.enqueue(&["--in", "365d", "--sample", "ok"]).await?;
         // Submitted through each node, also the one with the wrong clock, which runs them.
         for node in 0..3 {
-            on_time(cluster, &recorder, node).await?;
+            check_task_runs_on_time(cluster, &recorder, node).await?;
         }
-        backed_up(cluster).await?;
+        check_backup_timestamp(cluster).await?;
 
         let late = recorder.argv("late");
         let line: Vec<&str> = ["--in", "10s", "--"]
@@ -120,20 +126,23 @@ fn far_off(ahead_ms: i64, way: &str) {
         // Kill one of the two nodes with the right time. The remaining two clocks contradict each other.
         let dead = cluster.leader().await?;
         cluster.kill9(dead).await?;
-        let right = 3 - OFF - dead;
-        led_by(cluster, right).await?;
-        settled(cluster, right).await?;
+        let right = 3 - SKEWED_NODE - dead;
+        wait_for_leader(cluster, right).await?;
+        check_leadership_stable(cluster, right).await?;
         // The node with the wrong clock may lead for a moment, but starts nothing.
-        eventually("the other node leads for a moment", COMPARED, async || {
-            if !cluster.nodes[OFF].log()?.contains(UNSETTLED) {
+        eventually("the other node leads for a moment", CLOCK_CHECK_TIMEOUT, async || {
+            if !cluster.nodes[SKEWED_NODE].log()?.contains(NO_CLOCK_MAJORITY_MESSAGE) {
                 let _ = cluster.cli(&["cluster", "hand-over"]).await?;
             }
-            ensure!(cluster.nodes[OFF].log()?.contains(UNSETTLED), "it has not led");
+            ensure!(
+                cluster.nodes[SKEWED_NODE].log()?.contains(NO_CLOCK_MAJORITY_MESSAGE),
+                "it has not led"
+            );
             Ok(())
         })
         .await?;
-        led_by(cluster, right).await?;
-        let status = cluster.cli(&["status"]).await?.done()?;
+        wait_for_leader(cluster, right).await?;
+        let status = cluster.cli(&["status"]).await?.expect_success()?;
         ensure!(status.contains("nothing that waits for a time is started"), "{status}");
         // A relative time would be computed from a clock that may be wrong, permanently.
         let refused = cluster.cli(&["enqueue", "--in", "1s", "--sample", "ok"]).await?;
@@ -142,55 +151,61 @@ fn far_off(ahead_ms: i64, way: &str) {
             "{refused}"
         );
         // A task without a due time needs no clock.
-        cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
-        settled(cluster, right).await?;
+        cluster
+            .cli(&["enqueue", "--sample", "ok", "--wait"])
+            .await?
+            .expect_success()?;
+        check_leadership_stable(cluster, right).await?;
         tokio::time::sleep_until(due + Duration::from_secs(1)).await;
         ensure!(
-            !recorder.by_note().contains_key("late"),
+            !recorder.starts_by_note().contains_key("late"),
             "started by an unconfirmed clock"
         );
 
         cluster.start(dead)?;
         cluster.wait_until_ready().await?;
-        recorder.hear("late", 1, COMPARED).await?;
-        cluster.cli(&["wait", &id]).await?.done()?;
-        for (note, starts) in recorder.by_note() {
+        recorder.wait_for_starts("late", 1, CLOCK_CHECK_TIMEOUT).await?;
+        cluster.cli(&["wait", &id]).await?.expect_success()?;
+        for (note, starts) in recorder.starts_by_note() {
             ensure!(starts.len() == 1, "{note} started {} times", starts.len());
         }
-        stamps_are_true(cluster, begun_ms, canary).await
+        check_task_timestamps(cluster, begun_ms, canary).await
     });
 }
 
 /// Starts three nodes, one of them with a wrong clock, and returns the id of that one.
-async fn formed(cluster: &mut Cluster, ahead_ms: i64) -> Result<u64> {
-    let library = shim::library(cluster.folder())?;
+async fn start_skewed_cluster(cluster: &mut Cluster, ahead_ms: i64) -> Result<u64> {
+    let library = shim::compile_library(cluster.folder())?;
     let shim = Shim::new(cluster.file("clock"))?;
     shim.set_clock(ahead_ms)?;
     let ports = ports::free(6)?;
     let mut sites = sites(&ports);
-    sites[OFF].environment = shim.environment(&library);
-    cluster.describe(Plan::nodes(3).at(sites).not_started())?;
-    let mut labelled = cluster.nodes[OFF].arguments().to_vec();
+    sites[SKEWED_NODE].environment = shim.environment(&library);
+    cluster.add_initial_nodes(Plan::nodes(3).with_sites(sites).not_started())?;
+    let mut labelled = cluster.nodes[SKEWED_NODE].arguments().to_vec();
     labelled.extend(["--labels".to_owned(), "clock=off".to_owned()]);
-    cluster.nodes[OFF].set_arguments(labelled);
+    cluster.nodes[SKEWED_NODE].set_arguments(labelled);
     for node in 0..3 {
         cluster.start(node)?;
     }
     cluster.wait_until_ready().await?;
     ensure!(shim.clock_reads()? > 0, "the node does not read the other clock");
-    Ok(cluster.nodes[OFF].status().await?.node)
+    Ok(cluster.nodes[SKEWED_NODE].status().await?.node)
 }
 
-async fn led_by_another(cluster: &Cluster) -> Result<()> {
-    eventually("a node leads whose clock is right", SOON, async || {
-        ensure!(cluster.leader().await? != OFF, "the node with the wrong clock leads");
+async fn wait_for_unskewed_leader(cluster: &Cluster) -> Result<()> {
+    eventually("a node leads whose clock is right", EVENT_TIMEOUT, async || {
+        ensure!(
+            cluster.leader().await? != SKEWED_NODE,
+            "the node with the wrong clock leads"
+        );
         Ok(())
     })
     .await
 }
 
-async fn led_by(cluster: &Cluster, right: usize) -> Result<()> {
-    eventually("the node whose clock is right leads", COMPARED, async || {
+async fn wait_for_leader(cluster: &Cluster, right: usize) -> Result<()> {
+    eventually("the node whose clock is right leads", CLOCK_CHECK_TIMEOUT, async || {
         let leader = cluster.leader().await?;
         ensure!(leader == right, "{} leads", cluster.nodes[leader].name);
         Ok(())
@@ -199,10 +214,12 @@ async fn led_by(cluster: &Cluster, right: usize) -> Result<()> {
 }
 
 /// Checks that a leader which cannot tell the right clock keeps checking and stays leader.
-async fn settled(cluster: &Cluster, right: usize) -> Result<()> {
-    let looks = |cluster: &Cluster| Ok::<_, anyhow::Error>(cluster.nodes[right].log()?.matches(UNSETTLED).count());
+async fn check_leadership_stable(cluster: &Cluster, right: usize) -> Result<()> {
+    let looks = |cluster: &Cluster| {
+        Ok::<_, anyhow::Error>(cluster.nodes[right].log()?.matches(NO_CLOCK_MAJORITY_MESSAGE).count())
+    };
     let (before, term) = (looks(cluster)?, cluster.nodes[right].status().await?.term);
-    eventually("it has looked twice more", COMPARED, async || {
+    eventually("it has looked twice more", CLOCK_CHECK_TIMEOUT, async || {
         let now = looks(cluster)?;
         ensure!(now >= before + 2, "{now} looks, {before} before");
         Ok(())
@@ -218,9 +235,9 @@ async fn settled(cluster: &Cluster, right: usize) -> Result<()> {
 }
 
 /// Checks that the wrong clock is reported by status, check, metrics and log.
-async fn reported(cluster: &Cluster, id: &str, way: &str) -> Result<()> {
-    eventually("the clock is reported", SOON, async || {
-        let status = cluster.cli(&["status"]).await?.done()?;
+async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<()> {
+    eventually("the clock is reported", EVENT_TIMEOUT, async || {
+        let status = cluster.cli(&["status"]).await?.expect_success()?;
         let said = format!("the clock of node {id} is 1095 days {way}");
         ensure!(status.contains("ALARM") && status.contains(&said), "{status}");
         let leader = &cluster.nodes[cluster.leader().await?];
@@ -230,8 +247,8 @@ async fn reported(cluster: &Cluster, id: &str, way: &str) -> Result<()> {
             .lines()
             .find_map(|line| line.strip_prefix(&name))
             .context("no metric")?;
-        let apart_ms = value.parse::<f64>()?.abs() * 1000.0 - OFF_MS as f64;
-        ensure!(apart_ms.abs() < CLOCK_MS_MAX as f64, "{value}");
+        let apart_ms = value.parse::<f64>()?.abs() * 1000.0 - CLOCK_SKEW_MS as f64;
+        ensure!(apart_ms.abs() < CLOCK_ERROR_MS_MAX as f64, "{value}");
         ensure!(
             leader.log()?.contains("a voter's clock differs from leader time"),
             "not in the log"
@@ -248,7 +265,7 @@ async fn reported(cluster: &Cluster, id: &str, way: &str) -> Result<()> {
 }
 
 /// Enqueues a task through a node, and checks that it runs once and on time on the node with the wrong clock.
-async fn on_time(cluster: &Cluster, recorder: &Recorder, through: usize) -> Result<()> {
+async fn check_task_runs_on_time(cluster: &Cluster, recorder: &Recorder, through: usize) -> Result<()> {
     let note = format!("through-{through}");
     let argv = recorder.argv(&note);
     let line = [
@@ -264,20 +281,22 @@ async fn on_time(cluster: &Cluster, recorder: &Recorder, through: usize) -> Resu
     let line: Vec<&str> = line.into_iter().chain(argv.iter().map(String::as_str)).collect();
     let asked = tokio::time::Instant::now();
     let reply = cluster.cli_at(through, &line).await?.json()?;
-    let heard = recorder.hear(&note, 1, Duration::from_secs(2) + SOON).await?;
+    let heard = recorder
+        .wait_for_starts(&note, 1, Duration::from_secs(2) + EVENT_TIMEOUT)
+        .await?;
     ensure!(
         heard[0].heard - asked >= Duration::from_secs(2),
         "started early: {heard:?}"
     );
     let id = reply["id"].as_u64().context("an id")?.to_string();
-    cluster.cli(&["wait", &id]).await?.done()?;
+    cluster.cli(&["wait", &id]).await?.expect_success()?;
     let runs = cluster.json(&["runs", &id]).await?;
     ensure!(runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1, "{runs}");
     Ok(())
 }
 
 /// Lets the node with the wrong clock make a backup, and checks that its name has the true time: the oldest names are deleted first.
-async fn backed_up(cluster: &Cluster) -> Result<()> {
+async fn check_backup_timestamp(cluster: &Cluster) -> Result<()> {
     let folder = cluster.file("backups");
     let order = json!({"backup": folder}).to_string();
     let line = [
@@ -290,24 +309,24 @@ async fn backed_up(cluster: &Cluster) -> Result<()> {
         "--payload",
         &order,
     ];
-    cluster.cli(&line).await?.done()?;
+    cluster.cli(&line).await?.expect_success()?;
     let file = std::fs::read_dir(&folder)?.next().context("no backup")??.file_name();
     let name = file.to_string_lossy();
     let at_ms = name.trim_end_matches(".backup").rsplit('-').next().unwrap_or_default();
     // The cluster's time is that of its newest log entry.
     let apart_ms = now_ms() - at_ms.parse::<i64>()?;
-    ensure!(apart_ms.abs() < COMPARED.as_millis() as i64, "{name}");
+    ensure!(apart_ms.abs() < CLOCK_CHECK_TIMEOUT.as_millis() as i64, "{name}");
     Ok(())
 }
 
 /// Checks that the times of all tasks are true, also for the task that is due in a year.
-async fn stamps_are_true(cluster: &Cluster, begun_ms: i64, canary: u64) -> Result<()> {
+async fn check_task_timestamps(cluster: &Cluster, begun_ms: i64, canary: u64) -> Result<()> {
     let leader = cluster.leader().await?;
     let reply = cluster.nodes[leader]
         .api()
         .list_tasks(v1::ListTasksRequest::default())
         .await?;
-    let true_time = begun_ms - CLOCK_MS_MAX..now_ms() + CLOCK_MS_MAX;
+    let true_time = begun_ms - CLOCK_ERROR_MS_MAX..now_ms() + CLOCK_ERROR_MS_MAX;
     let tasks = reply.into_inner().tasks;
     ensure!(tasks.len() == 7, "{} tasks", tasks.len());
     for task in tasks {

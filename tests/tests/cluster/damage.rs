@@ -1,6 +1,6 @@
 //! Damaged files are detected by checksum and reported with their name and advice. The other nodes continue.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use sched_tests::load::SubmitMode;
 use sched_tests::{Cluster, Plan, Recorder, binaries, eventually, figures, scenario};
@@ -10,12 +10,12 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// Longest time for a node that cannot run to exit.
-const REFUSE_LIMIT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn damaged_log_stops_only_its_node() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        figures::enqueue(
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        figures::measure_enqueues(
             cluster,
             "something to damage",
             SubmitMode::Batch(32),
@@ -25,8 +25,8 @@ fn damaged_log_stops_only_its_node() {
         let damaged = cluster.follower().await?;
         cluster.kill9(damaged).await?;
         ensure!(check(cluster, damaged).await?.0, "an undamaged folder passes the check");
-        let file = largest(&cluster.nodes[damaged].data.join("groups/0/log"))?;
-        flip(&file)?;
+        let file = largest_data_file(&cluster.nodes[damaged].data.join("groups/0/log"))?;
+        flip_bits(&file)?;
 
         let name = file
             .file_name()
@@ -37,7 +37,7 @@ fn damaged_log_stops_only_its_node() {
         ensure!(!fine && said.contains(&name), "the check must name {name}: {said}");
         let seen = cluster.nodes[damaged].log()?.len();
         cluster.start(damaged)?;
-        let status = cluster.ended(damaged, REFUSE_LIMIT).await?;
+        let status = cluster.wait_for_exit(damaged, EXIT_TIMEOUT).await?;
         let log = cluster.nodes[damaged].log()?;
         let said = log.get(seen..).context("a log only grows")?;
         ensure!(
@@ -48,7 +48,7 @@ fn damaged_log_stops_only_its_node() {
         cluster
             .cli(&["enqueue", "--sample", "ok", "--wait"])
             .await?
-            .done()
+            .expect_success()
             .map(drop)
     });
 }
@@ -67,12 +67,12 @@ fn damaged_journal_stops_only_the_worker() {
                 cluster.start(node)?;
             }
             cluster.wait_until_ready().await?;
-            let recorder = Recorder::at(cluster.file("starts"))?;
-            let once = recorder.argv_then("once", "exec sleep 600");
+            let recorder = Recorder::new(cluster.file("starts"))?;
+            let once = recorder.argv_with_script("once", "exec sleep 600");
             let line = ["--lease", "10s", "--require", "journal=damaged", "--"];
             let line: Vec<&str> = line.into_iter().chain(once.iter().map(String::as_str)).collect();
             let once = format!("{}:1", cluster.enqueue(&line).await?);
-            recorder.hear("once", 1, REFUSE_LIMIT).await?;
+            recorder.wait_for_starts("once", 1, EXIT_TIMEOUT).await?;
             cluster.kill9(0).await?;
             let journal = cluster.nodes[0].data.join("worker/journal");
             damage_journal(&journal)?;
@@ -85,7 +85,7 @@ fn damaged_journal_stops_only_the_worker() {
                 "{log}"
             );
             let path = journal.display().to_string();
-            eventually("every page says it", REFUSE_LIMIT, async || {
+            eventually("every page says it", EXIT_TIMEOUT, async || {
                 for line in [&["status"][..], &["check"], &["workers"]] {
                     let said = cluster.cli(line).await?;
                     for part in [
@@ -109,7 +109,7 @@ fn damaged_journal_stops_only_the_worker() {
             for (node, faulty) in [(0, 1.0), (1, 0.0)] {
                 ensure!(cluster.nodes[node].metric("sched_worker_faulty").await? == faulty);
             }
-            eventually("the run that starts at most once is LOST", REFUSE_LIMIT, async || {
+            eventually("the run that starts at most once is LOST", EXIT_TIMEOUT, async || {
                 let run = cluster.json(&["get", &once]).await?;
                 ensure!(run["state"] == "LOST", "{run}");
                 Ok(())
@@ -117,7 +117,10 @@ fn damaged_journal_stops_only_the_worker() {
             .await?;
             // The node's vote is needed for a quorum.
             cluster.kill9(1).await?;
-            cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+            cluster
+                .cli(&["enqueue", "--sample", "ok", "--wait"])
+                .await?
+                .expect_success()?;
             cluster.start(1)?;
 
             // Follow the advice: move the file away and restart.
@@ -125,7 +128,7 @@ fn damaged_journal_stops_only_the_worker() {
             std::fs::rename(&journal, cluster.file("journal.damaged"))?;
             cluster.start(0)?;
             cluster.wait_until_ready().await?;
-            eventually("its worker is back, as a new one", REFUSE_LIMIT, async || {
+            eventually("its worker is back, as a new one", EXIT_TIMEOUT, async || {
                 let worker = worker(cluster, "n1").await?;
                 ensure!(worker["state"] == "CONNECTED" && worker["fault"].is_null(), "{worker}");
                 ensure!(cluster.nodes[0].metric("sched_worker_faulty").await? == 0.0);
@@ -133,8 +136,11 @@ fn damaged_journal_stops_only_the_worker() {
             })
             .await?;
             let line = ["enqueue", "--require", "journal=damaged", "--sample", "ok", "--wait"];
-            cluster.cli(&line).await?.done()?;
-            cluster.cli(&["resolve", &once, "--as", "failed"]).await?.done()?;
+            cluster.cli(&line).await?.expect_success()?;
+            cluster
+                .cli(&["resolve", &once, "--as", "failed"])
+                .await?
+                .expect_success()?;
             let run = cluster.json(&["get", &once]).await?;
             ensure!(run["state"] == "FAILED", "{run}");
             ensure!(recorder.starts().len() == 1, "started again: {:?}", recorder.starts());
@@ -165,7 +171,7 @@ async fn check(cluster: &Cluster, node: usize) -> Result<(bool, String)> {
         .arg("--data-dir")
         .arg(&cluster.nodes[node].data)
         .kill_on_drop(true);
-    let output = timeout(REFUSE_LIMIT, command.output())
+    let output = timeout(EXIT_TIMEOUT, command.output())
         .await
         .context("the check does not end")??;
     let said = format!(
@@ -178,7 +184,7 @@ async fn check(cluster: &Cluster, node: usize) -> Result<(bool, String)> {
 }
 
 /// Returns the largest data file.
-fn largest(folder: &Path) -> Result<PathBuf> {
+fn largest_data_file(folder: &Path) -> Result<PathBuf> {
     let mut found = Vec::new();
     walk(folder, &mut found)?;
     found.sort();
@@ -204,7 +210,7 @@ fn walk(folder: &Path, found: &mut Vec<(u64, PathBuf)>) -> Result<()> {
 }
 
 /// Flips some bits in the middle of a file.
-fn flip(file: &Path) -> Result<()> {
+fn flip_bits(file: &Path) -> Result<()> {
     let mut bytes = std::fs::read(file)?;
     let middle = bytes.len() / 2;
     ensure!(middle > 1024, "{} has only {} bytes", file.display(), bytes.len());

@@ -1,16 +1,16 @@
 //! Texts and sessions of the dashboard. `tests/browser` tests it in a browser.
 
-use crate::{LIMIT, SOON, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
 use sched_trust::{CLUSTER_NAME, Token};
 
 /// The media type of forms.
-pub(crate) const FORM: &str = "content-type: application/x-www-form-urlencoded";
+pub(crate) const FORM_CONTENT_TYPE: &str = "content-type: application/x-www-form-urlencoded";
 
 /// Waits until the first page lists missed starts with all of these texts.
-async fn tells_of_missed_starts(cluster: &Cluster, texts: &[&str]) -> Result<()> {
-    eventually("the first page tells of missed starts", SOON, async || {
+async fn wait_for_missed_starts_section(cluster: &Cluster, texts: &[&str]) -> Result<()> {
+    eventually("the first page tells of missed starts", EVENT_TIMEOUT, async || {
         let (_, page) = cluster.nodes[0].get("/ui/now").await?;
         let section = page.split("<section id=\"missed\">").nth(1);
         let section = section.and_then(|rest| rest.split("</section>").next());
@@ -22,20 +22,20 @@ async fn tells_of_missed_starts(cluster: &Cluster, texts: &[&str]) -> Result<()>
 }
 
 #[test]
-fn starts_that_fall_into_a_pause_are_on_the_first_page() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn starts_missed_during_a_pause_appear_on_the_home_page() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let line = ["--name", "sync-stock", "--every", "1s", "--sample", "ok"];
         let id = cluster.enqueue(&line).await?;
         let pause = ["pause", "sync-stock", "--note", "stock-taking"];
-        cluster.cli(&pause).await?.done()?;
+        cluster.cli(&pause).await?.expect_success()?;
         let resume = format!("\"resume {id}\"");
-        tells_of_missed_starts(cluster, &["sync-stock", "paused: stock-taking", &resume]).await?;
+        wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &resume]).await?;
         // The pause is intended, so its missed starts need no attention.
         let (_, page) = cluster.nodes[0].get("/ui/now").await?;
         ensure!(page.contains("No task needs attention."), "{page}");
-        cluster.cli(&["resume", "sync-stock"]).await?.done()?;
+        cluster.cli(&["resume", "sync-stock"]).await?.expect_success()?;
         let repair = format!("\"backfill {id} ");
-        tells_of_missed_starts(cluster, &["sync-stock", "paused: stock-taking", &repair]).await
+        wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &repair]).await
     });
 }
 
@@ -58,7 +58,7 @@ async fn log_in(cluster: &Cluster, host: &str) -> Result<(String, String)> {
         .await?;
     let form = format!("token={}", text(&once, "token")?);
     let host = format!("host: {host}");
-    let answer = browse(cluster, 0, ("POST", "/login"), &[FORM, &host], &form).await?;
+    let answer = browse(cluster, 0, ("POST", "/login"), &[FORM_CONTENT_TYPE, &host], &form).await?;
     ensure!(answer.status == 303, "{answer:?}");
     let cookie = answer.header("set-cookie").context("no cookie")?;
     let pair = cookie.split(';').next().unwrap_or_default();
@@ -74,7 +74,7 @@ pub(crate) fn field<'a>(page: &'a str, name: &str) -> Result<&'a str> {
 
 #[test]
 fn a_logout_ends_the_session_on_every_node() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (_, cookie) = log_in(cluster, CLUSTER_NAME).await?;
         let page = browse(cluster, 2, ("GET", "/ui/now"), &[&cookie], "").await?;
         ensure!(page.status == 200, "{page:?}");
@@ -83,7 +83,7 @@ fn a_logout_ends_the_session_on_every_node() {
             field(&page.body, "key")?,
             field(&page.body, "proof")?
         );
-        let answer = browse(cluster, 1, ("POST", "/logout"), &[FORM, &cookie], &form).await?;
+        let answer = browse(cluster, 1, ("POST", "/logout"), &[FORM_CONTENT_TYPE, &cookie], &form).await?;
         ensure!(
             answer.status == 303 && answer.header("location") == Some("login"),
             "{answer:?}"
@@ -98,8 +98,8 @@ fn a_logout_ends_the_session_on_every_node() {
 }
 
 #[test]
-fn a_page_that_is_refused_because_of_too_many_calls_says_when_to_try_again() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn rate_limited_page_has_a_retry_after_header() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         // A page needs several calls.
         let create = ["token", "create", "wall", "--program", "--role=viewer", "--rate=1"];
         let created = cluster.json(&create).await?;
@@ -114,11 +114,11 @@ fn a_page_that_is_refused_because_of_too_many_calls_says_when_to_try_again() {
 
 /// Two clusters can share a host, each below a path that its proxy removes.
 #[test]
-fn behind_a_proxy_a_session_belongs_to_its_path() {
+fn session_cookie_is_scoped_to_the_proxy_path() {
     let plan = Plan::nodes(1)
         .with_arg("--web-url=https://example.org/sched")
         .with_arg("--web-names=example.org");
-    scenario(plan, LIMIT, async |cluster| {
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
         for (host, name, path, first) in [
             ("example.org", "__Secure-sched=", "; Path=/sched/;", "/sched/ui/now"),
             (CLUSTER_NAME, "__Host-sched=", "; Path=/;", "ui/now"),

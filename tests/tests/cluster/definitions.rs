@@ -1,6 +1,6 @@
 //! Settings and task definitions are the same on every node, and survive a new leader.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
 use sched_tests::cli::{NOT_FOUND, REFUSED, USAGE};
 use sched_tests::{Cluster, Plan, Recorder, scenario};
@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Timeout for something that is due now.
-const SOON: Duration = Duration::from_secs(15);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the defaults that a task took from the cluster's settings.
 async fn defaults(cluster: &Cluster, task: &str) -> Result<Value> {
@@ -16,8 +16,8 @@ async fn defaults(cluster: &Cluster, task: &str) -> Result<Value> {
 }
 
 #[test]
-fn settings_are_replicated_and_keep_existing_tasks() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+fn settings_are_replicated_and_do_not_change_existing_tasks() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         cluster
             .enqueue(&["--manual", "--name", "old", "--sample", "ok"])
             .await?;
@@ -28,14 +28,14 @@ fn settings_are_replicated_and_keep_existing_tasks() {
                 &["config", "set", "tries=3", "retry_delay=1s", "overlap=queue-one"],
             )
             .await?
-            .done()?;
+            .expect_success()?;
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
         for index in (0..3).filter(|index| *index != leader) {
             let value = cluster
                 .cli_at(index, &["config", "get", "tries", "--deadline", "15s"])
                 .await?;
-            ensure!(value.done()? == "3\n", "node {index} has lost a setting");
+            ensure!(value.expect_success()? == "3\n", "node {index} has lost a setting");
         }
         cluster
             .enqueue(&["--manual", "--name", "new", "--sample", "ok"])
@@ -54,7 +54,7 @@ fn settings_are_replicated_and_keep_existing_tasks() {
         cluster
             .cli(&["config", "set", "task_max_tries=3"])
             .await?
-            .failed(USAGE, &["task_max_tries", "retry_delay"])?;
+            .expect_failure(USAGE, &["task_max_tries", "retry_delay"])?;
         cluster.start(leader)?;
         cluster.wait_until_ready().await
     });
@@ -62,8 +62,8 @@ fn settings_are_replicated_and_keep_existing_tasks() {
 
 #[test]
 fn changed_definition_applies_from_the_next_run() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let shell = |note: &str| recorder.argv(note);
         let words = |argv: &[String]| argv.iter().map(String::as_str).map(str::to_owned).collect::<Vec<_>>();
         let enqueue = [
@@ -74,8 +74,8 @@ fn changed_definition_applies_from_the_next_run() {
         cluster
             .enqueue(&enqueue.iter().map(String::as_str).collect::<Vec<_>>())
             .await?;
-        cluster.cli(&["run", "x", "--wait"]).await?.done()?;
-        recorder.hear("before", 1, SOON).await?;
+        cluster.cli(&["run", "x", "--wait"]).await?.expect_success()?;
+        recorder.wait_for_starts("before", 1, EVENT_TIMEOUT).await?;
         let follower = cluster.follower().await?;
         let update = [
             vec![
@@ -89,25 +89,25 @@ fn changed_definition_applies_from_the_next_run() {
         ]
         .concat();
         let update: Vec<&str> = update.iter().map(String::as_str).collect();
-        cluster.cli_at(follower, &update).await?.done()?;
-        cluster.cli(&["run", "x", "--wait"]).await?.done()?;
-        recorder.hear("after", 1, SOON).await?;
+        cluster.cli_at(follower, &update).await?.expect_success()?;
+        cluster.cli(&["run", "x", "--wait"]).await?.expect_success()?;
+        recorder.wait_for_starts("after", 1, EVENT_TIMEOUT).await?;
 
         // A change is one generation, also while the scheduler is shut down.
-        cluster.cli(&["shutdown"]).await?.done()?;
+        cluster.cli(&["shutdown"]).await?.expect_success()?;
         let task = cluster.json(&["get", "x"]).await?;
         let generation = task["generation"].to_string();
         cluster
             .cli(&["update", "x", "--generation", &generation, "--owner", "ann"])
             .await?
-            .done()?;
+            .expect_success()?;
         cluster
             .cli(&["update", "x", "--generation", &generation, "--owner", "bob"])
             .await?
-            .failed(REFUSED, &["generation"])?;
+            .expect_failure(REFUSED, &["generation"])?;
         let changed = cluster.json(&["get", "x"]).await?;
         ensure!(changed["owner"] == "ann", "{changed}");
-        cluster.cli(&["start"]).await?.done()?;
+        cluster.cli(&["start"]).await?.expect_success()?;
         let started = cluster.json(&["get", "x"]).await?;
         ensure!(
             started["generation"] == changed["generation"],
@@ -123,7 +123,7 @@ fn changed_definition_applies_from_the_next_run() {
         cluster
             .cli(&["update", "nobody", "--tries", "2"])
             .await?
-            .failed(NOT_FOUND, &["nobody"])?;
+            .expect_failure(NOT_FOUND, &["nobody"])?;
         Ok(())
     });
 }

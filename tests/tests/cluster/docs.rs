@@ -6,7 +6,7 @@
 //!
 //! Blocks of the kind `console` are compared exactly, by `cli/tests/command_line/docs.rs`.
 
-use crate::{LIMIT, rows};
+use crate::{SCENARIO_TIMEOUT, rows};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, Site, binaries, eventually, keys, ports, scenario};
 use std::collections::BTreeSet;
@@ -20,9 +20,9 @@ use tokio::time::timeout;
 /// Timeout for the commands of a page. Some wait for nodes to start, and one page has a dozen starts.
 const PAGE_LIMIT: Duration = Duration::from_secs(240);
 /// Timeout for a start.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Printed before each block.
-const NEXT: &str = "==== next block ====";
+const BLOCK_SEPARATOR: &str = "==== next block ====";
 
 /// A test for each page with commands. The number says how many nodes run before them: n1 with the ports 7401 and 7501, and so on.
 macro_rules! pages {
@@ -30,7 +30,7 @@ macro_rules! pages {
         const PAGES: &[&str] = &[$($page),*];
         $(#[test]
         fn $test() {
-            follow($page, $nodes);
+            run_page_commands($page, $nodes);
         })*
     };
 }
@@ -126,21 +126,21 @@ fn read(page: &str) -> Result<String> {
 }
 
 /// Types the commands of a page, and compares what they print with what the page shows.
-fn follow(page: &str, nodes: usize) {
-    let host = ports::host();
+fn run_page_commands(page: &str, nodes: usize) {
+    let host = ports::random_loopback_host();
     let site = |node| Site::new(format!("{host}:740{node}"), format!("{host}:750{node}"));
     let plan = match nodes {
         0 => Plan::empty(),
-        _ => Plan::nodes(nodes).at((1..=nodes).map(site).collect()),
+        _ => Plan::nodes(nodes).with_sites((1..=nodes).map(site).collect()),
     };
-    scenario(plan, PAGE_LIMIT + LIMIT, async |cluster| {
+    scenario(plan, PAGE_LIMIT + SCENARIO_TIMEOUT, async |cluster| {
         let blocks = blocks(&read(page)?);
         for (name, text) in FILES {
             std::fs::write(cluster.file(name), text)?;
         }
         if nodes > 0 {
             // When a reader has opened the page, the workers are connected.
-            eventually("the workers are connected", SOON, async || {
+            eventually("the workers are connected", EVENT_TIMEOUT, async || {
                 let status = cluster.json(&["status"]).await?;
                 ensure!(status["workers"] == nodes, "{status}");
                 Ok(())
@@ -150,7 +150,7 @@ fn follow(page: &str, nodes: usize) {
         std::os::unix::fs::symlink(binaries::repository().join("examples"), cluster.file("examples"))?;
         let typed: String = blocks
             .iter()
-            .map(|block| format!("echo '{NEXT}'\n{}\n", block.commands))
+            .map(|block| format!("echo '{BLOCK_SEPARATOR}'\n{}\n", block.commands))
             .collect();
         let typed = typed
             // `schednode dev` keeps its terminal, and readers type the rest in another one.
@@ -165,7 +165,7 @@ fn follow(page: &str, nodes: usize) {
                 .env("SCHED_PEER_LISTEN", format!("{host}:7500"))
                 .env("SCHED_ENDPOINT", format!("{host}:7400"));
         } else {
-            cluster.keys.equip(&mut bash);
+            cluster.keys.set_credentials(&mut bash);
             bash.env("SCHED_ENDPOINT", cluster.endpoints().join(","));
         }
         // A file, because nodes that the page starts would keep a pipe open.
@@ -178,10 +178,12 @@ fn follow(page: &str, nodes: usize) {
             "{page}: {status}\n{printed}{}",
             logs(cluster.folder())?
         );
-        for (block, printed) in blocks.iter().zip(printed.split(NEXT).skip(1)) {
+        for (block, printed) in blocks.iter().zip(printed.split(BLOCK_SEPARATOR).skip(1)) {
             for shown in block.shown.lines() {
                 ensure!(
-                    printed.lines().any(|line| fits(&plain(line), &plain(shown))),
+                    printed
+                        .lines()
+                        .any(|line| matches_pattern(&normalize_line(line), &normalize_line(shown))),
                     "{page}, line {}: these commands do not print {shown:?}:\n{printed}",
                     block.line
                 );
@@ -207,7 +209,7 @@ fn logs(folder: &Path) -> Result<String> {
 }
 
 /// Returns a line with single spaces, and 0 for each number.
-fn plain(line: &str) -> String {
+fn normalize_line(line: &str) -> String {
     let mut plain = String::new();
     for c in line.split_whitespace().collect::<Vec<_>>().join(" ").chars() {
         match c.is_ascii_digit() {
@@ -220,7 +222,7 @@ fn plain(line: &str) -> String {
 }
 
 /// Whether a line is as shown, where `…` stands for any text.
-fn fits(line: &str, shown: &str) -> bool {
+fn matches_pattern(line: &str, shown: &str) -> bool {
     let pieces: Vec<&str> = shown.split('…').collect();
     let [first, middle @ .., last] = &pieces[..] else {
         return line == shown;
@@ -238,7 +240,7 @@ fn fits(line: &str, shown: &str) -> bool {
 }
 
 #[test]
-fn shown_lines_are_compared_without_numbers() {
+fn documented_output_is_compared_ignoring_numbers() {
     for (line, shown, expected) in [
         ("task 17 is  RUNNING", "task 3 is RUNNING", true),
         ("n1  4711  LEADER  yes", "n1 … yes", true),
@@ -247,12 +249,16 @@ fn shown_lines_are_compared_without_numbers() {
         ("{\"a\":1,\"b\":2}", "\"a\"", false),
         ("abc", "…", true),
     ] {
-        assert_eq!(fits(&plain(line), &plain(shown)), expected, "{line:?} {shown:?}");
+        assert_eq!(
+            matches_pattern(&normalize_line(line), &normalize_line(shown)),
+            expected,
+            "{line:?} {shown:?}"
+        );
     }
 }
 
 #[test]
-fn each_page_with_commands_is_followed() {
+fn each_page_with_commands_has_a_test() {
     let folder = binaries::repository().join("docs");
     let names = std::fs::read_dir(&folder).expect("a folder").map(|entry| {
         let name = entry.expect("an entry").file_name();
@@ -271,12 +277,16 @@ fn each_page_with_commands_is_followed() {
 
 /// Each machine is a loopback address here. The page's settings are used, except for the data folder and the key file.
 #[test]
-fn three_machines_form_a_cluster_with_the_settings_of_the_page() {
-    scenario(Plan::empty(), LIMIT, async |cluster| {
+fn three_machines_form_a_cluster_with_the_documented_settings() {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let page = read("docs/start.md")?;
         let (_, settings) = page.split_once("```ini\n").context("the page has settings")?;
         let (settings, _) = settings.split_once("```").context("the block ends")?;
-        let hosts = [ports::host(), ports::host(), ports::host()];
+        let hosts = [
+            ports::random_loopback_host(),
+            ports::random_loopback_host(),
+            ports::random_loopback_host(),
+        ];
         let mut nodes = Vec::new();
         for (index, own) in hosts.iter().enumerate() {
             let mut node = shell(cluster, "exec schednode run")?;
@@ -296,9 +306,9 @@ fn three_machines_form_a_cluster_with_the_settings_of_the_page() {
             let log = File::create(cluster.file(&format!("n{index}.log")))?;
             nodes.push(node.stdout(log.try_clone()?).stderr(log).spawn()?);
         }
-        eventually("the cluster forms", SOON, async || {
+        eventually("the cluster forms", EVENT_TIMEOUT, async || {
             let mut status = shell(cluster, "schedcli status")?;
-            cluster.keys.equip(&mut status);
+            cluster.keys.set_credentials(&mut status);
             let output = status
                 .env("SCHED_ENDPOINT", format!("{}:7400", hosts[0]))
                 .output()
@@ -316,7 +326,7 @@ fn three_machines_form_a_cluster_with_the_settings_of_the_page() {
 
 #[test]
 fn example_tasks_are_created_once_and_run() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let file = binaries::repository().join("examples/tasks.yaml");
         let file = file.to_str().context("the path is text")?;
         for expected in ["created", "unchanged"] {
@@ -324,26 +334,30 @@ fn example_tasks_are_created_once_and_run() {
             let results = rows(&tasks)?.iter().all(|task| task["result"] == expected);
             ensure!(rows(&tasks)?.len() == 10 && results, "expected 10 {expected}: {tasks}");
         }
-        cluster.cli(&["run", "dump-database", "--wait"]).await?.done().map(drop)
+        cluster
+            .cli(&["run", "dump-database", "--wait"])
+            .await?
+            .expect_success()
+            .map(drop)
     });
 }
 
 /// The command that `token create` prints is all that a new user needs.
 #[test]
 fn a_user_logs_in_once_with_the_printed_command() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let create = ["token", "create", "ann", "--role", "submitter", "-n", "shop"];
-        let login = cluster.cli(&create).await?.done()?;
+        let login = cluster.cli(&create).await?.expect_success()?;
         // Ann has no other credentials. The command gives her access to one namespace.
         let script = format!(
             "{} && schedcli --namespace shop enqueue --sample ok --wait",
             login.trim()
         );
-        let output = timeout(SOON, shell(cluster, &script)?.output()).await??;
+        let output = timeout(EVENT_TIMEOUT, shell(cluster, &script)?.output()).await??;
         ensure!(output.status.success(), "{script}\n{output:?}");
-        let output = timeout(SOON, shell(cluster, "schedcli enqueue --sample ok")?.output()).await??;
+        let output = timeout(EVENT_TIMEOUT, shell(cluster, "schedcli enqueue --sample ok")?.output()).await??;
         ensure!(output.status.code() == Some(1), "{output:?}");
-        let output = timeout(SOON, shell(cluster, &login)?.output()).await??;
+        let output = timeout(EVENT_TIMEOUT, shell(cluster, &login)?.output()).await??;
         ensure!(!output.status.success(), "the command worked twice: {output:?}");
         Ok(())
     });

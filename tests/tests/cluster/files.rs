@@ -1,6 +1,6 @@
 //! Task files: valid, applied again, and invalid.
 
-use crate::{LIMIT, rows};
+use crate::{SCENARIO_TIMEOUT, rows};
 use anyhow::{Context as _, Result, ensure};
 use sched_tests::cli::USAGE;
 use sched_tests::{Cluster, Plan, scenario};
@@ -24,7 +24,7 @@ policy: {tries: 3, retry_delay: 10s, overlap: skip}
 
 #[test]
 fn task_file_can_be_applied_again() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let path = write(cluster, "tasks.yaml", FILE)?;
         let first = cluster.json(&["enqueue", "-f", &path]).await?;
         ensure!(rows(&first)?.len() == 3, "{first}");
@@ -38,7 +38,10 @@ fn task_file_can_be_applied_again() {
         ensure!(rows(&cluster.json(&["list"]).await?)?.len() == 3, "nothing was added");
 
         let json = br#"[{"name": "four", "schedule": {"manual": true}, "action": {"sample": "ok"}}]"#;
-        cluster.cli_with(&["enqueue", "-f", "-"], Some(json)).await?.done()?;
+        cluster
+            .cli_with_input(&["enqueue", "-f", "-"], Some(json))
+            .await?
+            .expect_success()?;
         ensure!(
             rows(&cluster.json(&["list"]).await?)?.len() == 4,
             "one more, from standard input"
@@ -48,7 +51,7 @@ fn task_file_can_be_applied_again() {
 }
 
 /// Applies a file and returns the result for each task name.
-async fn applied(cluster: &Cluster, arguments: &[&str]) -> Result<BTreeMap<String, String>> {
+async fn apply_file(cluster: &Cluster, arguments: &[&str]) -> Result<BTreeMap<String, String>> {
     let reply = cluster.json(&[&["enqueue", "-f"], arguments].concat()).await?;
     let text = |row: &serde_json::Value, key: &str| row[key].as_str().unwrap_or("-").to_owned();
     Ok(rows(&reply)?
@@ -64,7 +67,7 @@ fn results(expected: &[(&str, &str)]) -> BTreeMap<String, String> {
 
 #[test]
 fn task_file_supports_dry_run_and_prune() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let first = write(cluster, "first.yaml", FILE)?;
         let expected = results(&[
             ("nightly", "would be created"),
@@ -72,20 +75,20 @@ fn task_file_supports_dry_run_and_prune() {
             ("ping", "would be created"),
         ]);
         ensure!(
-            applied(cluster, &[&first, "--dry-run"]).await? == expected,
+            apply_file(cluster, &[&first, "--dry-run"]).await? == expected,
             "tried on an empty cluster"
         );
         ensure!(
             rows(&cluster.json(&["list"]).await?)?.is_empty(),
             "a trial changes nothing"
         );
-        applied(cluster, &[&first]).await?;
+        apply_file(cluster, &[&first]).await?;
         // An ended `after_each` task stays ended when the file is applied again.
         let text = "- {name: a, schedule: {every: 100ms, count: 1}, action: {sample: ok}}\n- {name: b, schedule: {after_each: a}, action: {sample: ok}}\n";
         let chain = write(cluster, "chain.yaml", text)?;
         cluster.json(&["enqueue", "-f", &chain, "--wait"]).await?;
         let expected = results(&[("a", "unchanged"), ("b", "unchanged")]);
-        ensure!(applied(cluster, &[&chain]).await? == expected, "nothing runs again");
+        ensure!(apply_file(cluster, &[&chain]).await? == expected, "nothing runs again");
         ensure!(
             rows(&cluster.json(&["runs", "b"]).await?)?.len() == 1,
             "one run was to follow"
@@ -113,20 +116,20 @@ fn task_file_supports_dry_run_and_prune() {
             ("ping", "would be updated"),
         ]);
         ensure!(
-            applied(cluster, &[&prune[..], &["--dry-run"]].concat()).await? == expected,
+            apply_file(cluster, &[&prune[..], &["--dry-run"]].concat()).await? == expected,
             "tried"
         );
         let expected = results(&[("nightly", "removed"), ("once", "unchanged"), ("ping", "updated")]);
-        ensure!(applied(cluster, &prune).await? == expected, "done");
+        ensure!(apply_file(cluster, &prune).await? == expected, "done");
         let expected = results(&[("once", "unchanged"), ("ping", "unchanged"), ("theirs", "removed")]);
         ensure!(
-            applied(cluster, &[&second, "--prune", "all"]).await? == expected,
+            apply_file(cluster, &[&second, "--prune", "all"]).await? == expected,
             "all others"
         );
         let text = "{name: elsewhere, namespace: other, schedule: {in: 1h}, action: {sample: ok}}\n";
         let other = write(cluster, "other.yaml", text)?;
         ensure!(
-            applied(cluster, &[&other, "--prune", "all"]).await? == results(&[("elsewhere", "created")]),
+            apply_file(cluster, &[&other, "--prune", "all"]).await? == results(&[("elsewhere", "created")]),
             "tasks of other namespaces stay"
         );
         Ok(())
@@ -135,7 +138,7 @@ fn task_file_supports_dry_run_and_prune() {
 
 #[test]
 fn invalid_task_file_is_rejected_with_its_location() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let good = "{name: good, schedule: {in: 1h}, action: {sample: ok}}";
         for (name, text, parts) in [
             (
@@ -171,12 +174,15 @@ fn invalid_task_file_is_rejected_with_its_location() {
             ("empty.yaml", String::new(), &["empty.yaml"]),
         ] {
             let path = write(cluster, name, &text)?;
-            cluster.cli(&["enqueue", "-f", &path]).await?.failed(USAGE, parts)?;
+            cluster
+                .cli(&["enqueue", "-f", &path])
+                .await?
+                .expect_failure(USAGE, parts)?;
         }
         cluster
             .cli(&["enqueue", "-f", "/no/such/file.yaml"])
             .await?
-            .failed(USAGE, &["/no/such/file.yaml"])?;
+            .expect_failure(USAGE, &["/no/such/file.yaml"])?;
         let list = cluster.json(&["list"]).await?;
         ensure!(rows(&list)?.is_empty(), "something was stored: {list}");
         Ok(())
@@ -191,31 +197,33 @@ fn write(cluster: &Cluster, name: &str, text: &str) -> Result<String> {
 
 #[test]
 fn import_prunes_only_jobs_that_have_left_the_source() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let import = async |first: &str, more: &[&str]| {
             let path = write(cluster, "crontab", &format!("{first}\n0 4 * * * root /bin/sync b\n"))?;
             let flags = ["import", "crontab", &path, "--from", "cronie", "--tz", "UTC"];
             cluster.cli(&[&flags[..], more].concat()).await
         };
-        let plan = import("0 3 * * * www-data /bin/sync a", &[]).await?.done()?;
+        let plan = import("0 3 * * * www-data /bin/sync a", &[]).await?.expect_success()?;
         ensure!(
             plan.contains("schedcli namespace set default --users www-data"),
             "{plan}"
         );
-        import("0 3 * * * root /bin/sync a", &["--apply"]).await?.done()?;
+        import("0 3 * * * root /bin/sync a", &["--apply"])
+            .await?
+            .expect_success()?;
         let before = cluster.json(&["export", "--all"]).await?;
         for typo in ["0 25 * * * root /bin/sync a", "0 3 * * root /bin/sync a"] {
             let ran = import(typo, &["--apply", "--prune"]).await?;
             ensure!(
-                ran.stderr.contains("crontab:1 is invalid") && ran.done().is_err(),
+                ran.stderr.contains("crontab:1 is invalid") && ran.expect_success().is_err(),
                 "{typo}"
             );
         }
         // A job that cannot be imported any more keeps its task and its name.
         import("@reboot root /bin/sync a", &["--apply", "--prune"])
             .await?
-            .done()?;
-        let preview = import("", &["--prune"]).await?.done()?;
+            .expect_success()?;
+        let preview = import("", &["--prune"]).await?.expect_success()?;
         ensure!(preview.contains("would be removed"), "{preview}");
         let after = cluster.json(&["export", "--all"]).await?;
         ensure!(rows(&after)?.len() == 2 && after == before, "{before} became {after}");
@@ -225,7 +233,7 @@ fn import_prunes_only_jobs_that_have_left_the_source() {
 
 #[test]
 fn second_import_updates_and_does_not_duplicate() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let import = async |text: &str, more: &[&str]| -> Result<BTreeMap<String, String>> {
             let path = write(cluster, "crontab", text)?;
             let flags = ["import", "crontab", &path, "--from", "debian", "--tz", "UTC", "--apply"];

@@ -1,51 +1,51 @@
 //! Cluster bootstrap, and data folders that a node rejects.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
 use std::time::Duration;
 
 /// Longest time for a node that cannot run to exit.
-const REFUSE_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn cluster_forms_in_any_order_and_despite_a_restart() {
-    scenario(Plan::nodes(3).not_started(), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         cluster.start(2)?;
-        forming(cluster, 2).await?;
+        wait_until_forming(cluster, 2).await?;
         cluster.start(0)?;
-        forming(cluster, 0).await?;
+        wait_until_forming(cluster, 0).await?;
         // Nothing is decided before all three nodes are up, so a killed node loses nothing.
         cluster.kill9(2).await?;
         cluster.start(1)?;
-        forming(cluster, 1).await?;
+        wait_until_forming(cluster, 1).await?;
         cluster.start(2)?;
         cluster.wait_until_ready().await?;
-        agree(cluster).await.map(drop)
+        check_nodes_agree(cluster).await.map(drop)
     });
 }
 
 #[test]
 fn cluster_forms_despite_kills_at_any_time() {
-    scenario(Plan::nodes(3).not_started(), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         for index in 0..3 {
             cluster.start(index)?;
         }
         for victim in [0, 1, 2] {
             // As soon as it responds, in the middle of the bootstrap.
-            alive(cluster, victim).await?;
+            wait_until_live(cluster, victim).await?;
             cluster.kill9(victim).await?;
             cluster.start(victim)?;
         }
         cluster.wait_until_ready().await?;
-        agree(cluster).await.map(drop)
+        check_nodes_agree(cluster).await.map(drop)
     });
 }
 
 #[test]
 fn initial_members_are_ignored_with_existing_data() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let before = agree(cluster).await?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let before = check_nodes_agree(cluster).await?;
         let id = cluster.enqueue(&["--in", "1h", "--sample", "ok"]).await?.to_string();
         for index in 0..3 {
             cluster.sigterm(index).await?;
@@ -57,21 +57,24 @@ fn initial_members_are_ignored_with_existing_data() {
             cluster.start(index)?;
         }
         cluster.wait_until_ready().await?;
-        ensure!(agree(cluster).await? == before, "another cluster was formed");
-        cluster.cli(&["get", &id]).await?.done().map(drop)
+        ensure!(
+            check_nodes_agree(cluster).await? == before,
+            "another cluster was formed"
+        );
+        cluster.cli(&["get", &id]).await?.expect_success().map(drop)
     });
 }
 
 #[test]
 fn wiped_node_forms_no_second_cluster() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let before = agree(cluster).await?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let before = check_nodes_agree(cluster).await?;
         let wiped = cluster.follower().await?;
         cluster.kill9(wiped).await?;
         std::fs::remove_dir_all(&cluster.nodes[wiped].data)?;
         cluster.start(wiped)?;
         // The two others already belong to a cluster, which does not know the wiped node.
-        let status = cluster.ended(wiped, REFUSE_LIMIT).await?;
+        let status = cluster.wait_for_exit(wiped, EXIT_TIMEOUT).await?;
         let log = cluster.nodes[wiped].log()?;
         ensure!(
             status.code() == Some(78) && log.contains("already belongs") && log.contains("--join"),
@@ -81,13 +84,17 @@ fn wiped_node_forms_no_second_cluster() {
         let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer.clone()).collect();
         cluster.nodes[wiped].set_arguments(vec!["--join".to_owned(), peers.join(",")]);
         cluster.start(wiped)?;
-        eventually("the new node has replaced the lost one", LIMIT / 2, async || {
-            let (nodes, id) = (cluster.json(&["nodes"]).await?, cluster.nodes[wiped].id()?.to_string());
-            let rows = nodes.as_array().context("no list of nodes")?;
-            let votes = rows.iter().any(|row| row["id"] == id && row["role"] != "LEARNER");
-            ensure!(rows.len() == 3 && votes, "{nodes}");
-            Ok(())
-        })
+        eventually(
+            "the new node has replaced the lost one",
+            SCENARIO_TIMEOUT / 2,
+            async || {
+                let (nodes, id) = (cluster.json(&["nodes"]).await?, cluster.nodes[wiped].id()?.to_string());
+                let rows = nodes.as_array().context("no list of nodes")?;
+                let votes = rows.iter().any(|row| row["id"] == id && row["role"] != "LEARNER");
+                ensure!(rows.len() == 3 && votes, "{nodes}");
+                Ok(())
+            },
+        )
         .await?;
         for index in 0..3 {
             ensure!(
@@ -98,40 +105,40 @@ fn wiped_node_forms_no_second_cluster() {
         cluster
             .cli(&["enqueue", "--in", "1h", "--sample", "ok"])
             .await?
-            .done()
+            .expect_success()
             .map(drop)
     });
 }
 
 #[test]
 fn data_folder_in_use_or_with_foreign_files_is_rejected() {
-    scenario(Plan::nodes(2).not_started(), LIMIT, async |cluster| {
+    scenario(Plan::nodes(2).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         // A second process with the data folder of the first.
         cluster.start(0)?;
-        alive(cluster, 0).await?;
+        wait_until_live(cluster, 0).await?;
         let first = cluster.nodes[0].data.clone();
         let own = std::mem::replace(&mut cluster.nodes[1].data, first.clone());
         let folder = first.display().to_string();
-        refuses(cluster, 1, &[&folder, "in use"]).await?;
+        expect_start_failure(cluster, 1, &[&folder, "in use"]).await?;
 
         // A folder with foreign files.
         cluster.nodes[1].data = own.clone();
         std::fs::create_dir_all(&own)?;
         std::fs::write(own.join("IDENTITY"), "not one of ours")?;
-        refuses(cluster, 1, &["IDENTITY"]).await?;
+        expect_start_failure(cluster, 1, &["IDENTITY"]).await?;
         std::fs::remove_file(own.join("IDENTITY"))?;
         std::fs::write(own.join("holiday.jpg"), "also not one of ours")?;
-        refuses(cluster, 1, &["holiday.jpg"]).await
+        expect_start_failure(cluster, 1, &["holiday.jpg"]).await
     });
 }
 
 #[test]
 fn single_node_forms_a_cluster() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster
             .cli(&["enqueue", "--in", "100ms", "--sample", "ok", "--wait"])
             .await?
-            .done()?;
+            .expect_success()?;
         cluster.kill9(0).await?;
         cluster.start(0)?;
         cluster.wait_until_ready().await?;
@@ -142,9 +149,9 @@ fn single_node_forms_a_cluster() {
 }
 
 /// Waits until a node responds.
-async fn alive(cluster: &mut Cluster, index: usize) -> Result<()> {
-    eventually("the node answers", REFUSE_LIMIT, async || {
-        cluster.nodes[index].still_runs()?;
+async fn wait_until_live(cluster: &mut Cluster, index: usize) -> Result<()> {
+    eventually("the node answers", EXIT_TIMEOUT, async || {
+        cluster.nodes[index].check_alive()?;
         ensure!(
             http::get(&cluster.nodes[index].client, "/livez").await?.0 == 200,
             "not alive"
@@ -155,8 +162,8 @@ async fn alive(cluster: &mut Cluster, index: usize) -> Result<()> {
 }
 
 /// Waits until a node responds, and checks that it reports the bootstrap.
-async fn forming(cluster: &mut Cluster, index: usize) -> Result<()> {
-    alive(cluster, index).await?;
+async fn wait_until_forming(cluster: &mut Cluster, index: usize) -> Result<()> {
+    wait_until_live(cluster, index).await?;
     let (status, body) = http::get(&cluster.nodes[index].client, "/readyz").await?;
     ensure!(
         status == 503 && body.contains("forming"),
@@ -166,7 +173,7 @@ async fn forming(cluster: &mut Cluster, index: usize) -> Result<()> {
 }
 
 /// Checks that all nodes report the same cluster and leader, and that all are members. Returns the cluster's id.
-async fn agree(cluster: &Cluster) -> Result<String> {
+async fn check_nodes_agree(cluster: &Cluster) -> Result<String> {
     let leader = cluster.leader().await?;
     let expected = cluster.nodes[leader].status().await?;
     ensure!(
@@ -193,10 +200,10 @@ async fn agree(cluster: &Cluster) -> Result<String> {
 }
 
 /// Starts a node that must exit with an error that contains all `parts`.
-async fn refuses(cluster: &mut Cluster, index: usize, parts: &[&str]) -> Result<()> {
+async fn expect_start_failure(cluster: &mut Cluster, index: usize, parts: &[&str]) -> Result<()> {
     let seen = cluster.nodes[index].log().map_or(0, |log| log.len());
     cluster.start(index)?;
-    let status = cluster.ended(index, REFUSE_LIMIT).await?;
+    let status = cluster.wait_for_exit(index, EXIT_TIMEOUT).await?;
     let log = cluster.nodes[index].log()?;
     let said = log.get(seen..).context("a log only grows")?;
     ensure!(

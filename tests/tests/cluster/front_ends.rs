@@ -1,7 +1,7 @@
 //! The node owns each rule, so all front ends give the same answer.
 
-use crate::dashboard::{FORM, field};
-use crate::{LIMIT, SOON, text};
+use crate::dashboard::{FORM_CONTENT_TYPE, field};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, binaries, cli, eventually, scenario};
 use serde_json::{Value, json};
@@ -45,14 +45,14 @@ impl FrontEnd {
         Ok(match self {
             Self::JsonFile => {
                 cluster
-                    .cli_with(&["enqueue", "-f", "-"], Some(json.as_bytes()))
+                    .cli_with_input(&["enqueue", "-f", "-"], Some(json.as_bytes()))
                     .await?
                     .stderr
             }
             Self::YamlFile => {
                 let yaml = format!("---\n{json}");
                 cluster
-                    .cli_with(&["enqueue", "-f", "-"], Some(yaml.as_bytes()))
+                    .cli_with_input(&["enqueue", "-f", "-"], Some(yaml.as_bytes()))
                     .await?
                     .stderr
             }
@@ -65,11 +65,11 @@ impl FrontEnd {
             Self::Python => {
                 let top = binaries::repository();
                 let mut python = tokio::process::Command::new(top.join(".tools/python/bin/python"));
-                cluster.keys.equip(&mut python);
+                cluster.keys.set_credentials(&mut python);
                 python
                     .args(["-c", PYTHON, &node.client])
                     .current_dir(top.join("clients/python"));
-                cli::run(python, Some(json.as_bytes())).await?.done()?
+                cli::run(python, Some(json.as_bytes())).await?.expect_success()?
             }
         })
     }
@@ -86,66 +86,74 @@ async fn save_in_editor(cluster: &Cluster, path: &str, document: &str) -> Result
     for name in ["key", "proof", "generation"] {
         form += &format!("&{name}={}", field(&page, name)?);
     }
-    Ok(node.http(("POST", path), &[FORM], &form).await?.body)
+    Ok(node.http(("POST", path), &[FORM_CONTENT_TYPE], &form).await?.body)
 }
 
 #[test]
 fn every_front_end_gives_the_same_answer_to_a_document() {
-    scenario(Plan::nodes(1).with_arg("--slots=0"), 2 * LIMIT, async |cluster| {
-        for line in [
-            "calendar set holidays --day 2037-12-25",
-            "namespace set default --users nobody",
-            "enqueue --name a --every 1h --sample ok",
-            "enqueue --name b --every 1h --sample ok",
-        ] {
-            cluster.cli(&line.split(' ').collect::<Vec<_>>()).await?.done()?;
-        }
-        cluster
-            .cli_with(&["secret", "set", "api"], Some(b"value"))
-            .await?
-            .done()?;
-        let node = &cluster.nodes[0];
-        for (number, line) in CASES.lines().enumerate() {
-            let mut case: Value = serde_json::from_str(line)?;
-            let mut first = None;
-            for front_end in FrontEnd::ALL {
-                let name = format!("{front_end:?}-{number}");
-                case["document"]["name"] = json!(name);
-                let answer = front_end.submit(cluster, &case["document"]).await?;
-                let stored = node.http(("GET", &format!("/v1/tasks/{name}")), &[], "").await?;
-                if let Some(refusal) = case["refused"].as_str() {
-                    ensure!(
-                        stored.status == 404 && answer.contains(refusal),
-                        "{name}: {line}\n{answer}"
-                    );
-                    continue;
-                }
-                let mut stored = stored.json().with_context(|| format!("{name}: {line}\n{answer}"))?["document"].take();
-                stored["name"].take();
-                let first = first.get_or_insert_with(|| stored.clone());
-                ensure!(stored == *first, "{name}: {line}\n{stored}\n{first}");
+    scenario(
+        Plan::nodes(1).with_arg("--slots=0"),
+        2 * SCENARIO_TIMEOUT,
+        async |cluster| {
+            for line in [
+                "calendar set holidays --day 2037-12-25",
+                "namespace set default --users nobody",
+                "enqueue --name a --every 1h --sample ok",
+                "enqueue --name b --every 1h --sample ok",
+            ] {
+                cluster
+                    .cli(&line.split(' ').collect::<Vec<_>>())
+                    .await?
+                    .expect_success()?;
             }
-        }
-        Ok(())
-    });
+            cluster
+                .cli_with_input(&["secret", "set", "api"], Some(b"value"))
+                .await?
+                .expect_success()?;
+            let node = &cluster.nodes[0];
+            for (number, line) in CASES.lines().enumerate() {
+                let mut case: Value = serde_json::from_str(line)?;
+                let mut first = None;
+                for front_end in FrontEnd::ALL {
+                    let name = format!("{front_end:?}-{number}");
+                    case["document"]["name"] = json!(name);
+                    let answer = front_end.submit(cluster, &case["document"]).await?;
+                    let stored = node.http(("GET", &format!("/v1/tasks/{name}")), &[], "").await?;
+                    if let Some(refusal) = case["refused"].as_str() {
+                        ensure!(
+                            stored.status == 404 && answer.contains(refusal),
+                            "{name}: {line}\n{answer}"
+                        );
+                        continue;
+                    }
+                    let mut stored =
+                        stored.json().with_context(|| format!("{name}: {line}\n{answer}"))?["document"].take();
+                    stored["name"].take();
+                    let first = first.get_or_insert_with(|| stored.clone());
+                    ensure!(stored == *first, "{name}: {line}\n{stored}\n{first}");
+                }
+            }
+            Ok(())
+        },
+    );
 }
 
 #[test]
 fn task_that_ended_with_its_parent_is_created_anew_by_every_front_end() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let parent = ["--name", "a", "--manual", "--sample", "ok"];
         let child = json!({ "name": "b", "schedule": { "after_each": "a" }, "action": { "sample": "ok" } });
         cluster.enqueue(&parent).await?;
         FrontEnd::Put.submit(cluster, &child).await?;
         for front_end in [FrontEnd::JsonFile, FrontEnd::Put, FrontEnd::Dashboard] {
-            cluster.cli(&["dequeue", "a"]).await?.done()?;
+            cluster.cli(&["dequeue", "a"]).await?.expect_success()?;
             cluster.enqueue(&parent).await?;
             match front_end {
                 FrontEnd::Dashboard => save_in_editor(cluster, "/ui/tasks/b/edit", &child.to_string()).await?,
                 _ => front_end.submit(cluster, &child).await?,
             };
-            cluster.cli(&["run", "a", "--wait"]).await?.done()?;
-            eventually(&format!("b runs after {front_end:?}"), SOON, async || {
+            cluster.cli(&["run", "a", "--wait"]).await?.expect_success()?;
+            eventually(&format!("b runs after {front_end:?}"), EVENT_TIMEOUT, async || {
                 let task = cluster.json(&["get", "b"]).await?;
                 ensure!(task["finished"] == 1 && task["ended_at"].is_null(), "{task}");
                 Ok(())
@@ -158,18 +166,22 @@ fn task_that_ended_with_its_parent_is_created_anew_by_every_front_end() {
 
 #[test]
 fn every_front_end_reports_a_cluster_without_workers() {
-    scenario(Plan::nodes(1).with_arg("--slots=0"), LIMIT, async |cluster| {
-        let node = &cluster.nodes[0];
-        for answer in [
-            cluster.cli(&["status"]).await?.done()?,
-            node.http(("GET", "/v1/status"), &[], "").await?.body,
-            node.http(("GET", "/ui/now"), &[], "").await?.body,
-        ] {
-            ensure!(
-                answer.contains("No worker is connected") && !answer.contains("healthy"),
-                "{answer}"
-            );
-        }
-        Ok(())
-    });
+    scenario(
+        Plan::nodes(1).with_arg("--slots=0"),
+        SCENARIO_TIMEOUT,
+        async |cluster| {
+            let node = &cluster.nodes[0];
+            for answer in [
+                cluster.cli(&["status"]).await?.expect_success()?,
+                node.http(("GET", "/v1/status"), &[], "").await?.body,
+                node.http(("GET", "/ui/now"), &[], "").await?.body,
+            ] {
+                ensure!(
+                    answer.contains("No worker is connected") && !answer.contains("healthy"),
+                    "{answer}"
+                );
+            }
+            Ok(())
+        },
+    );
 }

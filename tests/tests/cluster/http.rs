@@ -1,6 +1,6 @@
 //! The HTTP API on real clusters.
 
-use crate::{LIMIT, text};
+use crate::{SCENARIO_TIMEOUT, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Node, Plan, eventually, http, scenario};
 use serde_json::{Value, json};
@@ -14,8 +14,8 @@ async fn submit(node: &Node, document: &Value) -> Result<u64> {
 }
 
 #[test]
-fn documents_are_those_of_the_command_line() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+fn http_responses_match_cli_json_output() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         // A follower passes on what only the leader can do.
         let follower = cluster.follower().await?;
         let document = json!({
@@ -23,7 +23,7 @@ fn documents_are_those_of_the_command_line() {
             "action": { "sample": "ok" }, "policy": { "tries": 3 },
         });
         let id = submit(&cluster.nodes[follower], &document).await?.to_string();
-        cluster.cli(&["run", "report", "--wait"]).await?.done()?;
+        cluster.cli(&["run", "report", "--wait"]).await?.expect_success()?;
         let run = format!("{id}:1");
         for (path, arguments, list) in [
             ("/v1/tasks/report", &["get", "report"][..], None),
@@ -54,7 +54,7 @@ fn documents_are_those_of_the_command_line() {
 
 #[test]
 fn bad_input_gets_a_problem_document_and_changes_nothing() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let relative = r#"{"action":{"command":["ls"],"dir":"x"}}"#;
         for (method, path, headers, body, status, field, part) in [
@@ -208,8 +208,8 @@ fn is_complete(answer: &[u8]) -> bool {
 }
 
 #[test]
-fn an_answer_that_leaves_the_body_unread_ends_the_connection() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn response_with_unread_request_body_closes_the_connection() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut stream = http::connect(&cluster.nodes[0].client, cluster.keys.admin().cluster).await?;
         // Requests without a token are refused before their body is read. The first one has none.
         for (length, is_last) in [(0, false), (2, true)] {
@@ -233,7 +233,7 @@ fn an_answer_that_leaves_the_body_unread_ends_the_connection() {
 
 #[test]
 fn each_route_needs_a_token() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let api = node.http(("GET", "/v1/openapi.json"), &[], "").await?.json()?;
         let paths = api["paths"].as_object().context("no paths")?;
@@ -256,8 +256,8 @@ fn each_route_needs_a_token() {
 }
 
 #[test]
-fn a_repeated_request_is_carried_out_once() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn repeated_request_is_executed_once() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let task = json!({ "schedule": { "in": "1h" }, "action": { "sample": "ok" } }).to_string();
         let first = node.http(("POST", "/v1/tasks"), &["idempotency-key: a"], &task).await?;
@@ -291,8 +291,8 @@ fn a_repeated_request_is_carried_out_once() {
 }
 
 #[test]
-fn changes_compare_generations() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn conditional_updates_check_the_task_generation() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let put = async |headers: &[&str], every: &str| {
             let task = json!({ "schedule": { "every": every }, "action": { "sample": "ok" } });
@@ -324,8 +324,8 @@ fn changes_compare_generations() {
 }
 
 #[test]
-fn a_repeated_change_gets_the_first_answer_whatever_its_condition() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn repeated_update_returns_first_response_despite_stale_precondition() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let every = |every: &str| json!({ "schedule": { "every": every }, "action": { "sample": "ok" } }).to_string();
         let tries = |tries: u64| json!({ "policy": { "tries": tries } }).to_string();
@@ -387,7 +387,7 @@ fn a_repeated_change_gets_the_first_answer_whatever_its_condition() {
 
 #[test]
 fn lists_are_read_page_by_page() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let node = &cluster.nodes[0];
         let task = |number: usize| json!({ "name": format!("t{number}"), "action": { "sample": "fail" } });
         let list = Value::from((0..7).map(task).collect::<Vec<_>>());
@@ -430,8 +430,8 @@ fn lists_are_read_page_by_page() {
 
 /// Without a quorum, a change is refused with what is needed to repeat it.
 #[test]
-fn without_a_quorum_the_answer_says_how_to_repeat() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+fn response_without_quorum_has_retry_after_and_idempotency_key() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         for index in [0, 1] {
             cluster.nodes[index].kill9().await?;
         }
@@ -468,7 +468,7 @@ async fn repeat_until_done(cluster: &mut Cluster, task: &str, key: &str) -> Resu
 }
 
 /// Returns the answers of `schedcli mcp` to these requests, by their ids from 1.
-async fn ask_as_model(cluster: &Cluster, arguments: &[&str], requests: &[Value]) -> Result<Vec<Value>> {
+async fn send_mcp_requests(cluster: &Cluster, arguments: &[&str], requests: &[Value]) -> Result<Vec<Value>> {
     let hello = json!({
         "protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": { "name": "test", "version": "1" },
     });
@@ -480,7 +480,10 @@ async fn ask_as_model(cluster: &Cluster, arguments: &[&str], requests: &[Value])
         input.push(json!({ "jsonrpc": "2.0", "id": id, "method": request["method"], "params": request["params"] }));
     }
     let lines: String = input.iter().map(|message| format!("{message}\n")).collect();
-    let printed = cluster.cli_with(arguments, Some(lines.as_bytes())).await?.done()?;
+    let printed = cluster
+        .cli_with_input(arguments, Some(lines.as_bytes()))
+        .await?
+        .expect_success()?;
     let answers = printed.lines().map(serde_json::from_str);
     let mut answers: Vec<Value> = answers.collect::<Result<_, _>>()?;
     answers.sort_by_key(|answer| answer["id"].as_u64());
@@ -489,8 +492,8 @@ async fn ask_as_model(cluster: &Cluster, arguments: &[&str], requests: &[Value])
 }
 
 #[test]
-fn language_models_read_and_change_only_what_is_allowed() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn mcp_tools_are_read_only_unless_explicitly_allowed() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let id = submit(
             &cluster.nodes[0],
             &json!({ "name": "report", "schedule": { "in": "1h" }, "action": { "sample": "ok" } }),
@@ -503,7 +506,7 @@ fn language_models_read_and_change_only_what_is_allowed() {
             call("get_tasks_task", json!({ "task": "nobody" })),
             call("post_tasks_task_run", json!({ "task": "report" })),
         ];
-        let answers = ask_as_model(cluster, &["mcp"], &requests).await?;
+        let answers = send_mcp_requests(cluster, &["mcp"], &requests).await?;
         let tools = answers[0]["result"]["tools"].as_array().context("no tools")?;
         let is_read_only = |tool: &Value| tool["annotations"]["readOnlyHint"] == true;
         ensure!(tools.len() > 15 && tools.iter().all(is_read_only), "{tools:?}");
@@ -519,7 +522,7 @@ fn language_models_read_and_change_only_what_is_allowed() {
         let runs = cluster.json(&["runs", "report"]).await?;
         ensure!(runs == json!([]), "{runs}");
 
-        let answers = ask_as_model(cluster, &["mcp", "--allow", "run"], &requests[3..]).await?;
+        let answers = send_mcp_requests(cluster, &["mcp", "--allow", "run"], &requests[3..]).await?;
         ensure!(answers[0]["result"]["isError"] != true, "{}", answers[0]);
         let runs = cluster.json(&["runs", "report"]).await?;
         ensure!(runs.as_array().is_some_and(|runs| runs.len() == 1), "{runs}");

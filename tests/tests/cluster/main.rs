@@ -27,9 +27,9 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Default timeout of a scenario.
-const LIMIT: Duration = Duration::from_secs(120);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for something that is due now.
-const SOON: Duration = Duration::from_secs(10);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the entries of a JSON list.
 fn rows(document: &Value) -> Result<&Vec<Value>> {
@@ -46,9 +46,9 @@ fn text<'a>(document: &'a Value, key: &str) -> Result<&'a str> {
 }
 
 /// Waits until the output of `explain` contains a text.
-async fn explained(cluster: &Cluster, what: &str, expected: &str) -> Result<()> {
-    eventually(expected, SOON, async || {
-        let said = cluster.cli(&["explain", what]).await?.done()?;
+async fn wait_for_explanation(cluster: &Cluster, what: &str, expected: &str) -> Result<()> {
+    eventually(expected, EVENT_TIMEOUT, async || {
+        let said = cluster.cli(&["explain", what]).await?.expect_success()?;
         ensure!(said.contains(expected), "{said}");
         Ok(())
     })

@@ -1,13 +1,13 @@
 //! Membership changes by an operator: join, promote, demote, transfer leadership, remove and replace.
 
-use crate::{LIMIT, rows};
+use crate::{SCENARIO_TIMEOUT, rows};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, scenario};
 use std::time::Duration;
 
 #[test]
 fn dead_node_is_replaced() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let task = cluster.enqueue(&["--in", "1h", "--sample", "ok"]).await?.to_string();
         let dead = cluster.leader().await?;
         let (dead_id, dead_name) = (id(cluster, dead).await?, cluster.nodes[dead].name.clone());
@@ -47,13 +47,13 @@ fn dead_node_is_replaced() {
         let follower = cluster.follower().await?;
         cluster.kill9(follower).await?;
         cluster.enqueue(&["--in", "1h", "--sample", "ok"]).await?;
-        cluster.cli_at(new, &["get", &task]).await?.done().map(drop)
+        cluster.cli_at(new, &["get", &task]).await?.expect_success().map(drop)
     });
 }
 
 #[test]
 fn a_running_leader_is_replaced_and_exits() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (old, new) = (cluster.leader().await?, cluster.add(&[])?);
         cluster.start(new)?;
         let [leaves, votes] = [old, new].map(|node| cluster.nodes[node].name.clone());
@@ -65,15 +65,15 @@ fn a_running_leader_is_replaced_and_exits() {
             roles.len() == 3 && roles.iter().all(|role| *role != "LEARNER"),
             "{nodes}"
         );
-        let status = cluster.ended(old, Duration::from_secs(30)).await?;
+        let status = cluster.wait_for_exit(old, Duration::from_secs(30)).await?;
         ensure!(status.code() == Some(78), "{status}");
         Ok(())
     });
 }
 
 #[test]
-fn a_node_can_be_named_as_soon_as_it_is_started() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn new_node_can_be_promoted_by_name_right_after_start() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let new = cluster.add(&[])?;
         let name = cluster.nodes[new].name.clone();
         cluster.start(new)?;
@@ -90,7 +90,7 @@ fn a_node_can_be_named_as_soon_as_it_is_started() {
 
 #[test]
 fn removed_member_exits_with_advice() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (gone, away) = (cluster.follower().await?, Duration::from_secs(30));
         let gone_id = id(cluster, gone).await?.to_string();
         // A node is removed while it is stopped and cannot be told.
@@ -98,7 +98,7 @@ fn removed_member_exits_with_advice() {
         cluster.json(&["cluster", "remove", &gone_id]).await?;
         for start in 1..=2 {
             cluster.start(gone)?;
-            let status = cluster.ended(gone, away).await?;
+            let status = cluster.wait_for_exit(gone, away).await?;
             let log = cluster.nodes[gone].log()?;
             ensure!(status.code() == Some(78), "start {start}: {status}: {log}");
             let advice =
@@ -127,7 +127,7 @@ fn removed_member_exits_with_advice() {
         let script = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
         let drained = rows(&workers)?.iter().filter_map(|worker| worker["name"].as_str());
         for other in drained.filter(|name| **name != mark) {
-            cluster.cli(&["workers", "drain", other]).await?.done()?;
+            cluster.cli(&["workers", "drain", other]).await?.expect_success()?;
         }
         let task = cluster.enqueue(&["--", "/bin/sh", "-c", &script]).await?.to_string();
         eventually("it runs there", away, async || {
@@ -146,10 +146,10 @@ fn removed_member_exits_with_advice() {
             Ok(())
         })
         .await?;
-        cluster.nodes[leaves].still_runs()?;
+        cluster.nodes[leaves].check_alive()?;
         std::fs::write(&go, "")?;
-        cluster.cli(&["wait", &task]).await?.done()?;
-        let status = cluster.ended(leaves, away).await?;
+        cluster.cli(&["wait", &task]).await?.expect_success()?;
+        let status = cluster.wait_for_exit(leaves, away).await?;
         ensure!(status.code() == Some(78), "{status}");
         Ok(())
     });
@@ -157,7 +157,7 @@ fn removed_member_exits_with_advice() {
 
 #[test]
 fn leadership_is_transferred_and_the_leader_can_be_removed() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let first = cluster.leader().await?;
         let nodes = cluster.json(&["cluster", "hand-over"]).await?;
         ensure!(rows(&nodes)?.iter().all(|node| node["reachable"] == true), "{nodes}");
@@ -189,9 +189,9 @@ fn leadership_is_transferred_and_the_leader_can_be_removed() {
 
 #[test]
 fn membership_change_that_loses_the_quorum_is_rejected() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let upgrade = ["--deadline", "30s", "cluster", "upgrade"];
-        cluster.cli(&upgrade).await?.done()?;
+        cluster.cli(&upgrade).await?.expect_success()?;
         let down = cluster.follower().await?;
         cluster.kill9(down).await?;
         let up = cluster.follower().await?;

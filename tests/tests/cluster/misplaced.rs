@@ -1,18 +1,18 @@
 //! A node or worker with the data folder of another cluster is rejected, logs the reason and advice, and does not disturb the cluster.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, Worker, eventually, http, scenario};
 use std::time::Duration;
 
 /// Timeout for expected events. Nodes exchange messages several times a second.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Metric of the rejected node.
-const REFUSED_BY: &str = "sched_refused_by_peers_total";
+const REFUSED_BY_PEERS_METRIC: &str = "sched_refused_by_peers_total";
 
 #[test]
 fn node_with_folder_of_another_cluster_is_rejected() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let former = cluster.nodes[0].status().await?.cluster;
         cluster
             .enqueue(&["--name", "of-the-former", "--in", "1h", "--sample", "ok"])
@@ -36,11 +36,11 @@ fn node_with_folder_of_another_cluster_is_rejected() {
         std::fs::rename(former_folder(cluster, stray), &cluster.nodes[stray].data)?;
         let seen = cluster.nodes[stray].log()?.len();
         cluster.start(stray)?;
-        says_what_to_do(cluster, stray, seen).await?;
+        check_node_reports_refusal(cluster, stray, seen).await?;
         // The leader finds another node at the address of its member, reports that, and continues.
-        eventually("the leader reports it", SOON, async || {
+        eventually("the leader reports it", EVENT_TIMEOUT, async || {
             ensure!(
-                gives_advice(&cluster.nodes[leader].log()?),
+                log_has_advice(&cluster.nodes[leader].log()?),
                 "the log of the leader does not"
             );
             let check = cluster.cli_at(leader, &["check"]).await?;
@@ -48,14 +48,14 @@ fn node_with_folder_of_another_cluster_is_rejected() {
                 check.code == 1 && check.stdout.contains("refuses this node's messages"),
                 "{check}"
             );
-            ensure!(cluster.nodes[leader].metric(REFUSED_BY).await? > 0.0);
+            ensure!(cluster.nodes[leader].metric(REFUSED_BY_PEERS_METRIC).await? > 0.0);
             Ok(())
         })
         .await?;
         cluster
             .cli_at(leader, &["enqueue", "--sample", "ok", "--wait"])
             .await?
-            .done()?;
+            .expect_success()?;
         let tasks = cluster.json(&["list", "--limit", "0"]).await?;
         ensure!(crate::rows(&tasks)?.len() == 1, "tasks of another cluster: {tasks}");
         ensure!(cluster.nodes[leader].status().await?.cluster == before.cluster);
@@ -66,7 +66,7 @@ fn node_with_folder_of_another_cluster_is_rejected() {
         std::fs::rename(&own, &cluster.nodes[stray].data)?;
         cluster.start(stray)?;
         cluster.wait_until_ready().await?;
-        eventually("nothing is refused any more", SOON, async || {
+        eventually("nothing is refused any more", EVENT_TIMEOUT, async || {
             let said = cluster.cli(&["check"]).await?.stdout;
             ensure!(!said.contains("refuses"), "{said}");
             Ok(())
@@ -80,23 +80,26 @@ fn former_folder(cluster: &Cluster, index: usize) -> std::path::PathBuf {
 }
 
 /// Whether a log says that a member is another node, and what to do.
-fn gives_advice(log: &str) -> bool {
+fn log_has_advice(log: &str) -> bool {
     let mut lines = log.lines();
     let line = lines.find(|line| line.contains("a member refuses this node's messages"));
     line.is_some_and(|line| line.contains("its own folder") && line.contains("--join"))
 }
 
 /// Checks that the node reports the problem and advice in its log, health pages and metrics.
-async fn says_what_to_do(cluster: &mut Cluster, stray: usize, seen: usize) -> Result<()> {
-    eventually("the node says what is wrong with it", SOON, async || {
+async fn check_node_reports_refusal(cluster: &mut Cluster, stray: usize, seen: usize) -> Result<()> {
+    eventually("the node says what is wrong with it", EVENT_TIMEOUT, async || {
         let node = &mut cluster.nodes[stray];
-        node.still_runs()?;
+        node.check_alive()?;
         let log = node.log()?;
         let said = log.get(seen..).context("a log only grows")?;
-        ensure!(gives_advice(said), "no advice in: {said}");
+        ensure!(log_has_advice(said), "no advice in: {said}");
         let (status, body) = http::get(&node.client, "/readyz").await?;
         ensure!(status == 503 && body.contains("refuses this node"), "{status} {body}");
-        ensure!(node.metric(REFUSED_BY).await? > 0.0, "it does not count them");
+        ensure!(
+            node.metric(REFUSED_BY_PEERS_METRIC).await? > 0.0,
+            "it does not count them"
+        );
         Ok(())
     })
     .await?;
@@ -110,7 +113,7 @@ async fn says_what_to_do(cluster: &mut Cluster, stray: usize, seen: usize) -> Re
 
 #[test]
 fn worker_with_folder_of_another_cluster_exits_with_advice() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut other = Cluster::new(Plan::nodes(1)).await?;
         let (here, there) = (
             cluster.nodes[0].status().await?.cluster,
@@ -118,14 +121,14 @@ fn worker_with_folder_of_another_cluster_exits_with_advice() {
         );
         let mut worker = Worker::new(cluster, "a1", &[]);
         worker.start(cluster)?;
-        connected(cluster).await?;
+        wait_for_connected_worker(cluster).await?;
         worker.signal(rustix::process::Signal::TERM)?;
-        worker.ended(cluster, SOON).await?;
+        worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
 
         let mut stray = Worker::new(&other, "a1", &[]);
         stray.data.clone_from(&worker.data);
         stray.start(&mut other)?;
-        let status = stray.ended(&mut other, SOON).await?;
+        let status = stray.wait_for_exit(&mut other, EVENT_TIMEOUT).await?;
         let log = stray.log();
         ensure!(status.code() == Some(1), "ended with {status}: {log}");
         for part in [&here, &there, "join the old one", "empty folder"] {
@@ -139,12 +142,12 @@ fn worker_with_folder_of_another_cluster_exits_with_advice() {
         );
         // The folder is unchanged.
         worker.start(cluster)?;
-        connected(cluster).await
+        wait_for_connected_worker(cluster).await
     });
 }
 
-async fn connected(cluster: &Cluster) -> Result<()> {
-    eventually("the worker is connected", SOON, async || {
+async fn wait_for_connected_worker(cluster: &Cluster) -> Result<()> {
+    eventually("the worker is connected", EVENT_TIMEOUT, async || {
         let workers = cluster.json(&["workers"]).await?;
         let found = crate::rows(&workers)?
             .iter()

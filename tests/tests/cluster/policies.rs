@@ -1,19 +1,19 @@
 //! Policies: groups, worker labels, tasks that wait for others, bounds and backfills, and their explanations by `explain`.
 
-use crate::{LIMIT, SOON, explained, rows, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text, wait_for_explanation};
 use anyhow::ensure;
 use sched_tests::cli::REFUSED;
 use sched_tests::{Plan, Recorder, eventually, scenario};
 
 #[test]
 fn group_limits_concurrent_runs() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("group"))?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("group"))?;
         let gate = cluster.file("gate").display().to_string();
         let wait = format!("while ! test -e {gate}; do sleep 0.05; done");
         let mut ids = Vec::new();
         for _ in 0..4 {
-            let argv = recorder.argv_then("g", &wait);
+            let argv = recorder.argv_with_script("g", &wait);
             let command: Vec<&str> = argv.iter().map(String::as_str).collect();
             ids.push(
                 cluster
@@ -21,7 +21,7 @@ fn group_limits_concurrent_runs() {
                     .await?,
             );
         }
-        recorder.hear("g", 2, SOON).await?;
+        recorder.wait_for_starts("g", 2, EVENT_TIMEOUT).await?;
         // Two run. The others report the reason for waiting, and a task outside the group is not delayed.
         let waiting = cluster.json(&["runs", "--state", "PENDING"]).await?;
         ensure!(rows(&waiting)?.len() == 2, "{waiting}");
@@ -31,16 +31,19 @@ fn group_limits_concurrent_runs() {
                 "{run}"
             );
         }
-        explained(cluster, text(&rows(&waiting)?[0], "run")?, "limit 2").await?;
-        cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+        wait_for_explanation(cluster, text(&rows(&waiting)?[0], "run")?, "limit 2").await?;
+        cluster
+            .cli(&["enqueue", "--sample", "ok", "--wait"])
+            .await?
+            .expect_success()?;
         std::fs::write(&gate, "")?;
         for id in ids {
             cluster
                 .cli(&["wait", &id.to_string(), "--timeout", "10s"])
                 .await?
-                .done()?;
+                .expect_success()?;
         }
-        let starts = recorder.hear("g", 4, SOON).await?;
+        let starts = recorder.wait_for_starts("g", 4, EVENT_TIMEOUT).await?;
         ensure!(starts.len() == 4, "{starts:?}");
         Ok(())
     });
@@ -51,13 +54,13 @@ fn runs_go_to_workers_with_the_required_labels() {
     // Fewer slots than runs without a matching worker.
     scenario(
         Plan::nodes(3).with_arg("--slots").with_arg("2"),
-        LIMIT,
+        SCENARIO_TIMEOUT,
         async |cluster| {
             // Many runs without a matching worker must not delay others.
             for _ in 0..20 {
                 cluster.enqueue(&["--require", "gpu=yes", "--sample", "ok"]).await?;
             }
-            explained(
+            wait_for_explanation(
                 cluster,
                 "1:1",
                 "a worker with gpu=yes: none of the connected workers (3) matches",
@@ -65,7 +68,10 @@ fn runs_go_to_workers_with_the_required_labels() {
             .await?;
             let pending = cluster.json(&["runs", "1"]).await?;
             ensure!(text(&rows(&pending)?[0], "reason")?.contains("gpu=yes"), "{pending}");
-            cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+            cluster
+                .cli(&["enqueue", "--sample", "ok", "--wait"])
+                .await?
+                .expect_success()?;
 
             let with_gpu = cluster.follower().await?;
             cluster.sigterm(with_gpu).await?;
@@ -77,7 +83,7 @@ fn runs_go_to_workers_with_the_required_labels() {
                 cluster
                     .cli(&["wait", &format!("{id}:1"), "--timeout", "20s"])
                     .await?
-                    .done()?;
+                    .expect_success()?;
             }
             let runs = cluster.json(&["runs", "1"]).await?;
             let worker = text(&rows(&runs)?[0], "worker")?.to_owned();
@@ -89,7 +95,7 @@ fn runs_go_to_workers_with_the_required_labels() {
 
 #[test]
 fn dependent_tasks_wait_and_fail_when_their_condition_cannot_be_met() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         cluster.enqueue(&["--name", "a", "--manual", "--sample", "ok"]).await?;
         cluster
             .enqueue(&["--name", "b", "--manual", "--sample", "fail"])
@@ -106,25 +112,31 @@ fn dependent_tasks_wait_and_fail_when_their_condition_cannot_be_met() {
             .enqueue(&["--after", "vain", "--on", "failure", "--sample", "ok"])
             .await?
             .to_string();
-        explained(cluster, &both, "It waits for tasks 1, 2 to end (on any)").await?;
-        cluster.cli(&["run", "a", "--wait"]).await?.done()?;
-        explained(cluster, &both, "It waits for task 2 to end (on any)").await?;
+        wait_for_explanation(cluster, &both, "It waits for tasks 1, 2 to end (on any)").await?;
+        cluster.cli(&["run", "a", "--wait"]).await?.expect_success()?;
+        wait_for_explanation(cluster, &both, "It waits for task 2 to end (on any)").await?;
         cluster.cli(&["run", "b", "--wait"]).await?;
-        cluster.cli(&["wait", &both, "--timeout", "10s"]).await?.done()?;
+        cluster
+            .cli(&["wait", &both, "--timeout", "10s"])
+            .await?
+            .expect_success()?;
         let failed = cluster.cli(&["wait", &vain, "--timeout", "10s"]).await?;
         ensure!(failed.code == REFUSED, "{failed}");
-        explained(cluster, &vain, "task 2 ended FAILED, expected success").await?;
-        cluster.cli(&["wait", &last, "--timeout", "10s"]).await?.done()?;
+        wait_for_explanation(cluster, &vain, "task 2 ended FAILED, expected success").await?;
+        cluster
+            .cli(&["wait", &last, "--timeout", "10s"])
+            .await?
+            .expect_success()?;
         cluster
             .cli(&["--namespace", "shop", "enqueue", "--after", "nobody", "--sample", "ok"])
             .await?
-            .failed(REFUSED, &["--after: there is no task nobody in namespace \"shop\""])
+            .expect_failure(REFUSED, &["--after: there is no task nobody in namespace \"shop\""])
     });
 }
 
 #[test]
 fn bounds_end_a_schedule_and_backfill_runs_past_occurrences() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let flags = [
             "--every",
             "200ms",
@@ -138,10 +150,13 @@ fn bounds_end_a_schedule_and_backfill_runs_past_occurrences() {
             "ok",
         ];
         let id = cluster.enqueue(&flags).await?.to_string();
-        cluster.cli(&["wait", &id, "--timeout", "10s"]).await?.done()?;
+        cluster
+            .cli(&["wait", &id, "--timeout", "10s"])
+            .await?
+            .expect_success()?;
         let runs = cluster.json(&["runs", &id]).await?;
         ensure!(rows(&runs)?.len() == 3, "{runs}");
-        explained(cluster, &id, "is FINISHED").await?;
+        wait_for_explanation(cluster, &id, "is FINISHED").await?;
 
         cluster
             .enqueue(&[
@@ -165,7 +180,7 @@ fn bounds_end_a_schedule_and_backfill_runs_past_occurrences() {
         ];
         let made = cluster.json(&range).await?;
         ensure!(rows(&made)?.len() == 7, "{made}");
-        eventually("all seven have run", SOON, async || {
+        eventually("all seven have run", EVENT_TIMEOUT, async || {
             let runs = cluster.json(&["runs", "daily", "--state", "FINISHED"]).await?;
             ensure!(rows(&runs)?.len() == 7, "{runs}");
             let mut times: Vec<&str> = Vec::new();
@@ -190,6 +205,6 @@ fn bounds_end_a_schedule_and_backfill_runs_past_occurrences() {
                 "2999-01-01T00:00Z",
             ])
             .await?
-            .failed(REFUSED, &["to", "after now"])
+            .expect_failure(REFUSED, &["to", "after now"])
     });
 }

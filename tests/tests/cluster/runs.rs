@@ -1,6 +1,6 @@
 //! Commands for runs (retry, cancel, logs, wait), and the results that executors report.
 
-use crate::{LIMIT, SOON, rows, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 #[test]
 fn failed_runs_are_shown_and_retried() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         // Fails until a file exists.
         let flag = cluster.file("mended").display().to_string();
         let script = format!("echo looking; test -e {flag} || {{ echo broken >&2; exit 3; }}");
@@ -29,7 +29,7 @@ fn failed_runs_are_shown_and_retried() {
         let run = &rows(&runs)?[0];
         ensure!(run["exit_code"] == 3 && run["state"] == "FAILED", "{run}");
         let name = text(run, "run")?.to_owned();
-        let output = cluster.cli(&["logs", &name]).await?.done()?;
+        let output = cluster.cli(&["logs", &name]).await?.expect_success()?;
         ensure!(output == "looking\nbroken\n", "{output:?}");
         cluster
             .cli(&["wait", &name])
@@ -37,26 +37,35 @@ fn failed_runs_are_shown_and_retried() {
             .map(|ran| ensure_code(ran, REFUSED))??;
 
         std::fs::write(&flag, "")?;
-        cluster.cli(&["retry", &name]).await?.done()?;
-        cluster.cli(&["wait", &name, "--timeout", "10s"]).await?.done()?;
+        cluster.cli(&["retry", &name]).await?.expect_success()?;
+        cluster
+            .cli(&["wait", &name, "--timeout", "10s"])
+            .await?
+            .expect_success()?;
         let task = cluster.json(&["get", "fragile"]).await?;
         ensure!(task["state"] == "FINISHED", "{task}");
-        cluster.cli(&["retry", &name]).await?.failed(REFUSED, &["FINISHED"])?;
-        cluster.cli(&["retry", "1:99"]).await?.failed(NOT_FOUND, &["1:99"])
+        cluster
+            .cli(&["retry", &name])
+            .await?
+            .expect_failure(REFUSED, &["FINISHED"])?;
+        cluster
+            .cli(&["retry", "1:99"])
+            .await?
+            .expect_failure(NOT_FOUND, &["1:99"])
     });
 }
 
 #[test]
 fn retries_snoozes_and_time_limits_apply() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
-        let argv = recorder.argv_then("tries", "exit 1");
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let argv = recorder.argv_with_script("tries", "exit 1");
         let command: Vec<&str> = argv.iter().map(String::as_str).collect();
         let id = cluster
             .enqueue(&[&["--tries", "3", "--retry-delay", "200ms", "--"], &command[..]].concat())
             .await?
             .to_string();
-        let starts = recorder.hear("tries", 3, SOON).await?;
+        let starts = recorder.wait_for_starts("tries", 3, EVENT_TIMEOUT).await?;
         ensure!(starts.iter().map(|start| start.attempt).eq(1..=3), "{starts:?}");
         let ended = cluster.cli(&["wait", &id, "--timeout", "10s"]).await?;
         ensure_code(ended, REFUSED)?;
@@ -64,11 +73,11 @@ fn retries_snoozes_and_time_limits_apply() {
         ensure!(rows(&runs)?.len() == 1, "tries are attempts of one run: {runs}");
 
         // Exit code 75 snoozes the run without using up a try.
-        let argv = recorder.argv_then("delay", "exit 75");
+        let argv = recorder.argv_with_script("delay", "exit 75");
         let command: Vec<&str> = argv.iter().map(String::as_str).collect();
         cluster.enqueue(&[&["--"], &command[..]].concat()).await?;
-        let run = recorder.hear("delay", 1, SOON).await?.remove(0).run;
-        eventually("the run is delayed", SOON, async || {
+        let run = recorder.wait_for_starts("delay", 1, EVENT_TIMEOUT).await?.remove(0).run;
+        eventually("the run is delayed", EVENT_TIMEOUT, async || {
             let shown = cluster.json(&["get", &run]).await?;
             ensure!(
                 shown["state"] == "PENDING" && text(&shown, "reason")?.contains("75"),
@@ -79,7 +88,7 @@ fn retries_snoozes_and_time_limits_apply() {
         .await?;
 
         // The whole process tree is killed.
-        let argv = recorder.argv_then(
+        let argv = recorder.argv_with_script(
             "limit",
             &format!("( exec sleep 600 ) & sleep 600; : >'{}'", recorder.path().display()),
         );
@@ -98,20 +107,20 @@ fn retries_snoozes_and_time_limits_apply() {
 
 #[test]
 fn running_run_can_be_cancelled_and_killed() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
         for (note, verb) in [("cancel", "cancel"), ("kill", "dequeue")] {
-            let argv = recorder.argv_then(note, "exec sleep 600");
+            let argv = recorder.argv_with_script(note, "exec sleep 600");
             let command: Vec<&str> = argv.iter().map(String::as_str).collect();
             let id = cluster.enqueue(&[&["--"], &command[..]].concat()).await?.to_string();
-            let run = recorder.hear(note, 1, SOON).await?.remove(0).run;
+            let run = recorder.wait_for_starts(note, 1, EVENT_TIMEOUT).await?.remove(0).run;
             let arguments = if verb == "cancel" {
                 vec!["cancel", &run]
             } else {
                 vec!["dequeue", &id, "--kill"]
             };
-            cluster.cli(&arguments).await?.done()?;
-            eventually("the run is terminated", SOON, async || {
+            cluster.cli(&arguments).await?.expect_success()?;
+            eventually("the run is terminated", EVENT_TIMEOUT, async || {
                 let shown = cluster.json(&["get", &run]).await?;
                 ensure!(shown["state"] == "TERMINATED", "{shown}");
                 Ok(())
@@ -124,28 +133,32 @@ fn running_run_can_be_cancelled_and_killed() {
 
 #[test]
 fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
-        let argv = recorder.argv_then("a", "exec sleep 600");
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let argv = recorder.argv_with_script("a", "exec sleep 600");
         let mut flags = vec!["--manual", "--name", "a", "--overlap", "queue-all", "--"];
         flags.extend(argv.iter().map(String::as_str));
         let id = cluster.enqueue(&flags).await?;
         for _ in 0..3 {
-            cluster.cli(&["run", "a"]).await?.done()?;
+            cluster.cli(&["run", "a"]).await?.expect_success()?;
         }
-        recorder.hear("a", 1, SOON).await?;
+        recorder.wait_for_starts("a", 1, EVENT_TIMEOUT).await?;
         let cancelled = cluster.json(&["cancel", "--all", "a"]).await?;
         let expected = [1, 2, 3].map(|number| json!({ "run": format!("{id}:{number}"), "task": id }));
         ensure!(cancelled == json!(expected), "{cancelled}");
-        eventually("all are terminated, and only the first was started", SOON, async || {
-            let runs = cluster.json(&["runs", "a", "--state", "terminated"]).await?;
-            let attempts: Vec<_> = rows(&runs)?.iter().map(|run| &run["attempts"]).collect();
-            ensure!(attempts == [0, 0, 1], "{runs}");
-            Ok(())
-        })
+        eventually(
+            "all are terminated, and only the first was started",
+            EVENT_TIMEOUT,
+            async || {
+                let runs = cluster.json(&["runs", "a", "--state", "terminated"]).await?;
+                let attempts: Vec<_> = rows(&runs)?.iter().map(|run| &run["attempts"]).collect();
+                ensure!(attempts == [0, 0, 1], "{runs}");
+                Ok(())
+            },
+        )
         .await?;
         ensure!(cluster.json(&["cancel", "--all", "a"]).await? == json!([]));
-        cluster.cli(&["run", "a"]).await?.done()?;
+        cluster.cli(&["run", "a"]).await?.expect_success()?;
         let follower = &cluster.nodes[cluster.follower().await?];
         let reply = follower.http(("POST", "/v1/tasks/a/cancel"), &[], "").await?.json()?;
         ensure!(reply["runs"][0]["run"] == format!("{id}:4"), "{reply}");
@@ -155,14 +168,14 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
 
 #[test]
 fn runs_are_filtered_by_queue_label_and_time() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let images = cluster.enqueue(&["--queue", "images", "--label", "team=a"]).await?;
         cluster.enqueue(&["--queue", "mails"]).await?;
         cluster.enqueue(&["--sample", "ok"]).await?;
         let count = async |filter: &[&str]| {
             Ok::<_, anyhow::Error>(rows(&cluster.json(&[&["runs"], filter].concat()).await?)?.len())
         };
-        eventually("each task has a run", SOON, async || {
+        eventually("each task has a run", EVENT_TIMEOUT, async || {
             ensure!(count(&["--since", "1h"]).await? == 3);
             Ok(())
         })
@@ -179,8 +192,8 @@ fn runs_are_filtered_by_queue_label_and_time() {
 
 #[test]
 fn output_is_followed_through_any_node() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let go = cluster.file("go");
         rustix::fs::mknodat(
             rustix::fs::CWD,
@@ -189,22 +202,22 @@ fn output_is_followed_through_any_node() {
             rustix::fs::Mode::RWXU,
             0,
         )?;
-        share::with_commands(&go)?;
+        share::allow_command_access(&go)?;
         // Prints a line, waits for input, and prints another.
         let more = format!("echo first; read -r word <'{}'; echo \"second $word\"", go.display());
-        let argv = recorder.argv_then("talk", &more);
+        let argv = recorder.argv_with_script("talk", &more);
         let command: Vec<&str> = argv.iter().map(String::as_str).collect();
         cluster
             .enqueue(&[&["--name", "talk", "--"], &command[..]].concat())
             .await?;
-        let run = recorder.hear("talk", 1, SOON).await?.remove(0).run;
+        let run = recorder.wait_for_starts("talk", 1, EVENT_TIMEOUT).await?.remove(0).run;
 
         let mut followers = Vec::new();
         for (index, node) in cluster.nodes.iter().enumerate() {
             let mut follower = cluster.command_at(index, &["logs", "-f", &run])?;
             let mut child = follower.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
             let mut lines = BufReader::new(child.stdout.take().context("a pipe was asked for")?).lines();
-            let first = timeout(SOON, lines.next_line())
+            let first = timeout(EVENT_TIMEOUT, lines.next_line())
                 .await
                 .with_context(|| format!("nothing from {}", node.name))??;
             ensure!(first.as_deref() == Some("first"), "{first:?} through {}", node.name);
@@ -212,29 +225,29 @@ fn output_is_followed_through_any_node() {
         }
         tokio::fs::write(&go, "word\n").await?;
         for (mut child, mut lines) in followers {
-            let second = timeout(SOON, lines.next_line())
+            let second = timeout(EVENT_TIMEOUT, lines.next_line())
                 .await
                 .context("the second line does not come")??;
             ensure!(second.as_deref() == Some("second word"), "{second:?}");
             ensure!(
-                timeout(SOON, lines.next_line())
+                timeout(EVENT_TIMEOUT, lines.next_line())
                     .await
                     .context("the end does not come")??
                     .is_none(),
                 "more than was said"
             );
             ensure!(
-                timeout(SOON, child.wait()).await??.success(),
+                timeout(EVENT_TIMEOUT, child.wait()).await??.success(),
                 "logs -f ends well when the run does"
             );
         }
         // The output remains available, in full and in part.
         ensure!(
-            cluster.cli(&["logs", "talk"]).await?.done()? == "first\nsecond word\n",
+            cluster.cli(&["logs", "talk"]).await?.expect_success()? == "first\nsecond word\n",
             "the whole output"
         );
         ensure!(
-            cluster.cli(&["logs", "talk", "--tail", "5"]).await?.done()? == "word\n",
+            cluster.cli(&["logs", "talk", "--tail", "5"]).await?.expect_success()? == "word\n",
             "the end of it"
         );
         Ok(())
@@ -243,13 +256,16 @@ fn output_is_followed_through_any_node() {
 
 #[test]
 fn http_sample_and_command_results_are_reported() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let server = Server::start().await?;
         let well = cluster
             .enqueue(&["--http", &format!("POST {}/fine", server.url), "--body", "hello"])
             .await?
             .to_string();
-        cluster.cli(&["wait", &well, "--timeout", "10s"]).await?.done()?;
+        cluster
+            .cli(&["wait", &well, "--timeout", "10s"])
+            .await?
+            .expect_success()?;
         let run = cluster.json(&["runs", &well]).await?[0].clone();
         ensure!(run["exit_code"] == 200, "the status is the exit code: {run}");
         let asked = server.requests()[0].to_ascii_lowercase();
@@ -312,7 +328,7 @@ impl Server {
     }
 }
 
-fn ensure_code(ran: cli::Ran, code: i32) -> Result<()> {
+fn ensure_code(ran: cli::CliOutput, code: i32) -> Result<()> {
     ensure!(ran.code == code, "expected exit code {code}: {ran}");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Commands for the whole scheduler: status, nodes, check, shutdown, spool and start.
 
-use crate::{LIMIT, SOON, rows, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context as _, ensure};
 use sched_proto::v1;
 use sched_tests::{Plan, Recorder, eventually, scenario};
@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 #[test]
 fn status_nodes_and_check_describe_a_healthy_cluster() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         for index in 0..3 {
             let status = cluster.cli_at(index, &["--output", "json", "status"]).await?.json()?;
             ensure!(
@@ -32,12 +32,15 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
             let leaders = rows(&nodes)?.iter().filter(|node| node["role"] == "LEADER").count();
             ensure!(leaders == 1, "{nodes}");
             ensure!(
-                !cluster.cli_at(index, &["status"]).await?.done()?.is_empty(),
+                !cluster.cli_at(index, &["status"]).await?.expect_success()?.is_empty(),
                 "status prints a table"
             );
         }
-        eventually("no findings", SOON, async || cluster.cli(&["check"]).await?.done()).await?;
-        let yaml = cluster.cli(&["--output", "yaml", "status"]).await?.done()?;
+        eventually("no findings", EVENT_TIMEOUT, async || {
+            cluster.cli(&["check"]).await?.expect_success()
+        })
+        .await?;
+        let yaml = cluster.cli(&["--output", "yaml", "status"]).await?.expect_success()?;
         let yaml: serde_json::Value = serde_saphyr::from_str(&yaml)?;
         ensure!(yaml["state"] == "RUNNING", "{yaml}");
         Ok(())
@@ -46,11 +49,15 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
 
 #[test]
 fn expired_calendar_is_reported() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster
             .json(&["calendar", "set", "holidays", "--day", "2020-01-01"])
             .await?;
-        cluster.cli(&["check"]).await?.done().context("nothing uses it yet")?;
+        cluster
+            .cli(&["check"])
+            .await?
+            .expect_success()
+            .context("nothing uses it yet")?;
         let task = [
             "--cron",
             "0 9 * * *",
@@ -67,7 +74,7 @@ fn expired_calendar_is_reported() {
             found.contains("calendar \"holidays\" in namespace \"default\" has had no closed days since 2020-01-02"),
             "{found}"
         );
-        let why = cluster.cli(&["explain", "report"]).await?.done()?;
+        let why = cluster.cli(&["explain", "report"]).await?.expect_success()?;
         ensure!(why.contains("closes nothing after Thu 2020-01-02"), "{why}");
         Ok(())
     });
@@ -75,12 +82,15 @@ fn expired_calendar_is_reported() {
 
 #[test]
 fn operations_stay_spooled_until_start() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv("spooled");
         let command: Vec<&str> = argv.iter().map(String::as_str).collect();
 
-        cluster.cli(&["shutdown", "--message", "moving house"]).await?.done()?;
+        cluster
+            .cli(&["shutdown", "--message", "moving house"])
+            .await?
+            .expect_success()?;
         let status = cluster.json(&["status"]).await?;
         ensure!(
             status["state"] == "SHUTDOWN" && status.to_string().contains("moving house"),
@@ -110,11 +120,11 @@ fn operations_stay_spooled_until_start() {
             "the spool has survived"
         );
         let taken = cluster.cli(&["enqueue", "--name", "kept", "--sample", "ok"]).await?;
-        taken.failed(sched_tests::cli::REFUSED, &["kept"])?;
+        taken.expect_failure(sched_tests::cli::REFUSED, &["kept"])?;
         ensure!(recorder.starts().is_empty(), "something was started while shut down");
 
-        cluster.cli(&["start"]).await?.done()?;
-        recorder.hear("spooled", 1, SOON).await?;
+        cluster.cli(&["start"]).await?.expect_success()?;
+        recorder.wait_for_starts("spooled", 1, EVENT_TIMEOUT).await?;
         ensure!(
             rows(&cluster.json(&["show", "spool"]).await?)?.is_empty(),
             "the spool is worked off"
@@ -125,13 +135,13 @@ fn operations_stay_spooled_until_start() {
 
 #[test]
 fn clear_spool_reports_the_number_removed() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        cluster.cli(&["shutdown"]).await?.done()?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        cluster.cli(&["shutdown"]).await?.expect_success()?;
         for _ in 0..3 {
             cluster
                 .cli(&["enqueue", "--in", "1h", "--sample", "ok"])
                 .await?
-                .done()?;
+                .expect_success()?;
         }
         // Without a terminal to ask for confirmation, it needs `--yes`.
         let asked = cluster.cli(&["clear-spool"]).await?;
@@ -140,13 +150,13 @@ fn clear_spool_reports_the_number_removed() {
             rows(&cluster.json(&["show", "spool"]).await?)?.len() == 3,
             "nothing was removed"
         );
-        let cleared = cluster.cli(&["clear-spool", "--yes"]).await?.done()?;
+        let cleared = cluster.cli(&["clear-spool", "--yes"]).await?.expect_success()?;
         ensure!(cleared.contains('3'), "{cleared}");
         ensure!(
             rows(&cluster.json(&["show", "spool"]).await?)?.is_empty(),
             "the spool is empty"
         );
-        cluster.cli(&["start"]).await?.done()?;
+        cluster.cli(&["start"]).await?.expect_success()?;
         ensure!(
             cluster.json(&["status"]).await?["waiting"] == 0,
             "cleared tasks do not come back"
@@ -157,7 +167,7 @@ fn clear_spool_reports_the_number_removed() {
 
 #[test]
 fn clean_stop_of_all_nodes_loses_nothing() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         for _ in 0..20 {
             cluster.enqueue(&["--in", "1h", "--sample", "ok"]).await?;
         }
@@ -181,8 +191,8 @@ fn clean_stop_of_all_nodes_loses_nothing() {
 #[test]
 fn reads_at_followers_do_not_wait_for_a_stopped_leader() {
     /// Time for an election on a busy machine. A read that waits for the old leader takes 5 s.
-    const ANSWERED: Duration = Duration::from_secs(3);
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    const READ_TIMEOUT: Duration = Duration::from_secs(3);
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let leader = cluster.leader().await?;
         let followers: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
         // Keep one read in progress on each follower at all times.
@@ -200,7 +210,7 @@ fn reads_at_followers_do_not_wait_for_a_stopped_leader() {
         cluster.sigstop(leader)?;
         let stopped = Instant::now();
         for node in followers {
-            eventually("a read is answered", ANSWERED, async || {
+            eventually("a read is answered", READ_TIMEOUT, async || {
                 let asked = cluster.nodes[node]
                     .api()
                     .list_tasks(v1::ListTasksRequest::default())
@@ -208,7 +218,7 @@ fn reads_at_followers_do_not_wait_for_a_stopped_leader() {
                 Ok(asked.map(drop)?)
             })
             .await?;
-            ensure!(stopped.elapsed() < ANSWERED, "it took {:?}", stopped.elapsed());
+            ensure!(stopped.elapsed() < READ_TIMEOUT, "it took {:?}", stopped.elapsed());
         }
         cluster.sigcont(leader)
     });

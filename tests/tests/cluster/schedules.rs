@@ -1,6 +1,6 @@
 //! All kinds of schedules, from the command line to the start of a process.
 
-use crate::{LIMIT, SOON, rows, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
 use sched_tests::tasks::{now_ms, rfc3339};
@@ -9,9 +9,12 @@ use serde_json::Value;
 
 #[test]
 fn delayed_and_recurring_examples_work() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let id = cluster.enqueue(&["--in", "1s", "--sample", "ok"]).await?.to_string();
-        cluster.cli(&["wait", &id, "--timeout", "15s"]).await?.done()?;
+        cluster
+            .cli(&["wait", &id, "--timeout", "15s"])
+            .await?
+            .expect_success()?;
         let run = &cluster.json(&["runs", &id]).await?[0];
         ensure!(run["state"] == "FINISHED", "{run}");
         ensure!(
@@ -24,14 +27,14 @@ fn delayed_and_recurring_examples_work() {
         let reply = cluster
             .json(&["enqueue", "--rrule", rule, "--", "/bin/sh", "-c", script])
             .await?;
-        let next = tasks::instant_ms(text(&reply, "next_run")?)?;
+        let next = tasks::parse_rfc3339_ms(text(&reply, "next_run")?)?;
         ensure!(
             next % 60_000 == 40_000 && (0..=61_000).contains(&(next - tasks::now_ms())),
             "{reply}"
         );
         // Trigger the run instead of waiting a minute.
         let id = reply["id"].as_u64().context("no id")?.to_string();
-        cluster.cli(&["run", &id, "--wait"]).await?.done()?;
+        cluster.cli(&["run", &id, "--wait"]).await?.expect_success()?;
         let written = find(cluster.folder(), "out.txt").context("out.txt is nowhere")?;
         ensure!(
             std::fs::read_to_string(&written)?.lines().count() == 1,
@@ -44,8 +47,8 @@ fn delayed_and_recurring_examples_work() {
 
 #[test]
 fn every_schedule_kind_starts_on_time() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let soon = tasks::now_ms() / 1000 * 1000 + 4000;
         let at = tasks::rfc3339(soon);
         let second = (soon / 1000) % 60;
@@ -65,7 +68,7 @@ fn every_schedule_kind_starts_on_time() {
             let argv = recorder.argv(note);
             let command: Vec<&str> = argv.iter().map(String::as_str).collect();
             let line = [&["enqueue", "--name", note], schedule, &["--"], &command].concat();
-            cluster.cli(&line).await?.done()
+            cluster.cli(&line).await?.expect_success()
         };
         // The first four must arrive before their instant, so they wait neither for each other nor for the rest.
         for together in schedules.chunks(4) {
@@ -80,28 +83,28 @@ fn every_schedule_kind_starts_on_time() {
             ("every", 3),
             ("secondly", 3),
         ] {
-            recorder.hear(note, number, SOON).await?;
+            recorder.wait_for_starts(note, number, EVENT_TIMEOUT).await?;
         }
-        let by_note = recorder.by_note();
+        let by_note = recorder.starts_by_note();
         for note in ["at", "cron", "minutely", "secondly"] {
-            let due = tasks::instant_ms(&by_note[note][0].scheduled_at)?;
+            let due = tasks::parse_rfc3339_ms(&by_note[note][0].scheduled_at)?;
             ensure!(due == soon, "{note} was due at {due}, expected {soon}");
         }
         for start in &by_note["every"] {
-            let due = tasks::instant_ms(&start.scheduled_at)?;
+            let due = tasks::parse_rfc3339_ms(&start.scheduled_at)?;
             ensure!(
                 due % 2000 == 0,
                 "every 2s counts from the epoch, not from a process: {start:?}"
             );
         }
-        ends(cluster, "secondly").await?;
-        ends(cluster, "at").await
+        wait_until_finished(cluster, "secondly").await?;
+        wait_until_finished(cluster, "at").await
     });
 }
 
 #[test]
 fn time_zones_and_manual_tasks_work() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         // 00:30 in Kathmandu is 18:45 UTC of the day before.
         let nepal = ["--cron", "30 0 * * *", "--tz", "Asia/Kathmandu", "--sample", "ok"];
         let reply = cluster.json(&[&["enqueue"], &nepal[..]].concat()).await?;
@@ -112,7 +115,10 @@ fn time_zones_and_manual_tasks_work() {
         ensure!(task["next_run"].is_null(), "{task}");
         let run = cluster.json(&["run", &manual, "--param", "DAY=monday"]).await?;
         let run = text(&run, "run")?.to_owned();
-        cluster.cli(&["wait", &run, "--timeout", "10s"]).await?.done()?;
+        cluster
+            .cli(&["wait", &run, "--timeout", "10s"])
+            .await?
+            .expect_success()?;
         ensure!(
             cluster
                 .json(&["runs", &manual])
@@ -134,7 +140,7 @@ fn time_zones_and_manual_tasks_work() {
             "-n",
             "3",
         ];
-        let times = cli::run_alone(&[&["--output", "json"], &next[..]].concat())
+        let times = cli::run_without_cluster(&[&["--output", "json"], &next[..]].concat())
             .await?
             .json()?;
         let expected: Value = [
@@ -145,15 +151,15 @@ fn time_zones_and_manual_tasks_work() {
         .into_iter()
         .collect();
         ensure!(times == expected, "{times}");
-        let lines = cli::run_alone(&next).await?.done()?;
+        let lines = cli::run_without_cluster(&next).await?.expect_success()?;
         ensure!(lines.lines().count() == 3, "one time per line: {lines}");
         Ok(())
     });
 }
 
 /// Waits until a task is finished because its schedule is exhausted.
-async fn ends(cluster: &Cluster, name: &str) -> Result<()> {
-    eventually("the task is finished", SOON, async || {
+async fn wait_until_finished(cluster: &Cluster, name: &str) -> Result<()> {
+    eventually("the task is finished", EVENT_TIMEOUT, async || {
         let task = cluster.json(&["get", name]).await?;
         ensure!(task["state"] == "FINISHED", "{task}");
         Ok(())
@@ -192,13 +198,16 @@ async fn ledger(cluster: &Cluster, task: &str) -> Result<Vec<(String, String, u6
 }
 
 /// Returns the due times of all occurrences in a ledger, in order. The occurrences are `step_ms` apart.
-fn told(ledger: &Value, step_ms: i64) -> Result<Vec<i64>> {
+fn ledger_due_times(ledger: &Value, step_ms: i64) -> Result<Vec<i64>> {
     let mut told = Vec::new();
     for line in rows(ledger)? {
-        let first = tasks::instant_ms(text(line, "scheduled_at")?)?;
+        let first = tasks::parse_rfc3339_ms(text(line, "scheduled_at")?)?;
         let count = line["count"].as_i64().context("a number")?;
         if let Some(last) = line["last"].as_str() {
-            ensure!(tasks::instant_ms(last)? == first + (count - 1) * step_ms, "{line}");
+            ensure!(
+                tasks::parse_rfc3339_ms(last)? == first + (count - 1) * step_ms,
+                "{line}"
+            );
         }
         told.extend((0..count).map(|n| first + n * step_ms));
     }
@@ -206,11 +215,11 @@ fn told(ledger: &Value, step_ms: i64) -> Result<Vec<i64>> {
     Ok(told)
 }
 
-async fn often_told(cluster: &Cluster) -> Result<Value> {
+async fn read_frequent_task_ledger(cluster: &Cluster) -> Result<Value> {
     cluster.json(&["ledger", "often", "--limit", "1000"]).await
 }
 
-fn has(ledger: &Value, fact: &str) -> Result<()> {
+fn check_ledger_has_fact(ledger: &Value, fact: &str) -> Result<()> {
     ensure!(
         rows(ledger)?.iter().any(|line| line["fact"] == fact),
         "no {fact}: {ledger}"
@@ -221,30 +230,36 @@ fn has(ledger: &Value, fact: &str) -> Result<()> {
 #[test]
 fn every_occurrence_has_one_ledger_line() {
     const STEP_MS: i64 = 500;
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         // Each run lasts longer than two intervals.
         let often = ["--name", "often", "--every", "500ms", "--sample", "ok,1200"];
         cluster.enqueue(&often).await?;
         for fact in ["running", "ran", "skipped"] {
-            eventually(fact, SOON, async || has(&often_told(cluster).await?, fact)).await?;
+            eventually(fact, EVENT_TIMEOUT, async || {
+                check_ledger_has_fact(&read_frequent_task_ledger(cluster).await?, fact)
+            })
+            .await?;
         }
         let until = rfc3339(now_ms() + 2_000);
-        cluster.cli(&["pause", "often", "--until", &until]).await?.done()?;
-        eventually("the pause leaves a line", SOON, async || {
-            has(&often_told(cluster).await?, "missed")
+        cluster
+            .cli(&["pause", "often", "--until", &until])
+            .await?
+            .expect_success()?;
+        eventually("the pause leaves a line", EVENT_TIMEOUT, async || {
+            check_ledger_has_fact(&read_frequent_task_ledger(cluster).await?, "missed")
         })
         .await?;
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
-        let before = rows(&often_told(cluster).await?)?.len();
-        eventually("it goes on", SOON, async || {
-            let ledger = often_told(cluster).await?;
+        let before = rows(&read_frequent_task_ledger(cluster).await?)?.len();
+        eventually("it goes on", EVENT_TIMEOUT, async || {
+            let ledger = read_frequent_task_ledger(cluster).await?;
             ensure!(rows(&ledger)?.len() > before + 3, "{ledger}");
             Ok(())
         })
         .await?;
-        let ledger = often_told(cluster).await?;
-        let told = told(&ledger, STEP_MS)?;
+        let ledger = read_frequent_task_ledger(cluster).await?;
+        let told = ledger_due_times(&ledger, STEP_MS)?;
         ensure!(
             told.windows(2).all(|pair| pair[1] == pair[0] + STEP_MS),
             "expected each occurrence once: {ledger}"
@@ -257,7 +272,7 @@ fn every_occurrence_has_one_ledger_line() {
             ran["state"] == "FINISHED" && ran["late_ms"].is_number() && text(ran, "run")?.contains(':'),
             "{ran}"
         );
-        let table = cluster.cli(&["ledger", "often"]).await?.done()?;
+        let table = cluster.cli(&["ledger", "often"]).await?.expect_success()?;
         ensure!(table.starts_with("SCHEDULED") && table.contains("skipped"), "{table}");
         Ok(())
     });
@@ -265,7 +280,7 @@ fn every_occurrence_has_one_ledger_line() {
 
 #[test]
 fn calendar_applies_at_once_and_leaves_one_ledger_line() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let unknown = [
             "enqueue",
             "--every",
@@ -275,7 +290,7 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             "--sample",
             "ok",
         ];
-        cluster.cli(&unknown).await?.failed(
+        cluster.cli(&unknown).await?.expect_failure(
             REFUSED,
             &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"],
         )?;
@@ -284,7 +299,7 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
         cluster
             .cli(&["calendar", "set", "holidays", "--day", &days])
             .await?
-            .done()?;
+            .expect_success()?;
         // The calendar is closed from the first occurrence on.
         let often = [
             "enqueue",
@@ -297,13 +312,16 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             "--calendar",
             "holidays",
         ];
-        cluster.cli(&[&often[..], &["--sample", "ok"]].concat()).await?.done()?;
+        cluster
+            .cli(&[&often[..], &["--sample", "ok"]].concat())
+            .await?
+            .expect_success()?;
         let soon = rfc3339(now_ms() + 60_000);
         cluster
             .cli(&["enqueue", "--at", &soon, "--calendar", "holidays", "--sample", "ok"])
             .await?
-            .failed(REFUSED, &["--at", "closed by calendar \"holidays\""])?;
-        eventually("several occurrences in one line", SOON, async || {
+            .expect_failure(REFUSED, &["--at", "closed by calendar \"holidays\""])?;
+        eventually("several occurrences in one line", EVENT_TIMEOUT, async || {
             let lines = ledger(cluster, "often").await?;
             ensure!(lines.len() == 1, "{lines:?}");
             let (fact, reason, count) = &lines[0];
@@ -314,7 +332,7 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             Ok(())
         })
         .await?;
-        let said = cluster.cli(&["explain", "often"]).await?.done()?;
+        let said = cluster.cli(&["explain", "often"]).await?.expect_success()?;
         ensure!(
             said.contains("closes that time until") && said.contains("the next open one"),
             "{said}"
@@ -324,10 +342,10 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
         cluster
             .cli(&["calendar", "delete", "holidays"])
             .await?
-            .failed(REFUSED, &["in use by task 1"])?;
+            .expect_failure(REFUSED, &["in use by task 1"])?;
         // After the calendar opens, the next occurrence runs, whatever was planned before. This also holds after a change of leader.
-        cluster.cli(&["calendar", "set", "holidays"]).await?.done()?;
-        eventually("a run", SOON, async || {
+        cluster.cli(&["calendar", "set", "holidays"]).await?.expect_success()?;
+        eventually("a run", EVENT_TIMEOUT, async || {
             let runs = cluster.json(&["runs", "often"]).await?;
             ensure!(!rows(&runs)?.is_empty(), "{runs}");
             Ok(())
@@ -335,17 +353,20 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
         .await?;
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
-        let shown = eventually("the calendar at another leader", SOON, async || {
+        let shown = eventually("the calendar at another leader", EVENT_TIMEOUT, async || {
             cluster.json(&["calendar", "get", "holidays"]).await
         })
         .await?;
         ensure!(shown["used_by"] == serde_json::json!([1]), "{shown}");
-        cluster.cli(&["dequeue", "often"]).await?.done()?;
-        cluster.cli(&["calendar", "delete", "holidays"]).await?.done()?;
+        cluster.cli(&["dequeue", "often"]).await?.expect_success()?;
+        cluster
+            .cli(&["calendar", "delete", "holidays"])
+            .await?
+            .expect_success()?;
         cluster
             .cli(&["calendar", "get", "holidays"])
             .await?
-            .failed(NOT_FOUND, &["does not exist"])?;
+            .expect_failure(NOT_FOUND, &["does not exist"])?;
         Ok(())
     });
 }

@@ -1,13 +1,13 @@
 //! Commands for tasks, through any node.
 
-use crate::{LIMIT, SOON, rows, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
 use sched_tests::{Plan, Recorder, eventually, scenario, tasks};
 
 #[test]
 fn any_node_accepts_and_shows_any_task() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let follower = cluster.follower().await?;
         let reply = cluster
             .cli_at(
@@ -21,8 +21,11 @@ fn any_node_accepts_and_shows_any_task() {
             .json()?;
         ensure!(reply["state"] == "QUEUED" && reply["name"] == "report", "{reply}");
         let id = reply["id"].as_u64().context("no id")?.to_string();
-        tasks::instant_ms(text(&reply, "next_run")?)?;
-        cluster.cli_at(follower, &["run", &id, "--wait"]).await?.done()?;
+        tasks::parse_rfc3339_ms(text(&reply, "next_run")?)?;
+        cluster
+            .cli_at(follower, &["run", &id, "--wait"])
+            .await?
+            .expect_success()?;
         for index in 0..3 {
             let by_id = cluster.cli_at(index, &["--output", "json", "get", &id]).await?.json()?;
             let by_name = cluster
@@ -58,7 +61,7 @@ fn any_node_accepts_and_shows_any_task() {
             ] {
                 ensure!(run.get(key).is_some(), "no {key} in {run}");
             }
-            let table = cluster.cli_at(index, &["list"]).await?.done()?;
+            let table = cluster.cli_at(index, &["list"]).await?.expect_success()?;
             ensure!(table.contains("report"), "{table}");
         }
         Ok(())
@@ -67,8 +70,8 @@ fn any_node_accepts_and_shows_any_task() {
 
 #[test]
 fn tasks_can_be_moved_paused_resumed_and_dequeued() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv("moved");
         let command: Vec<&str> = argv.iter().map(String::as_str).collect();
 
@@ -77,13 +80,16 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
             .enqueue(&[&["--in", "24h", "--"], &command[..]].concat())
             .await?
             .to_string();
-        cluster.cli(&["move", &id, "--in", "200ms"]).await?.done()?;
-        recorder.hear("moved", 1, SOON).await?;
-        cluster.cli(&["wait", &id, "--timeout", "10s"]).await?.done()?;
+        cluster.cli(&["move", &id, "--in", "200ms"]).await?.expect_success()?;
+        recorder.wait_for_starts("moved", 1, EVENT_TIMEOUT).await?;
+        cluster
+            .cli(&["wait", &id, "--timeout", "10s"])
+            .await?
+            .expect_success()?;
         cluster
             .cli(&["move", &id, "--in", "1h"])
             .await?
-            .failed(REFUSED, &["FINISHED"])?;
+            .expect_failure(REFUSED, &["FINISHED"])?;
 
         // A paused task does not start, and shows its note.
         let argv = recorder.argv("beat");
@@ -91,49 +97,58 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
         cluster
             .enqueue(&[&["--every", "1s", "--name", "beat", "--"], &command[..]].concat())
             .await?;
-        recorder.hear("beat", 2, SOON).await?;
-        cluster.cli(&["pause", "beat", "--note", "month end"]).await?.done()?;
+        recorder.wait_for_starts("beat", 2, EVENT_TIMEOUT).await?;
+        cluster
+            .cli(&["pause", "beat", "--note", "month end"])
+            .await?
+            .expect_success()?;
         let task = cluster.json(&["get", "beat"]).await?;
         ensure!(task.to_string().contains("month end"), "the note is not shown: {task}");
-        let paused = recorder.by_note()["beat"].len();
+        let paused = recorder.starts_by_note()["beat"].len();
         // A marker task shows that two intervals have passed.
         let argv = recorder.argv("marker");
         let marker: Vec<&str> = argv.iter().map(String::as_str).collect();
         cluster
             .enqueue(&[&["--in", "2500ms", "--"], &marker[..]].concat())
             .await?;
-        recorder.hear("marker", 1, SOON).await?;
+        recorder.wait_for_starts("marker", 1, EVENT_TIMEOUT).await?;
         ensure!(
-            recorder.by_note()["beat"].len() <= paused + 1,
+            recorder.starts_by_note()["beat"].len() <= paused + 1,
             "a paused task was started"
         );
-        cluster.cli(&["resume", "beat"]).await?.done()?;
-        let seen = recorder.by_note()["beat"].len();
-        recorder.hear("beat", seen + 2, SOON).await?;
+        cluster.cli(&["resume", "beat"]).await?.expect_success()?;
+        let seen = recorder.starts_by_note()["beat"].len();
+        recorder.wait_for_starts("beat", seen + 2, EVENT_TIMEOUT).await?;
 
         // A task paused until a given time resumes by itself.
         let until = tasks::rfc3339(tasks::now_ms() + 2000);
-        cluster.cli(&["pause", "beat", "--until", &until]).await?.done()?;
-        let seen = recorder.by_note()["beat"].len();
-        recorder.hear("beat", seen + 2, SOON).await?;
+        cluster
+            .cli(&["pause", "beat", "--until", &until])
+            .await?
+            .expect_success()?;
+        let seen = recorder.starts_by_note()["beat"].len();
+        recorder.wait_for_starts("beat", seen + 2, EVENT_TIMEOUT).await?;
 
-        cluster.cli(&["dequeue", "beat"]).await?.done()?;
+        cluster.cli(&["dequeue", "beat"]).await?.expect_success()?;
         let task = cluster.json(&["list", "--state", "QUEUED"]).await?;
         ensure!(rows(&task)?.is_empty(), "a dequeued task is queued: {task}");
-        cluster.cli(&["dequeue", "4711"]).await?.failed(NOT_FOUND, &["4711"])
+        cluster
+            .cli(&["dequeue", "4711"])
+            .await?
+            .expect_failure(NOT_FOUND, &["4711"])
     });
 }
 
 #[test]
 fn names_and_request_ids_prevent_duplicates() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let first = cluster
             .enqueue(&["--in", "1h", "--name", "one", "--sample", "ok"])
             .await?;
         let taken = cluster
             .cli(&["enqueue", "--in", "1h", "--name", "one", "--sample", "ok"])
             .await?;
-        taken.failed(REFUSED, &["one", &first.to_string()])?;
+        taken.expect_failure(REFUSED, &["one", &first.to_string()])?;
         // Names are unique only within a namespace.
         cluster
             .cli(&[
@@ -148,7 +163,7 @@ fn names_and_request_ids_prevent_duplicates() {
                 "ok",
             ])
             .await?
-            .done()?;
+            .expect_success()?;
 
         let request = ["--in", "1h", "--request-id", "order-66", "--sample", "ok"];
         let id = cluster.enqueue(&request).await?;
@@ -169,12 +184,12 @@ fn names_and_request_ids_prevent_duplicates() {
 
 #[test]
 fn runs_of_one_namespace_are_listed() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for namespace in ["north", "south"] {
             cluster
                 .cli(&["--namespace", namespace, "enqueue", "--sample", "ok", "--wait"])
                 .await?
-                .done()?;
+                .expect_success()?;
         }
         for (words, expected) in [(&["runs"][..], 2), (&["runs", "--namespace", "north"], 1)] {
             let runs = cluster.json(words).await?;
@@ -186,7 +201,7 @@ fn runs_of_one_namespace_are_listed() {
 
 #[test]
 fn lists_respect_their_limit() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut file = String::new();
         for number in 0..250 {
             file.push_str(&format!(
@@ -195,7 +210,7 @@ fn lists_respect_their_limit() {
         }
         std::fs::write(cluster.file("tasks.yaml"), file)?;
         let path = cluster.file("tasks.yaml").display().to_string();
-        cluster.cli(&["enqueue", "-f", &path]).await?.done()?;
+        cluster.cli(&["enqueue", "-f", &path]).await?.expect_success()?;
         ensure!(
             rows(&cluster.json(&["list", "--limit", "0"]).await?)?.len() == 250,
             "0 means all"
@@ -204,7 +219,7 @@ fn lists_respect_their_limit() {
             rows(&cluster.json(&["list", "--limit", "7"]).await?)?.len() == 7,
             "7 means 7"
         );
-        eventually("status counts them", SOON, async || {
+        eventually("status counts them", EVENT_TIMEOUT, async || {
             let status = cluster.json(&["status"]).await?;
             ensure!(status["waiting"] == 250, "{status}");
             Ok(())
@@ -220,7 +235,9 @@ fn local_commands_need_no_cluster() -> Result<()> {
         .build()?
         .block_on(async {
             for shell in ["bash", "zsh", "fish"] {
-                let script = cli::run_alone(&["completions", shell]).await?.done()?;
+                let script = cli::run_without_cluster(&["completions", shell])
+                    .await?
+                    .expect_success()?;
                 ensure!(script.contains("schedcli"), "{shell}: {script:.200}");
             }
             let verbs = [
@@ -238,7 +255,7 @@ fn local_commands_need_no_cluster() -> Result<()> {
                 "completions",
             ];
             for verb in verbs.into_iter().chain(more) {
-                let help = cli::run_alone(&[verb, "--help"]).await?.done()?;
+                let help = cli::run_without_cluster(&[verb, "--help"]).await?.expect_success()?;
                 ensure!(
                     help.contains("Example") || ["show", "completions"].contains(&verb),
                     "{verb} --help has no example"

@@ -1,6 +1,6 @@
 //! Watchers of changes that are disconnected again and again, and continue on other nodes.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Node, Plan, http, scenario};
 use sched_trust::Token;
@@ -15,13 +15,13 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Tasks that are submitted, each with several changes.
 const TASKS: usize = 200;
 /// Events after which a watcher is disconnected.
-const EVENTS_EACH: usize = 50;
+const EVENTS_PER_CONNECTION: usize = 50;
 
 /// An event: its name, id and data.
 type Event = (String, String, Value);
 
 /// Returns the entry of an event, and its number within the entry.
-fn place(id: &str) -> Result<(u64, u32)> {
+fn parse_event_id(id: &str) -> Result<(u64, u32)> {
     let (entry, number) = id.split_once('.').with_context(|| format!("{id:?} names no event"))?;
     Ok((entry.parse()?, number.parse()?))
 }
@@ -29,7 +29,7 @@ fn place(id: &str) -> Result<(u64, u32)> {
 /// Name of the events that only say where to continue.
 const BOOKMARK: &str = "bookmark";
 /// Path of all events.
-const ALL: &str = "/v1/watch";
+const WATCH_ALL_PATH: &str = "/v1/watch";
 
 /// Reads events after one, until `is_enough`, and disconnects.
 async fn watch(
@@ -60,10 +60,10 @@ async fn watch(
 
 #[test]
 fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let admin = cluster.keys.admin();
         let mut last = String::new();
-        watch(&cluster.nodes[0], admin, (ALL, None), |event| {
+        watch(&cluster.nodes[0], admin, (WATCH_ALL_PATH, None), |event| {
             // The first event only says where to continue.
             last.clone_from(&event.1);
             true
@@ -79,19 +79,19 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
             let (mut seen, mut problem) = (0, None);
             let node = &cluster.nodes[turn % cluster.nodes.len()];
             let from = last.clone();
-            watch(node, admin, (ALL, Some(&from)), |(name, id, data)| {
+            watch(node, admin, (WATCH_ALL_PATH, Some(&from)), |(name, id, data)| {
                 last.clone_from(id);
                 if name == BOOKMARK {
                     return false;
                 }
                 seen += 1;
-                if name == "reset" || !place(id).is_ok_and(|place| ids.insert(place)) {
+                if name == "reset" || !parse_event_id(id).is_ok_and(|place| ids.insert(place)) {
                     problem = Some(format!("{name} {id} after {from}"));
                 }
                 if name == "task" && data["state"] == "FINISHED" {
                     ended.extend(data["id"].as_u64());
                 }
-                problem.is_some() || seen == EVENTS_EACH || ended.len() == TASKS
+                problem.is_some() || seen == EVENTS_PER_CONNECTION || ended.len() == TASKS
             })
             .await?;
             ensure!(problem.is_none(), "lost or repeated: {problem:?}");
@@ -103,12 +103,17 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
         let mut all = BTreeSet::new();
         let (first, _) = *ids.first().context("no events")?;
         let (before, newest) = ((first - 1).to_string(), last.clone());
-        watch(&cluster.nodes[1], admin, (ALL, Some(&before)), |(name, id, _)| {
-            if name != BOOKMARK {
-                all.extend(place(id));
-            }
-            *id == newest
-        })
+        watch(
+            &cluster.nodes[1],
+            admin,
+            (WATCH_ALL_PATH, Some(&before)),
+            |(name, id, _)| {
+                if name != BOOKMARK {
+                    all.extend(parse_event_id(id));
+                }
+                *id == newest
+            },
+        )
         .await?;
         ensure!(all.is_superset(&ids), "{:?}", ids.difference(&all).next());
         let missed: Vec<_> = all.difference(&ids).collect();
@@ -118,11 +123,11 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
 }
 
 #[test]
-fn a_watcher_of_a_namespace_sees_nothing_of_others() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn namespace_watcher_gets_no_events_of_other_namespaces() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         let mut begin = String::new();
-        watch(node, admin, (ALL, None), |event| {
+        watch(node, admin, (WATCH_ALL_PATH, None), |event| {
             begin.clone_from(&event.1);
             true
         })

@@ -1,6 +1,6 @@
 //! Remote workers written with the SDK, on real nodes: their runs and answers, and the effects of a lost leader or worker.
 
-use crate::{LIMIT, SOON, explained, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text, wait_for_explanation};
 use anyhow::{Context, Result, ensure};
 use sched_client::{Answer, Job, Worker};
 use sched_tests::{Cluster, Plan, eventually, keys, scenario};
@@ -12,12 +12,12 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// Longest time until another worker starts a run whose worker is gone: its lease of 10 s, clock differences and latency.
-const ELSEWHERE: Duration = Duration::from_secs(12);
+const FAILOVER_TIME_MAX: Duration = Duration::from_secs(12);
 
 /// A worker in this process. Dropping it has the effect of `kill -9`: its connections break without a message.
-struct Running(JoinHandle<()>);
+struct RunningWorker(JoinHandle<()>);
 
-impl Drop for Running {
+impl Drop for RunningWorker {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -30,7 +30,7 @@ fn worker(cluster: &Cluster, queue: &str, name: &str) -> Worker {
 }
 
 /// Job handler that does what the payload says.
-async fn obey(job: Job) -> Result<Answer> {
+async fn handle_job(job: Job) -> Result<Answer> {
     let order: Value = job.json()?;
     match order["do"].as_str() {
         Some("fail once") if job.attempt() == 1 => anyhow::bail!("not the first time"),
@@ -49,9 +49,9 @@ async fn obey(job: Job) -> Result<Answer> {
     }
 }
 
-fn start(worker: Worker) -> Running {
-    Running(tokio::spawn(async move {
-        worker.run(obey).await.expect("its settings are acceptable");
+fn start(worker: Worker) -> RunningWorker {
+    RunningWorker(tokio::spawn(async move {
+        worker.run(handle_job).await.expect("its settings are acceptable");
     }))
 }
 
@@ -62,7 +62,7 @@ async fn enqueue(cluster: &Cluster, order: &Value, flags: &[&str]) -> Result<u64
         .await
 }
 
-async fn run_in(cluster: &Cluster, run: &str, state: &str, limit: Duration) -> Result<Value> {
+async fn wait_for_run_state(cluster: &Cluster, run: &str, state: &str, limit: Duration) -> Result<Value> {
     eventually(&format!("run {run} is {state}"), limit, async || {
         let shown = cluster.json(&["get", run]).await?;
         ensure!(shown["state"] == state, "{shown}");
@@ -73,10 +73,10 @@ async fn run_in(cluster: &Cluster, run: &str, state: &str, limit: Duration) -> R
 
 #[test]
 fn queued_runs_wait_for_a_worker_of_their_queue() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let waiting = enqueue(cluster, &json!({"width": 640}), &["--name", "resize"]).await?;
         let plain = cluster.enqueue(&["--sample", "ok"]).await?;
-        run_in(cluster, &format!("{plain}:1"), "FINISHED", SOON).await?;
+        wait_for_run_state(cluster, &format!("{plain}:1"), "FINISHED", EVENT_TIMEOUT).await?;
         let run = format!("{waiting}:1");
         let shown = cluster.json(&["get", &run]).await?;
         ensure!(
@@ -88,7 +88,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
             "{shown}"
         );
         // A node is ready before its own worker is connected, so wait for all three.
-        explained(
+        wait_for_explanation(
             cluster,
             &run,
             "a worker of queue images: none of the connected workers (3) matches",
@@ -96,7 +96,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         .await?;
 
         let _worker = start(worker(cluster, "images", "sdk-1"));
-        let shown = run_in(cluster, &run, "FINISHED", SOON).await?;
+        let shown = wait_for_run_state(cluster, &run, "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(shown["worker"] == "sdk-1" && shown["queue"] == "images", "{shown}");
         ensure!(
             shown["result"] == json!({"attempt": 1, "echo": {"width": 640}}),
@@ -104,7 +104,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         );
         // A worker of a queue takes no other runs.
         let plain = cluster.enqueue(&["--sample", "ok"]).await?;
-        let shown = run_in(cluster, &format!("{plain}:1"), "FINISHED", SOON).await?;
+        let shown = wait_for_run_state(cluster, &format!("{plain}:1"), "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(shown["worker"] != "sdk-1", "{shown}");
 
         let tries = ["--tries", "2", "--retry-delay", "100ms"];
@@ -115,25 +115,25 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
             ("", &[], 1),
         ] {
             let id = enqueue(cluster, &json!({"do": order}), flags).await?;
-            let shown = run_in(cluster, &format!("{id}:1"), "FINISHED", SOON).await?;
+            let shown = wait_for_run_state(cluster, &format!("{id}:1"), "FINISHED", EVENT_TIMEOUT).await?;
             ensure!(shown["attempts"] == attempts, "{order}: {shown}");
         }
         let promise = ["--progress-timeout", "300ms"];
         let id = enqueue(cluster, &json!({"do": "hang once"}), &[&tries[..], &promise].concat()).await?;
-        let shown = run_in(cluster, &format!("{id}:1"), "FINISHED", SOON).await?;
+        let shown = wait_for_run_state(cluster, &format!("{id}:1"), "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(shown["attempts"] == 2, "{shown}");
         let id = enqueue(cluster, &json!({"do": "hang once"}), &promise).await?;
-        let shown = run_in(cluster, &format!("{id}:1"), "FAILED", SOON).await?;
+        let shown = wait_for_run_state(cluster, &format!("{id}:1"), "FAILED", EVENT_TIMEOUT).await?;
         ensure!(text(&shown, "reason")?.contains("no progress for 300ms"), "{shown}");
         let failed = enqueue(cluster, &json!({"do": "fail once"}), &[]).await?;
-        let shown = run_in(cluster, &format!("{failed}:1"), "FAILED", SOON).await?;
+        let shown = wait_for_run_state(cluster, &format!("{failed}:1"), "FAILED", EVENT_TIMEOUT).await?;
         ensure!(shown["reason"] == "not the first time", "{shown}");
 
         // Progress is shown by all nodes, and a cancel reaches the handler.
         let id = enqueue(cluster, &json!({"do": "wait"}), &[]).await?;
         let run = format!("{id}:1");
         for node in 0..3 {
-            eventually("progress is shown", SOON, async || {
+            eventually("progress is shown", EVENT_TIMEOUT, async || {
                 for asked in [
                     &["-o", "json", "get", &run][..],
                     &["-o", "json", "runs", &id.to_string()],
@@ -147,12 +147,12 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
             })
             .await?;
         }
-        let listed = cluster.cli(&["runs", &id.to_string()]).await?.done()?;
+        let listed = cluster.cli(&["runs", &id.to_string()]).await?.expect_success()?;
         ensure!(listed.contains("40 % waiting"), "{listed}");
-        let logs = cluster.cli(&["logs", &run]).await?.done()?;
+        let logs = cluster.cli(&["logs", &run]).await?.expect_success()?;
         ensure!(logs == "40 % waiting\n", "{logs:?}");
-        cluster.cli(&["cancel", &run]).await?.done()?;
-        let shown = run_in(cluster, &run, "TERMINATED", SOON).await?;
+        cluster.cli(&["cancel", &run]).await?.expect_success()?;
+        let shown = wait_for_run_state(cluster, &run, "TERMINATED", EVENT_TIMEOUT).await?;
         ensure!(
             text(&shown, "output_tail")? == "40 % waiting\nstopped: cancelled\n",
             "{shown}"
@@ -164,7 +164,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
 
 #[test]
 fn job_continues_across_a_change_of_leader() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (tx, mut begun) = mpsc::channel(8);
         let finish = Arc::new(Notify::new());
         let go_on = finish.clone();
@@ -179,17 +179,17 @@ fn job_continues_across_a_change_of_leader() {
                 }
             }
         });
-        let _worker = Running(tokio::spawn(async move {
+        let _worker = RunningWorker(tokio::spawn(async move {
             worker.await.expect("its settings are acceptable");
         }));
         let id = enqueue(cluster, &json!({}), &[]).await?;
-        ensure!(timeout(SOON, begun.recv()).await? == Some(1));
+        ensure!(timeout(EVENT_TIMEOUT, begun.recv()).await? == Some(1));
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
         cluster.leader().await?;
         // The worker finds the new leader while the job runs.
         let run = format!("{id}:1");
-        eventually("the new leader knows how far it is", SOON, async || {
+        eventually("the new leader knows how far it is", EVENT_TIMEOUT, async || {
             let shown = cluster.json(&["get", &run]).await?;
             ensure!(
                 shown["state"] == "RUNNING" && shown["progress"]["percent"] == 10,
@@ -199,7 +199,7 @@ fn job_continues_across_a_change_of_leader() {
         })
         .await?;
         finish.notify_one();
-        let shown = run_in(cluster, &run, "FINISHED", SOON).await?;
+        let shown = wait_for_run_state(cluster, &run, "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(
             shown["attempts"] == 1 && shown["losses"] == 0 && shown["stale_reports"] == 0,
             "{shown}"
@@ -211,7 +211,7 @@ fn job_continues_across_a_change_of_leader() {
 
 #[test]
 fn run_of_a_dead_worker_restarts_on_another() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (tx, mut begun) = mpsc::channel(8);
         let start = |name: &str| {
             let tx = tx.clone();
@@ -224,18 +224,18 @@ fn run_of_a_dead_worker_restarts_on_another() {
                     }
                 }
             });
-            Running(tokio::spawn(async move {
+            RunningWorker(tokio::spawn(async move {
                 worker.await.expect("its settings are acceptable");
             }))
         };
         let first = start("sdk-1");
         let id = enqueue(cluster, &json!({}), &[]).await?;
-        ensure!(timeout(SOON, begun.recv()).await? == Some(1));
+        ensure!(timeout(EVENT_TIMEOUT, begun.recv()).await? == Some(1));
         let _second = start("sdk-2");
         drop(first);
         let killed = Instant::now();
         ensure!(
-            timeout(2 * ELSEWHERE, begun.recv())
+            timeout(2 * FAILOVER_TIME_MAX, begun.recv())
                 .await
                 .context("no worker took it over")?
                 == Some(2)
@@ -246,10 +246,10 @@ fn run_of_a_dead_worker_restarts_on_another() {
             took.as_secs_f64()
         );
         ensure!(
-            took <= ELSEWHERE,
-            "it began elsewhere after {took:?}, the promise is {ELSEWHERE:?}"
+            took <= FAILOVER_TIME_MAX,
+            "it began elsewhere after {took:?}, the promise is {FAILOVER_TIME_MAX:?}"
         );
-        let shown = run_in(cluster, &format!("{id}:1"), "FINISHED", SOON).await?;
+        let shown = wait_for_run_state(cluster, &format!("{id}:1"), "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(
             shown["worker"] == "sdk-2" && shown["losses"] == 1 && shown["attempts"] == 2,
             "{shown}"

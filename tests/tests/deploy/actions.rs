@@ -32,7 +32,7 @@ fn podman_starts_each_container_once() {
     with_engine("podman");
 }
 
-fn with_engine(name: &'static str) {
+fn run_engine_scenario(name: &'static str) {
     let plan = Plan::nodes(1).with("--slots").with("0");
     scenario(plan, SCENARIO_LIMIT, async |cluster| {
         let engine = match Engine::start(name).await? {
@@ -67,7 +67,7 @@ fn with_engine(name: &'static str) {
 }
 
 /// A cluster, an engine, and what is between them.
-struct Place<'a> {
+struct Fixture<'a> {
     cluster: &'a mut Cluster,
     engine: Engine,
     proxy: Proxy,
@@ -77,7 +77,7 @@ struct Place<'a> {
 
 impl Place<'_> {
     /// Starts a worker that runs containers.
-    fn worker(&mut self, name: &str) -> Result<Worker> {
+    fn start_worker(&mut self, name: &str) -> Result<Worker> {
         let socket = self.proxy.socket.display().to_string();
         let out = self.out.display().to_string();
         let flags = ["--containers", &socket, "--container-paths", &out];
@@ -95,12 +95,12 @@ impl Place<'_> {
     }
 
     /// Returns what the containers of a task have written.
-    fn written(&self, name: &str) -> String {
+    fn read_output(&self, name: &str) -> String {
         std::fs::read_to_string(self.out.join(name)).unwrap_or_default()
     }
 
     /// Waits until they have written this.
-    async fn writes(&self, name: &str, expected: &str) -> Result<()> {
+    async fn wait_for_output(&self, name: &str, expected: &str) -> Result<()> {
         eventually(&format!("{name} writes {expected:?}"), RUN_LIMIT, async || {
             let written = self.written(name);
             ensure!(written == expected, "{written:?}");
@@ -110,7 +110,7 @@ impl Place<'_> {
     }
 
     /// Waits until the run of a task is over, or lost.
-    async fn ended(&self, task: u64) -> Result<Value> {
+    async fn wait_for_run_end(&self, task: u64) -> Result<Value> {
         eventually(&format!("run {task}:1 ends"), RUN_LIMIT, async || {
             let runs = self.cluster.json(&["runs", &task.to_string()]).await?;
             let is_over = ["FINISHED", "FAILED", "TERMINATED", "LOST"]
@@ -122,7 +122,7 @@ impl Place<'_> {
         .await
     }
 
-    async fn outcomes(&self) -> Result<()> {
+    async fn check_outcomes(&self) -> Result<()> {
         let task = self
             .enqueue(
                 "good",
@@ -151,7 +151,7 @@ impl Place<'_> {
         Ok(())
     }
 
-    async fn spoiled_answers(&self) -> Result<()> {
+    async fn check_faulty_engine_responses(&self) -> Result<()> {
         let faults = [
             ("/containers/create", Fault::Lost),
             ("/containers/create", Fault::Twice),
@@ -177,7 +177,7 @@ impl Place<'_> {
     }
 
     /// The engine takes longer for a start than the lease lasts.
-    async fn slow_start(&self) -> Result<()> {
+    async fn check_slow_start(&self) -> Result<()> {
         self.proxy.spoil("/start", Fault::Held);
         let task = self.enqueue("slow", "true", &SHORT_LEASE).await?;
         self.proxy.holds().await?;
@@ -190,7 +190,7 @@ impl Place<'_> {
     }
 
     /// A container continues while its worker is away, and may end meanwhile.
-    async fn restarted_workers(&mut self, worker: &mut Worker) -> Result<()> {
+    async fn check_worker_restarts(&mut self, worker: &mut Worker) -> Result<()> {
         for (signal, delivery, ends_meanwhile) in [
             (Signal::TERM, "at-most-once", false),
             (Signal::TERM, "at-least-once", true),
@@ -230,7 +230,7 @@ impl Place<'_> {
     }
 
     /// Kills the worker before each of its calls, and starts it again. The call arrives after its death.
-    async fn killed_workers(&mut self, worker: &mut Worker) -> Result<()> {
+    async fn check_worker_kills(&mut self, worker: &mut Worker) -> Result<()> {
         for call in ["/images/", "/containers/create", "/start", "/wait"] {
             for delivery in ["at-least-once", "at-most-once"] {
                 let name = format!("killed{}-{delivery}", call.replace('/', "-"));
@@ -253,7 +253,7 @@ impl Place<'_> {
     }
 
     /// A worker without contact loses its containers before they start elsewhere.
-    async fn stopped_worker(&mut self, worker: &Worker) -> Result<Worker> {
+    async fn check_stopped_worker(&mut self, worker: &Worker) -> Result<Worker> {
         let script = "trap 'echo end >>/out/stopped; exit' TERM; sleep 300 & wait";
         let task = self.enqueue("stopped", script, &SHORT_LEASE).await?;
         self.writes("stopped", "start\n").await?;

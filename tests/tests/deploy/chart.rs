@@ -13,10 +13,10 @@ use crate::manifests::{KUBERNETES_RELEASES, environment, schema_validator, under
 use crate::support::{cannot_run, run, text_at, tool};
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
-const ADVICE: &str = "helm is missing (scripts/setup.sh prove installs it for x86-64)";
+const HELM_MISSING_MESSAGE: &str = "helm is missing (scripts/setup.sh prove installs it for x86-64)";
 
 /// Other values than the default for every part of the chart.
-const EVERYTHING: &str = r#"
+const ALL_OPTIONS_VALUES: &str = r#"
 image: {repository: registry.example.org/sched, pullSecrets: [{name: registry}]}
 nodes:
   replicas: 5
@@ -105,7 +105,7 @@ fn chart_installs_this_release() -> Result<()> {
 }
 
 /// Returns the objects of the chart by kind and name.
-async fn rendered(values: &str) -> Result<BTreeMap<String, Value>> {
+async fn render_chart(values: &str) -> Result<BTreeMap<String, Value>> {
     let file = tempfile::Builder::new().suffix(".yaml").tempfile()?;
     std::fs::write(file.path(), values)?;
     let mut helm = Command::new(tool("helm").await.context(ADVICE)?);

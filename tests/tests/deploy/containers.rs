@@ -23,7 +23,7 @@ const TASK_LIMIT: Duration = Duration::from_secs(60);
 /// One-shots that are due while there is no leader.
 const DUE_WITHOUT_LEADER: usize = 8;
 /// Runs that show that the periodic task continues: more than could have been in progress.
-const BEATS_AFTER: usize = 5;
+const PERIODIC_RUNS_AFTER_KILL: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_continue_when_the_leader_container_is_killed() -> Result<()> {
@@ -38,7 +38,7 @@ async fn tasks_continue_when_the_leader_container_is_killed() -> Result<()> {
     outcome.map_err(|error| error.context(compose.logs()))
 }
 
-async fn lose_the_leader(compose: &Compose<'_>) -> Result<()> {
+async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
     let all = compose.services();
     let reachable = async |wanted: usize| {
         eventually(&format!("{wanted} nodes reachable"), CLUSTER_LIMIT, async || {
@@ -105,7 +105,7 @@ async fn enqueue(compose: &Compose<'_>, arguments: &[&str]) -> Result<String> {
 }
 
 /// Waits until a one-shot has finished successfully.
-async fn finished(compose: &Compose<'_>, id: &str) -> Result<()> {
+async fn wait_until_finished(compose: &Compose<'_>, id: &str) -> Result<()> {
     eventually(&format!("task {id} is finished"), TASK_LIMIT, async || {
         let task = compose.schedcli(&["get", id]).await?;
         match text_at(&task, "/state")? {
@@ -117,7 +117,7 @@ async fn finished(compose: &Compose<'_>, id: &str) -> Result<()> {
 }
 
 /// Returns the number of successful runs of a task.
-async fn runs(compose: &Compose<'_>, id: &str) -> Result<usize> {
+async fn count_finished_runs(compose: &Compose<'_>, id: &str) -> Result<usize> {
     let runs = compose.schedcli(&["runs", id, "--limit", "1000"]).await?;
     let list = runs
         .as_array()

@@ -13,12 +13,12 @@ const WORKERS: usize = 3;
 const KILLS: usize = 12;
 const TASKS_PER_KILL: usize = 5;
 /// Average number of answers of the API server for each lost one.
-const LOST_ONE_OF: u32 = 4;
+const RESPONSES_PER_LOSS: u32 = 4;
 /// Longest time for all runs to end after the last kill.
 const RUN_LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
-fn each_run_has_one_pod_whatever_fails() {
+fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
     let plan = Plan::nodes(1).with("--slots").with("0");
     scenario(plan, Duration::from_secs(600), async |cluster| {
         let kubernetes = Kubernetes::start().await?;
@@ -60,7 +60,7 @@ fn each_run_has_one_pod_whatever_fails() {
     });
 }
 
-fn pods_per_run(kubernetes: &Kubernetes, runs: usize) -> Result<()> {
+fn check_one_pod_per_run(kubernetes: &Kubernetes, runs: usize) -> Result<()> {
     let mut pods: BTreeMap<String, usize> = BTreeMap::new();
     for pod in kubernetes.pods() {
         let run = pod["metadata"]["labels"]["sched.run"]
@@ -69,6 +69,6 @@ fn pods_per_run(kubernetes: &Kubernetes, runs: usize) -> Result<()> {
         *pods.entry(run.to_owned()).or_default() += 1;
     }
     ensure!(pods.len() == runs && pods.values().all(|count| *count == 1), "{pods:?}");
-    println!("{runs} runs, {KILLS} kills, one of {LOST_ONE_OF} answers lost: one pod each");
+    println!("{runs} runs, {KILLS} kills, one of {RESPONSES_PER_LOSS} answers lost: one pod each");
     Ok(())
 }

@@ -95,7 +95,7 @@ async fn worker_accepts_every_setting() -> Result<()> {
 }
 
 #[tokio::test]
-async fn workers_are_no_nodes_and_have_time_to_drain() -> Result<()> {
+async fn worker_pods_do_not_match_node_selectors_and_have_time_to_drain() -> Result<()> {
     let objects = objects().await?;
     let (set, workers) = (&objects["StatefulSet/sched"], &objects["Deployment/sched-worker"]);
     let variables = environment(workers)?;
@@ -165,7 +165,7 @@ async fn image_compose_file_and_manifests_match() -> Result<()> {
 }
 
 #[tokio::test]
-async fn only_workers_that_run_nothing_else_may_create_jobs() -> Result<()> {
+async fn only_dedicated_workers_may_create_kubernetes_jobs() -> Result<()> {
     let objects = objects().await?;
     let workers = job_workers()?;
     let variables = environment(&workers)?;
@@ -210,7 +210,7 @@ async fn systemd_accepts_the_units() -> Result<()> {
 }
 
 /// Checks that each variable is a setting, and that the program, run with `show`, reads its value correctly.
-pub(crate) async fn understands(
+pub(crate) async fn check_settings_accepted(
     file: &str,
     mut variables: BTreeMap<String, String>,
     program: &str,
@@ -235,14 +235,14 @@ pub(crate) async fn understands(
 }
 
 /// Returns the configuration that the program reads from this environment.
-async fn effective(environment: &BTreeMap<String, String>, program: &str, show: &[&str]) -> Result<Value> {
+async fn effective_config(environment: &BTreeMap<String, String>, program: &str, show: &[&str]) -> Result<Value> {
     let mut command = Command::new(binaries::path(program)?);
     command.args(show).env_clear().envs(environment);
     run_json(command, COMMAND_LIMIT).await
 }
 
 /// Formats a setting as in the environment.
-fn as_given(setting: &Value) -> String {
+fn format_env_value(setting: &Value) -> String {
     match setting {
         Value::String(text) => text.clone(),
         Value::Array(items) => items.iter().map(as_given).collect::<Vec<_>>().join(","),
@@ -263,7 +263,7 @@ fn read(path: &str) -> Result<String> {
 }
 
 /// Returns the manifests as `kubectl` would send them.
-async fn rendered() -> Result<String> {
+async fn render_manifests() -> Result<String> {
     let mut manifests = String::new();
     for folder in KUSTOMIZATIONS {
         let mut command = Command::new("kubectl");

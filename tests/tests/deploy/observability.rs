@@ -13,8 +13,8 @@ use crate::support::{at, cannot_run, list_at, run, text_at, tool};
 
 const FOLDER: &str = "deploy/observability";
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(30);
-const ADVICE: &str = "promtool is missing (scripts/setup.sh prove installs it)";
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
+const PROMTOOL_MISSING_MESSAGE: &str = "promtool is missing (scripts/setup.sh prove installs it)";
 
 #[tokio::test]
 async fn prometheus_accepts_the_rules_and_they_raise_the_right_alarms() -> Result<()> {

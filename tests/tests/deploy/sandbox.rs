@@ -100,13 +100,13 @@ impl Drop for Sandbox {
     }
 }
 
-/// Returns whether [`debian`] works on this machine.
-pub(crate) async fn has_debian() -> Result<bool> {
+/// Returns whether [`build_debian_archive`] works on this machine.
+pub(crate) async fn is_debian_archive_available() -> Result<bool> {
     Ok(archive()?.exists() || rustix::process::getuid().is_root() && has("debootstrap").await)
 }
 
 /// Returns an archive with a minimal Debian or Ubuntu, which is made once and kept in `.tools`.
-pub(crate) async fn debian() -> Result<PathBuf> {
+pub(crate) async fn build_debian_archive() -> Result<PathBuf> {
     let archive = archive()?;
     let mut make = Command::new(binaries::repository().join("scripts/base-image.sh"));
     make.arg(&archive);

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 ///
 /// # Errors
 /// `CI` is set.
-pub(crate) fn cannot_run(reason: impl Display) -> Result<()> {
+pub(crate) fn skip_test(reason: impl Display) -> Result<()> {
     if std::env::var("CI").is_ok_and(|value| value == "true" || value == "1") {
         bail!("cannot be skipped, since CI is set: {reason}");
     }
@@ -24,14 +24,14 @@ pub(crate) fn cannot_run(reason: impl Display) -> Result<()> {
 }
 
 /// Returns whether a program is installed.
-pub(crate) async fn has(program: &str) -> bool {
+pub(crate) async fn is_installed(program: &str) -> bool {
     let mut command = Command::new("sh");
     command.args(["-c", "command -v \"$1\"", "sh", program]);
     run(command, Duration::from_secs(10)).await.is_ok()
 }
 
 /// Returns a program that `scripts/setup.sh` has put into `.tools`, or that is installed.
-pub(crate) async fn tool(name: &str) -> Option<PathBuf> {
+pub(crate) async fn find_tool(name: &str) -> Option<PathBuf> {
     let own = binaries::repository().join(".tools/bin").join(name);
     if own.exists() {
         return Some(own);
@@ -66,34 +66,34 @@ pub(crate) async fn run_json(command: Command, limit: Duration) -> Result<Value>
 }
 
 /// Returns the value at a JSON pointer, or an error that names it.
-pub(crate) fn at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Value> {
+pub(crate) fn value_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Value> {
     document
         .pointer(pointer)
         .with_context(|| format!("no {pointer} in {document}"))
 }
 
-/// Like [`at`], for a string.
+/// Like [`value_at`], for a string.
 pub(crate) fn text_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a str> {
     at(document, pointer)?
         .as_str()
         .with_context(|| format!("{pointer} is not a text in {document}"))
 }
 
-/// Like [`at`], for a list.
+/// Like [`value_at`], for a list.
 pub(crate) fn list_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Vec<Value>> {
     at(document, pointer)?
         .as_array()
         .with_context(|| format!("{pointer} is not a list in {document}"))
 }
 
-/// Like [`at`], for a map.
+/// Like [`value_at`], for a map.
 pub(crate) fn map_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a serde_json::Map<String, Value>> {
     at(document, pointer)?
         .as_object()
         .with_context(|| format!("{pointer} is not a map in {document}"))
 }
 
-/// Like [`at`], for a whole number.
+/// Like [`value_at`], for a whole number.
 pub(crate) fn number_at(document: &Value, pointer: &str) -> Result<u64> {
     at(document, pointer)?
         .as_u64()

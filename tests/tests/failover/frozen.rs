@@ -2,40 +2,42 @@
 
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1::AttemptEnd;
-use sched_tests::feed::{Account, Feed};
+use sched_tests::feed::{Feed, FeedResults};
 use sched_tests::{Cluster, Plan, Recorder, eventually, scenario};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than a lease, so that the frozen node's runs start on other workers.
-const FROZEN: Duration = Duration::from_secs(14);
+const FREEZE_TIME: Duration = Duration::from_secs(14);
 
 #[test]
 fn frozen_leader_is_replaced_and_follows_after_waking() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
-        let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
+        let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start(cluster, &recorder, "exec sleep 0.2")?;
-        recorder.hear("20", 1, SOON).await?;
+        recorder.wait_for_starts("20", 1, EVENT_TIMEOUT).await?;
         let frozen = cluster.leader().await?;
         let term = cluster.nodes[frozen].status().await?.term;
         cluster.sigstop(frozen)?;
         let since = Instant::now();
         // Tasks must start under another leader for longer than the lease.
-        let goal = since + FROZEN;
-        let heard = recorder.until("tasks start without the frozen node", SOON + FROZEN, |starts| {
-            starts.last().is_some_and(|start| start.heard > goal).then_some(())
-        });
+        let goal = since + FREEZE_TIME;
+        let heard = recorder.wait_until(
+            "tasks start without the frozen node",
+            EVENT_TIMEOUT + FREEZE_TIME,
+            |starts| starts.last().is_some_and(|start| start.heard > goal).then_some(()),
+        );
         heard.await?;
         cluster.sigcont(frozen)?;
-        follows(cluster, frozen, term).await?;
+        wait_for_newer_term(cluster, frozen, term).await?;
         let accepted = feed.stop().await?;
-        let account = Account::of(&accepted, cluster, &recorder).await?;
-        account.every_one_started()?;
+        let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
+        account.check_all_started()?;
         let name = cluster.nodes[frozen].name.clone();
-        for (number, run) in account.repeated() {
+        for (number, run) in account.repeated_runs() {
             let (_, earlier) = run.attempts.split_last().context("a run that was tried has attempts")?;
             for attempt in earlier {
                 let excused = [AttemptEnd::Refused, AttemptEnd::Snoozed].contains(&attempt.ended());
@@ -47,17 +49,17 @@ fn frozen_leader_is_replaced_and_follows_after_waking() {
             }
         }
         println!(
-            "leader frozen for {FROZEN:?}: {} tasks, {} with a second attempt",
+            "leader frozen for {FREEZE_TIME:?}: {} tasks, {} with a second attempt",
             accepted.len(),
-            account.repeated().count()
+            account.repeated_runs().count()
         );
         Ok(())
     });
 }
 
 /// Waits until the frozen node knows a newer term with a confirmed leader.
-async fn follows(cluster: &Cluster, node: usize, term: u64) -> Result<()> {
-    eventually("the woken node follows", SOON, async || {
+async fn wait_for_newer_term(cluster: &Cluster, node: usize, term: u64) -> Result<()> {
+    eventually("the woken node follows", EVENT_TIMEOUT, async || {
         let status = cluster.nodes[node].status().await?;
         ensure!(
             status.term > term && status.confirmed,
@@ -73,11 +75,11 @@ async fn follows(cluster: &Cluster, node: usize, term: u64) -> Result<()> {
 #[test]
 fn acknowledged_tasks_survive_the_death_of_all_nodes() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
-        let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
+        let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start(cluster, &recorder, "")?;
         for number in [20, 60] {
             // By task number, so that tasks submitted before the kill are due after it.
-            recorder.hear(&number.to_string(), 1, SOON).await?;
+            recorder.wait_for_starts(&number.to_string(), 1, EVENT_TIMEOUT).await?;
             for node in 0..3 {
                 cluster.kill9(node).await?;
             }
@@ -86,10 +88,10 @@ fn acknowledged_tasks_survive_the_death_of_all_nodes() {
             }
             cluster.wait_until_ready().await?;
         }
-        recorder.hear("100", 1, SOON).await?;
+        recorder.wait_for_starts("100", 1, EVENT_TIMEOUT).await?;
         let accepted = feed.stop().await?;
-        let account = Account::of(&accepted, cluster, &recorder).await?;
-        account.every_one_started()?;
+        let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
+        account.check_all_started()?;
         println!(
             "all nodes killed twice: {} tasks acknowledged, all started",
             accepted.len()

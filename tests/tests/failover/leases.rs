@@ -11,18 +11,18 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The last contact is at most this much older than a fault.
-const HEARTBEAT: Duration = Duration::from_secs(4);
+const LAST_CONTACT_AGE_MAX: Duration = Duration::from_secs(4);
 const SCENARIO_LIMIT: Duration = Duration::from_secs(600);
 
-fn has_defaults() -> bool {
+fn uses_default_leases() -> bool {
     std::env::var_os("DEFAULT_LEASES").is_some()
 }
 
 /// Returns the length of an outage: longer than the lease of a session.
 fn outage() -> Duration {
-    Duration::from_secs(if has_defaults() { 120 } else { 14 })
+    Duration::from_secs(if uses_default_leases() { 120 } else { 14 })
 }
 
 /// Commands that run until the test lets them end, and whose failures are notified.
@@ -34,7 +34,7 @@ struct Commands {
 impl Commands {
     async fn new(cluster: &Cluster) -> Result<Self> {
         Ok(Self {
-            recorder: Recorder::at(cluster.file("starts"))?,
+            recorder: Recorder::new(cluster.file("starts"))?,
             hook: Hook::start().await?,
         })
     }
@@ -42,24 +42,29 @@ impl Commands {
     /// Starts a command, and returns its first run.
     async fn start(&self, cluster: &Cluster, name: &str, lease: &str, flags: &[&str]) -> Result<String> {
         let wait = format!("until [ -e '{}' ]; do sleep 0.2; done", cluster.file("go").display());
-        let argv = self.recorder.argv_then(name, &wait);
+        let argv = self.recorder.argv_with_script(name, &wait);
         let notify = format!("failure={}", self.hook.url);
         let mut line = vec!["--name", name, "--notify", &notify];
-        if !has_defaults() {
+        if !uses_default_leases() {
             line.extend(["--lease", lease]);
         }
         line.extend(flags);
         line.push("--");
         line.extend(argv.iter().map(String::as_str));
         cluster.enqueue(&line).await?;
-        Ok(self.recorder.hear(name, 1, 3 * SOON).await?.remove(0).run)
+        Ok(self
+            .recorder
+            .wait_for_starts(name, 1, 3 * EVENT_TIMEOUT)
+            .await?
+            .remove(0)
+            .run)
     }
 
     /// Lets the commands end, and checks that nothing has happened to their runs.
-    async fn end_undisturbed(&self, cluster: &Cluster, runs: &[String]) -> Result<()> {
+    async fn finish_and_check_single_attempt(&self, cluster: &Cluster, runs: &[String]) -> Result<()> {
         std::fs::write(cluster.file("go"), "")?;
         for id in runs {
-            let run = await_run(cluster, id, SOON, |run| run["state"] == "FINISHED").await?;
+            let run = await_run(cluster, id, EVENT_TIMEOUT, |run| run["state"] == "FINISHED").await?;
             ensure!(run["attempts"] == 1 && run["stale_reports"] == 0, "{run}");
         }
         ensure!(
@@ -92,14 +97,14 @@ fn worker(cluster: &mut Cluster, name: &str) -> Result<Worker> {
     Ok(worker)
 }
 
-fn voters(nodes: usize) -> Plan {
+fn plan_without_slots(nodes: usize) -> Plan {
     Plan::nodes(nodes).with_arg("--slots").with_arg("0")
 }
 
 #[test]
 fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
-    scenario(voters(3), SCENARIO_LIMIT, async |cluster| {
-        let lease = Duration::from_secs(if has_defaults() { 300 } else { 25 });
+    scenario(plan_without_slots(3), SCENARIO_LIMIT, async |cluster| {
+        let lease = Duration::from_secs(if uses_default_leases() { 300 } else { 25 });
         let mut dead = worker(cluster, "a1")?;
         let commands = Commands::new(cluster).await?;
         let once = commands.start(cluster, "once", "25s", &[]).await?;
@@ -108,26 +113,46 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
         let _other = worker(cluster, "a2")?;
         let died = Instant::now();
         dead.kill_machine(cluster).await?;
-        cluster.cli(&["enqueue", "--wait", "--", "true"]).await?.done()?;
-        await_run(cluster, &resolved, SOON, has_no_contact).await?;
-        cluster.cli(&["resolve", &resolved, "--as", "finished"]).await?.done()?;
+        cluster
+            .cli(&["enqueue", "--wait", "--", "true"])
+            .await?
+            .expect_success()?;
+        await_run(cluster, &resolved, EVENT_TIMEOUT, has_no_contact).await?;
+        cluster
+            .cli(&["resolve", &resolved, "--as", "finished"])
+            .await?
+            .expect_success()?;
         // The next leader continues the count.
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
 
-        let told = commands.hook.hear("the loss", lease + SOON, |_| true).await?;
-        ensure!(died.elapsed() + HEARTBEAT >= lease, "after {:?}", died.elapsed());
-        ensure!(told.body.to_string().contains("LOST"), "{told:?}");
-        await_run(cluster, &once, SOON, |run| run["state"] == "LOST").await?;
-        let second = commands.recorder.hear("again", 2, SOON).await?.remove(1);
+        let told = commands
+            .hook
+            .wait_for_notification("the loss", lease + EVENT_TIMEOUT, |_| true)
+            .await?;
         ensure!(
-            second.heard + HEARTBEAT >= died + lease,
+            died.elapsed() + LAST_CONTACT_AGE_MAX >= lease,
+            "after {:?}",
+            died.elapsed()
+        );
+        ensure!(told.body.to_string().contains("LOST"), "{told:?}");
+        await_run(cluster, &once, EVENT_TIMEOUT, |run| run["state"] == "LOST").await?;
+        let second = commands
+            .recorder
+            .wait_for_starts("again", 2, EVENT_TIMEOUT)
+            .await?
+            .remove(1);
+        ensure!(
+            second.heard + LAST_CONTACT_AGE_MAX >= died + lease,
             "after {:?}",
             second.heard - died
         );
         println!("lease of {lease:?}: started elsewhere after {:?}", second.heard - died);
         std::fs::write(cluster.file("go"), "")?;
-        cluster.cli(&["workers", "drain", "a2", "--wait"]).await?.done()?;
+        cluster
+            .cli(&["workers", "drain", "a2", "--wait"])
+            .await?
+            .expect_success()?;
         let run = cluster.json(&["get", &again]).await?;
         ensure!(run["state"] == "FINISHED" && run["worker"] == "a2", "{run}");
         ensure!(
@@ -140,27 +165,30 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
 }
 
 #[test]
-fn a_dead_machine_costs_a_recurring_task_at_most_one_further_occurrence() {
-    scenario(voters(1), SCENARIO_LIMIT, async |cluster| {
-        let period = Duration::from_secs(if has_defaults() { 60 } else { 20 });
+fn recurring_task_misses_at_most_one_occurrence_after_machine_death() {
+    scenario(plan_without_slots(1), SCENARIO_LIMIT, async |cluster| {
+        let period = Duration::from_secs(if uses_default_leases() { 60 } else { 20 });
         let mut dead = worker(cluster, "a1")?;
-        let recorder = Recorder::at(cluster.file("starts"))?;
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let (every, argv) = (
             format!("{}s", period.as_secs()),
-            recorder.argv_then("due", "exec sleep 100"),
+            recorder.argv_with_script("due", "exec sleep 100"),
         );
         let mut line = vec!["--every", &every, "--"];
         line.extend(argv.iter().map(String::as_str));
         let task = cluster.enqueue(&line).await?;
-        recorder.hear("due", 1, period + SOON).await?;
+        recorder.wait_for_starts("due", 1, period + EVENT_TIMEOUT).await?;
         dead.kill_machine(cluster).await?;
         let _other = worker(cluster, "a2")?;
-        let starts = recorder.hear("due", 2, 2 * period + SOON).await?;
+        let starts = recorder.wait_for_starts("due", 2, 2 * period + EVENT_TIMEOUT).await?;
         let due = |number: usize| starts[number].scheduled_at.parse::<sched_core::Timestamp>().ok();
         let apart = due(1).context("a time")?.millis_since(due(0).context("a time")?);
         ensure!(u128::try_from(apart)? <= 2 * period.as_millis(), "{starts:?}");
-        await_run(cluster, &starts[0].run, SOON, |run| run["state"] == "LOST").await?;
-        cluster.cli(&["dequeue", "--kill", &task.to_string()]).await?.done()?;
+        await_run(cluster, &starts[0].run, EVENT_TIMEOUT, |run| run["state"] == "LOST").await?;
+        cluster
+            .cli(&["dequeue", "--kill", &task.to_string()])
+            .await?
+            .expect_success()?;
         Ok(())
     });
 }
@@ -169,7 +197,7 @@ fn a_dead_machine_costs_a_recurring_task_at_most_one_further_occurrence() {
 fn time_without_a_quorum_does_not_count_against_a_worker() {
     // A single node remains the leader when it is frozen.
     for nodes in [1, 3] {
-        scenario(voters(nodes), SCENARIO_LIMIT, async |cluster| {
+        scenario(plan_without_slots(nodes), SCENARIO_LIMIT, async |cluster| {
             let _worker = worker(cluster, "a1")?;
             let commands = Commands::new(cluster).await?;
             let runs = [
@@ -180,14 +208,14 @@ fn time_without_a_quorum_does_not_count_against_a_worker() {
             sleep(outage()).await;
             (0..nodes).try_for_each(|node| cluster.sigcont(node))?;
             cluster.wait_until_ready().await?;
-            commands.end_undisturbed(cluster, &runs).await
+            commands.finish_and_check_single_attempt(cluster, &runs).await
         });
     }
 }
 
 #[test]
-fn a_worker_that_returns_within_the_lease_continues_its_runs_and_learns_of_a_cancel() {
-    scenario(voters(1), SCENARIO_LIMIT, async |cluster| {
+fn worker_returning_within_its_lease_keeps_runs_and_receives_cancels() {
+    scenario(plan_without_slots(1), SCENARIO_LIMIT, async |cluster| {
         let worker = worker(cluster, "a1")?;
         let commands = Commands::new(cluster).await?;
         let runs = [
@@ -196,21 +224,21 @@ fn a_worker_that_returns_within_the_lease_continues_its_runs_and_learns_of_a_can
         ];
         let task = cluster.enqueue(&["--", "sleep", "600"]).await?;
         let cancelled = format!("{task}:1");
-        await_run(cluster, &cancelled, SOON, |run| run["state"] == "RUNNING").await?;
+        await_run(cluster, &cancelled, EVENT_TIMEOUT, |run| run["state"] == "RUNNING").await?;
         let back = Instant::now() + outage();
         worker.signal(Signal::STOP)?;
-        await_run(cluster, &runs[0], SOON, has_no_contact).await?;
-        let listed = cluster.cli(&["runs", "--state", "running"]).await?.done()?;
+        await_run(cluster, &runs[0], EVENT_TIMEOUT, has_no_contact).await?;
+        let listed = cluster.cli(&["runs", "--state", "running"]).await?.expect_success()?;
         ensure!(listed.contains("no contact with worker a1"), "{listed}");
         let workers = cluster.json(&["workers"]).await?;
         ensure!(
             workers[0]["state"] == "DISCONNECTED" && workers[0]["running"] == 3,
             "{workers}"
         );
-        cluster.cli(&["cancel", &cancelled]).await?.done()?;
+        cluster.cli(&["cancel", &cancelled]).await?.expect_success()?;
         tokio::time::sleep_until(back).await;
         worker.signal(Signal::CONT)?;
-        await_run(cluster, &cancelled, SOON, |run| run["state"] == "TERMINATED").await?;
-        commands.end_undisturbed(cluster, &runs).await
+        await_run(cluster, &cancelled, EVENT_TIMEOUT, |run| run["state"] == "TERMINATED").await?;
+        commands.finish_and_check_single_attempt(cluster, &runs).await
     });
 }

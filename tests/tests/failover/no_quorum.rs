@@ -11,7 +11,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(7);
 #[test]
 fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
     scenario(Plan::nodes(3), Duration::from_secs(120), async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
+        let recorder = Recorder::new(cluster.file("starts"))?;
         let survivor = cluster.leader().await?;
         // Accepted by three nodes, due when only one is left.
         let due = tasks::task(
@@ -33,7 +33,7 @@ fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
             &["shutdown"],
         ] {
             let start = Instant::now();
-            cluster.cli(arguments).await?.failed(UNREACHABLE, &parts)?;
+            cluster.cli(arguments).await?.expect_failure(UNREACHABLE, &parts)?;
             ensure!(
                 start.elapsed() < ANSWER_LIMIT,
                 "{arguments:?} took {:?}",
@@ -64,11 +64,11 @@ fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
 
         ensure!(recorder.starts().is_empty(), "something was started without a quorum");
         cluster.start(others[0])?;
-        recorder.hear("due", 1, Duration::from_secs(30)).await?;
+        recorder.wait_for_starts("due", 1, Duration::from_secs(30)).await?;
         cluster
             .cli(&["enqueue", "--in", "1s", "--sample", "ok"])
             .await?
-            .done()?;
+            .expect_success()?;
         Ok(())
     });
 }

@@ -6,27 +6,31 @@ use sched_tests::{Plan, scenario};
 use std::time::Duration;
 
 /// Timeout for a notification: an election, and some attempts.
-const SOON: Duration = Duration::from_secs(30);
+const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for an alarm, which needs half a minute without a quorum.
 const ALARM_LIMIT: Duration = Duration::from_secs(90);
 
 #[test]
-fn a_notification_survives_its_leader() {
+fn pending_notification_is_delivered_after_leader_kill() {
     scenario(Plan::nodes(3), Duration::from_secs(120), async |cluster| {
         let hook = Hook::start().await?;
-        hook.accept(false);
+        hook.set_accepting(false);
         let notify = format!("failure={}", hook.url);
         let fails = |name| ["--name", name, "--tries", "1", "--notify", &notify, "--sample", "fail"];
         cluster.enqueue(&fails("first")).await?;
-        let refused = hook.hear("a first attempt", SOON, |one| !one.accepted).await?;
+        let refused = hook
+            .wait_for_notification("a first attempt", NOTIFICATION_TIMEOUT, |one| !one.accepted)
+            .await?;
         ensure!(
             !refused.key.is_empty() && refused.body["event"] == "failure",
             "{refused:?}"
         );
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
-        hook.accept(true);
-        let taken = hook.hear("an accepted attempt", SOON, |one| one.accepted).await?;
+        hook.set_accepting(true);
+        let taken = hook
+            .wait_for_notification("an accepted attempt", NOTIFICATION_TIMEOUT, |one| one.accepted)
+            .await?;
         ensure!(
             (&taken.key, &taken.body) == (&refused.key, &refused.body),
             "{refused:?}, then {taken:?}"
@@ -34,8 +38,10 @@ fn a_notification_survives_its_leader() {
 
         // What was accepted is not sent again, and the next one is another.
         cluster.enqueue(&fails("second")).await?;
-        hook.hear("the next notification", SOON, |one| one.key != taken.key)
-            .await?;
+        hook.wait_for_notification("the next notification", NOTIFICATION_TIMEOUT, |one| {
+            one.key != taken.key
+        })
+        .await?;
         let all = hook.received();
         let accepted = all.iter().filter(|one| one.accepted && one.key == taken.key).count();
         ensure!(accepted == 1, "{all:?}");
@@ -44,26 +50,26 @@ fn a_notification_survives_its_leader() {
 }
 
 #[test]
-fn a_lost_quorum_raises_an_alarm_that_ends() {
+fn quorum_loss_raises_an_alarm_that_clears_on_recovery() {
     scenario(Plan::nodes(3), Duration::from_secs(240), async |cluster| {
         let hook = Hook::start().await?;
         cluster
             .cli(&["config", "set", &format!("alarms={}", hook.url)])
             .await?
-            .done()?;
+            .expect_success()?;
         let survivor = cluster.follower().await?;
         let others: Vec<usize> = (0..3).filter(|index| *index != survivor).collect();
         for other in &others {
             cluster.kill9(*other).await?;
         }
         let alarm = hook
-            .hear("an alarm", ALARM_LIMIT, |one| one.body["event"] == "alarm")
+            .wait_for_notification("an alarm", ALARM_LIMIT, |one| one.body["event"] == "alarm")
             .await?;
         ensure!(alarm.body.to_string().contains("no quorum"), "{alarm:?}");
         for other in others {
             cluster.start(other)?;
         }
-        hook.hear("its end", ALARM_LIMIT, |one| one.body["event"] == "alarm-over")
+        hook.wait_for_notification("its end", ALARM_LIMIT, |one| one.body["event"] == "alarm-over")
             .await?;
         Ok(())
     });

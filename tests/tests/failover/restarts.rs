@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use sched_proto::v1::{AttemptEnd, RunState};
-use sched_tests::feed::{Account, Feed};
+use sched_tests::feed::{Feed, FeedResults};
 use sched_tests::{Plan, Recorder, scenario};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use std::time::Duration;
 /// Number of kills.
 const KILLS: usize = 6;
 /// Starts between two kills: one and a half seconds of them.
-const QUIET_STARTS: usize = 15;
+const STARTS_BETWEEN_KILLS: usize = 15;
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Every second task is at-most-once.
 fn delivery(number: u64) -> &'static str {
@@ -27,14 +27,14 @@ fn delivery(number: u64) -> &'static str {
 #[test]
 fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
     scenario(Plan::nodes(3), Duration::from_secs(300), async |cluster| {
-        let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
-        let feed = Feed::with(cluster, &recorder, "exec sleep 0.3", delivery)?;
-        recorder.hear("0", 1, SOON).await?;
+        let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
+        let feed = Feed::start_with_delivery(cluster, &recorder, "exec sleep 0.3", delivery)?;
+        recorder.wait_for_starts("0", 1, EVENT_TIMEOUT).await?;
         let mut killed = BTreeSet::new();
         for kill in 0..KILLS {
             let before = recorder.starts().len();
-            let more = recorder.until("tasks start", SOON, |starts| {
-                (starts.len() >= before + QUIET_STARTS).then_some(())
+            let more = recorder.wait_until("tasks start", EVENT_TIMEOUT, |starts| {
+                (starts.len() >= before + STARTS_BETWEEN_KILLS).then_some(())
             });
             more.await?;
             let node = match kill % 2 {
@@ -47,7 +47,7 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
             cluster.start(node)?;
             cluster.wait_until_ready().await?;
         }
-        let account = Account::of(&feed.stop().await?, cluster, &recorder).await?;
+        let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
         let mut lost = Vec::new();
         let mut again = 0;
         for (number, run) in &account.runs {
@@ -89,8 +89,14 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
         // An operator resolves each lost run, which is recorded.
         for run in lost {
             let id = format!("{}:{}", run.task, run.number);
-            cluster.cli(&["resolve", &id, "--as", "failed"]).await?.done()?;
-            let said = cluster.cli(&["explain", &run.task.to_string()]).await?.done()?;
+            cluster
+                .cli(&["resolve", &id, "--as", "failed"])
+                .await?
+                .expect_success()?;
+            let said = cluster
+                .cli(&["explain", &run.task.to_string()])
+                .await?
+                .expect_success()?;
             ensure!(
                 said.contains(&format!("Lost run {id} was resolved as failed")),
                 "{said}"
@@ -103,7 +109,7 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
 #[test]
 fn clean_restart_loses_no_run() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
-        let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
+        let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         // These runs outlast the test, and the time that a stopping node waits for runs.
         let ids = [
             cluster
@@ -117,14 +123,14 @@ fn clean_restart_loses_no_run() {
                 .await?,
         ];
         let feed = Feed::start(cluster, &recorder, "")?;
-        recorder.hear("10", 1, SOON).await?;
+        recorder.wait_for_starts("10", 1, EVENT_TIMEOUT).await?;
         let follower = cluster.follower().await?;
         let status = cluster.sigterm(follower).await?;
         ensure!(status.success(), "stopped with {status}");
         cluster.start(follower)?;
         cluster.wait_until_ready().await?;
-        let account = Account::of(&feed.stop().await?, cluster, &recorder).await?;
-        account.every_one_started()?;
+        let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
+        account.check_all_started()?;
         for id in ids {
             let run = cluster.json(&["get", &format!("{id}:1")]).await?;
             ensure!(run["state"] == "RUNNING" && run["losses"] == 0, "{run}");

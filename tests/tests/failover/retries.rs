@@ -17,37 +17,37 @@ const KILLS: usize = 3;
 /// Label with the number of the call.
 const LABEL: &str = "call";
 /// Accepted tasks between two kills.
-const BETWEEN: usize = 500;
+const TASKS_BETWEEN_KILLS: usize = 500;
 
 /// State shared by all callers.
-struct Course {
+struct CallerState {
     client: Client,
     stop: AtomicBool,
     accepted: AtomicUsize,
 }
 
 #[test]
-fn call_repeated_across_an_election_is_carried_out_once() {
+fn call_repeated_across_an_election_is_executed_once() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
         let options = Options {
             deadline: Duration::from_secs(20),
             ..Options::default()
         };
         let client = cluster.client_with(options)?;
-        let course = Arc::new(Course {
+        let course = Arc::new(CallerState {
             client,
             stop: AtomicBool::new(false),
             accepted: AtomicUsize::new(0),
         });
         let mut callers = JoinSet::new();
         for caller in 0..CALLERS {
-            callers.spawn(call(caller, Arc::clone(&course)));
+            callers.spawn(submit_until_stopped(caller, Arc::clone(&course)));
         }
         for _ in 0..KILLS {
-            progress(&course).await?;
+            wait_for_progress(&course).await?;
             let leader = cluster.leader().await?;
             cluster.kill9(leader).await?;
-            progress(&course).await?;
+            wait_for_progress(&course).await?;
             cluster.start(leader)?;
             cluster.wait_until_ready().await?;
         }
@@ -56,7 +56,7 @@ fn call_repeated_across_an_election_is_carried_out_once() {
         while let Some(calls) = callers.join_next().await {
             accepted.extend(calls??);
         }
-        let held = held(cluster).await?;
+        let held = stored_task_ids(cluster).await?;
         for (number, ids) in &held {
             ensure!(
                 ids.len() == 1,
@@ -79,7 +79,7 @@ fn call_repeated_across_an_election_is_carried_out_once() {
 }
 
 /// Enqueues tasks until stopped. A failed call is not repeated, and may have been carried out once.
-async fn call(caller: usize, course: Arc<Course>) -> Result<Vec<(String, u64)>> {
+async fn submit_until_stopped(caller: usize, course: Arc<CallerState>) -> Result<Vec<(String, u64)>> {
     let mut accepted = Vec::new();
     let mut number = 0;
     while !course.stop.load(Ordering::Relaxed) {
@@ -102,18 +102,18 @@ async fn call(caller: usize, course: Arc<Course>) -> Result<Vec<(String, u64)>> 
     Ok(accepted)
 }
 
-async fn progress(course: &Course) -> Result<()> {
+async fn wait_for_progress(course: &CallerState) -> Result<()> {
     let before = course.accepted.load(Ordering::Relaxed);
     eventually("calls are acknowledged", Duration::from_secs(30), async || {
         let since = course.accepted.load(Ordering::Relaxed) - before;
-        ensure!(since >= BETWEEN, "{since} of {BETWEEN}");
+        ensure!(since >= TASKS_BETWEEN_KILLS, "{since} of {TASKS_BETWEEN_KILLS}");
         Ok(())
     })
     .await
 }
 
-async fn held(cluster: &Cluster) -> Result<BTreeMap<String, Vec<u64>>> {
-    let client = cluster.reader()?;
+async fn stored_task_ids(cluster: &Cluster) -> Result<BTreeMap<String, Vec<u64>>> {
+    let client = cluster.bulk_read_client()?;
     let mut held: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for task in client.list_all(v1::ListTasksRequest::default()).await? {
         let name = task.spec.and_then(|spec| spec.labels.get(LABEL).cloned());

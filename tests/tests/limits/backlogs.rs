@@ -1,6 +1,6 @@
 //! More objects than one round of a duty reads.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
@@ -15,7 +15,7 @@ async fn submit(cluster: &Cluster, tasks: impl Iterator<Item = Value>) -> Result
 }
 
 /// Waits until a field of the status has a value.
-async fn counts(cluster: &Cluster, field: &str, expected: u64) -> Result<()> {
+async fn wait_for_status_count(cluster: &Cluster, field: &str, expected: u64) -> Result<()> {
     eventually(field, Duration::from_secs(45), async || {
         let status = cluster.json(&["status"]).await?;
         ensure!(status[field] == expected, "{status}");
@@ -28,7 +28,7 @@ async fn counts(cluster: &Cluster, field: &str, expected: u64) -> Result<()> {
 fn runs_without_a_worker_delay_no_other_run() {
     scenario(
         Plan::nodes(1).with_arg("--slots").with_arg("200"),
-        LIMIT,
+        SCENARIO_TIMEOUT,
         async |cluster| {
             let unserved =
                 |n| json!({ "action": { "sample": "ok" }, "policy": { "require": { "host": format!("h{n}") } } });
@@ -36,22 +36,22 @@ fn runs_without_a_worker_delay_no_other_run() {
             // Each namespace has a part of the ready list, at a place that depends on its name.
             for namespace in ["b", "c", "d", "e"] {
                 let enqueue = ["enqueue", "--namespace", namespace, "--sample", "ok", "--wait"];
-                cluster.cli(&enqueue).await?.done()?;
+                cluster.cli(&enqueue).await?.expect_success()?;
             }
             // More runs than a round takes from one part, and none ends to wake the dispatcher.
             let long = |_| json!({ "namespace": "b", "action": { "sample": "ok,3600000" } });
             submit(cluster, (0..200).map(long)).await?;
-            counts(cluster, "running", 200).await
+            wait_for_status_count(cluster, "running", 200).await
         },
     );
 }
 
 #[test]
-fn retention_goes_on_while_replies_expire() {
-    scenario(Plan::nodes(1), 2 * LIMIT, async |cluster| {
+fn retention_continues_while_cached_replies_expire() {
+    scenario(Plan::nodes(1), 2 * SCENARIO_TIMEOUT, async |cluster| {
         for batch in 1..=4 {
             submit(cluster, (0..1000).map(|_| json!({ "action": { "sample": "ok" } }))).await?;
-            counts(cluster, "finished", batch * 1000).await?;
+            wait_for_status_count(cluster, "finished", batch * 1000).await?;
         }
         // One reply expires every 100 ms.
         let items = (50..950).map(|n| {
@@ -68,15 +68,15 @@ fn retention_goes_on_while_replies_expire() {
         });
         let request = v1::SubmitManyRequest { items: items.collect() };
         cluster.nodes[0].api().submit_many(request).await?;
-        counts(cluster, "waiting", 900).await?;
+        wait_for_status_count(cluster, "waiting", 900).await?;
         let enqueue = ["enqueue", "--sample", "ok", "--keep-for", "10s", "--wait"];
-        cluster.cli(&enqueue).await?.done()?;
-        counts(cluster, "finished", 4000).await
+        cluster.cli(&enqueue).await?.expect_success()?;
+        wait_for_status_count(cluster, "finished", 4000).await
     });
 }
 
 /// Checks the log entries and syncs of some work on one node. A node without work writes up to two entries in a second.
-async fn costs(cluster: &Cluster, entries: f64, work: impl Future<Output = Result<()>>) -> Result<()> {
+async fn check_log_writes(cluster: &Cluster, entries: f64, work: impl Future<Output = Result<()>>) -> Result<()> {
     let (node, began) = (&cluster.nodes[0], Instant::now());
     let names = ["sched_proposed_entries_total", "sched_log_syncs_total"];
     let before = [node.metric(names[0]).await?, node.metric(names[1]).await?];
@@ -90,10 +90,10 @@ async fn costs(cluster: &Cluster, entries: f64, work: impl Future<Output = Resul
 }
 
 #[test]
-fn a_run_costs_two_entries_alone_and_one_in_a_backlog() {
+fn run_needs_two_log_entries_alone_and_one_in_a_backlog() {
     scenario(
         Plan::nodes(1).with_arg("--slots").with_arg("1"),
-        LIMIT,
+        SCENARIO_TIMEOUT,
         async |cluster| {
             let node = &cluster.nodes[0];
             let finished = async |count| {
@@ -110,20 +110,23 @@ fn a_run_costs_two_entries_alone_and_one_in_a_backlog() {
                 }
                 Ok(())
             };
-            costs(cluster, 200.0, one_by_one).await?;
+            check_log_writes(cluster, 200.0, one_by_one).await?;
             let backlog = async {
                 submit(cluster, (0..300).map(|_| json!({ "action": { "sample": "ok" } }))).await?;
                 finished(400).await
             };
-            costs(cluster, 300.0, backlog).await
+            check_log_writes(cluster, 300.0, backlog).await
         },
     );
 }
 
 #[test]
-fn each_namespace_without_request_keys_has_an_alarm() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
-        cluster.cli(&["config", "set", "request_keys_max=1"]).await?.done()?;
+fn each_namespace_at_its_request_key_limit_raises_an_alarm() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster
+            .cli(&["config", "set", "request_keys_max=1"])
+            .await?
+            .expect_success()?;
         let task = json!({"action": {"sample": "ok"}}).to_string();
         for namespace in ["a", "b"] {
             let path = format!("/v1/tasks?namespace={namespace}");

@@ -1,6 +1,6 @@
 //! Invalid command lines.
 
-use crate::{LIMIT, holds_and_serves};
+use crate::{SCENARIO_TIMEOUT, check_task_count_and_health};
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{NOT_FOUND, REFUSED, USAGE};
 use sched_tests::{Plan, scenario};
@@ -9,7 +9,7 @@ use sched_tests::{Plan, scenario};
 type Row = (&'static [&'static str], &'static [&'static str]);
 
 /// Rejected before anything is sent.
-const WRONG: &[Row] = &[
+const INVALID_ARGUMENTS: &[Row] = &[
     (&["--frobnicate", "--sample", "ok"], &["--frobnicate"]),
     (&["--in", "1s"], &["--sample"]),
     (&["--in", "1s", "--every", "1s", "--sample", "ok"], &["--in", "--every"]),
@@ -111,27 +111,27 @@ const WRONG: &[Row] = &[
 
 #[test]
 fn invalid_arguments_are_rejected_and_not_stored() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut wrong = Vec::new();
-        for (arguments, parts) in WRONG {
+        for (arguments, parts) in INVALID_ARGUMENTS {
             let ran = cluster.cli(&[&["enqueue"], *arguments].concat()).await?;
             // Collect all errors, so that one run shows everything to fix.
-            wrong.extend(ran.failed(USAGE, parts).err().map(|error| format!("{error:#}")));
+            wrong.extend(ran.expect_failure(USAGE, parts).err().map(|error| format!("{error:#}")));
         }
         ensure!(
             wrong.is_empty(),
             "{} of {} messages:\n{}",
             wrong.len(),
-            WRONG.len(),
+            INVALID_ARGUMENTS.len(),
             wrong.join("\n")
         );
-        holds_and_serves(cluster, 0).await
+        check_task_count_and_health(cluster, 0).await
     });
 }
 
 #[test]
 fn oversized_arguments_are_rejected_with_the_limit() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (name, text) = ("n".repeat(257), "t".repeat(4097));
         let payload = "p".repeat(65 * 1024);
         let labels: Vec<String> = (0..33).map(|number| format!("l{number}=x")).collect();
@@ -170,21 +170,21 @@ fn oversized_arguments_are_rejected_with_the_limit() {
             (&["enqueue", "--http", "POST http://x/", "--body", &file], &["65536"]),
             (&["shutdown", "--message", &text], &["4097", "4096"]),
         ] {
-            cluster.cli(arguments).await?.failed(USAGE, parts)?;
+            cluster.cli(arguments).await?.expect_failure(USAGE, parts)?;
         }
         // The largest valid values are accepted.
         let (name, payload) = ("n".repeat(256), "p".repeat(63 * 1024));
         cluster
             .cli(&["enqueue", "--name", &name, "--manual", "--", "/bin/echo", &payload])
             .await?
-            .done()?;
-        holds_and_serves(cluster, 1).await
+            .expect_success()?;
+        check_task_count_and_health(cluster, 1).await
     });
 }
 
 #[test]
 fn missing_objects_and_impossible_changes_are_reported() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         for arguments in [
             &["get", "4711"][..],
             &["get", "no-such-name"],
@@ -202,7 +202,10 @@ fn missing_objects_and_impossible_changes_are_reported() {
             &["wait", "4711"],
             &["wait", "4711:1"],
         ] {
-            cluster.cli(arguments).await?.failed(NOT_FOUND, &[arguments[1]])?;
+            cluster
+                .cli(arguments)
+                .await?
+                .expect_failure(NOT_FOUND, &[arguments[1]])?;
         }
         for (arguments, parts) in [
             (&["get", "18446744073709551616"][..], &["18446744073709551616"][..]),
@@ -217,16 +220,16 @@ fn missing_objects_and_impossible_changes_are_reported() {
             let ran = cluster.cli(arguments).await?;
             let code = ran.code;
             ensure!([USAGE, NOT_FOUND].contains(&code), "{ran}");
-            ran.failed(code, parts)?;
+            ran.expect_failure(code, parts)?;
         }
         let past = cluster
             .cli(&["enqueue", "--at", "2001-01-01T00:00:00Z", "--sample", "ok"])
             .await?;
-        past.failed(REFUSED, &["2001-01-01", "past", "late"])?;
+        past.expect_failure(REFUSED, &["2001-01-01", "past", "late"])?;
         cluster
             .cli(&["list", "--cursor", "nonsense"])
             .await?
-            .failed(REFUSED, &["cursor"])?;
+            .expect_failure(REFUSED, &["cursor"])?;
 
         let id = cluster.enqueue(&["--sample", "ok", "--wait"]).await?.to_string();
         for arguments in [
@@ -234,7 +237,7 @@ fn missing_objects_and_impossible_changes_are_reported() {
             &["pause", &id],
             &["cancel", &format!("{id}:1")],
         ] {
-            cluster.cli(arguments).await?.failed(REFUSED, &["FINISHED"])?;
+            cluster.cli(arguments).await?.expect_failure(REFUSED, &["FINISHED"])?;
         }
         // Allowed to be late: runs at once.
         cluster
@@ -248,14 +251,14 @@ fn missing_objects_and_impossible_changes_are_reported() {
                 "--wait",
             ])
             .await?
-            .done()?;
-        holds_and_serves(cluster, 2).await
+            .expect_success()?;
+        check_task_count_and_health(cluster, 2).await
     });
 }
 
 #[test]
-fn arguments_reach_the_process_unchanged_and_the_terminal_escaped() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn arguments_are_passed_unchanged_and_escaped_in_tables() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let hostile = "\u{1b}[2J\u{1b}]0;owned\u{7}\rover\nnext\ttab \u{202e}rtl 漢 '\"$(id)`id`\\";
         let id = cluster
             .enqueue(&[
@@ -270,10 +273,10 @@ fn arguments_reach_the_process_unchanged_and_the_terminal_escaped() {
             .await?
             .to_string();
         // A pipe gets the unchanged output.
-        let output = cluster.cli(&["logs", &id]).await?.done()?;
+        let output = cluster.cli(&["logs", &id]).await?.expect_success()?;
         ensure!(output == hostile, "{output:?}");
         // A table is escaped for the terminal.
-        let shown = cluster.cli(&["get", &id]).await?.done()?;
+        let shown = cluster.cli(&["get", &id]).await?.expect_success()?;
         ensure!(
             !shown.contains('\u{1b}') && !shown.contains('\u{7}'),
             "control characters in a table: {shown:?}"
@@ -283,7 +286,7 @@ fn arguments_reach_the_process_unchanged_and_the_terminal_escaped() {
             .await;
         // Unusual but possible: either rejected, or passed on unchanged.
         if let Ok(id) = environment {
-            let output = cluster.cli(&["logs", &id.to_string()]).await?.done()?;
+            let output = cluster.cli(&["logs", &id.to_string()]).await?.expect_success()?;
             ensure!(output.contains("A B=c"), "{output:?}");
         }
         let list = cluster.json(&["list", "--label", "kind=hostile"]).await?;

@@ -11,11 +11,11 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// Longest time for a daemon that cannot run to exit.
-const LIMIT: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs `schednode`, which must exit by itself.
 async fn schednode(arguments: &[&str], environment: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
-    let home = TempDir::new_in(binaries::scratch()?)?;
+    let home = TempDir::new_in(binaries::scratch_folder()?)?;
     let mut command = Command::new(binaries::path("schednode")?);
     keys::isolate_environment(&mut command, home.path());
     command
@@ -23,7 +23,7 @@ async fn schednode(arguments: &[&str], environment: &[(&str, &str)]) -> Result<(
         .envs(environment.iter().copied())
         .stdin(std::process::Stdio::null())
         .kill_on_drop(true);
-    let output: Output = timeout(LIMIT, command.output())
+    let output: Output = timeout(EXIT_TIMEOUT, command.output())
         .await
         .with_context(|| format!("schednode {arguments:?} does not exit"))??;
     let said = format!(
@@ -34,7 +34,7 @@ async fn schednode(arguments: &[&str], environment: &[(&str, &str)]) -> Result<(
     Ok((output.status.code(), said))
 }
 
-async fn refused(arguments: &[&str], environment: &[(&str, &str)], parts: &[&str]) -> Result<()> {
+async fn expect_start_failure(arguments: &[&str], environment: &[(&str, &str)], parts: &[&str]) -> Result<()> {
     let (code, said) = schednode(arguments, environment).await?;
     let line = format!("schednode {arguments:?} {environment:?} ended with {code:?}: {said}");
     ensure!(code.is_some_and(|code| code != 0), "expected a failure: {line}");
@@ -52,28 +52,28 @@ fn run(test: impl Future<Output = Result<()>>) -> Result<()> {
         .block_on(test)
 }
 
-fn text(path: &Path) -> String {
+fn path_to_string(path: &Path) -> String {
     path.display().to_string()
 }
 
 #[test]
 fn invalid_settings_are_rejected_by_name() -> Result<()> {
     run(async {
-        let folder = TempDir::new_in(binaries::scratch()?)?;
-        let data = text(&folder.path().join("data"));
+        let folder = TempDir::new_in(binaries::scratch_folder()?)?;
+        let data = path_to_string(&folder.path().join("data"));
         let free = ports::free(2)?;
         let (client, peer) = (format!("127.0.0.1:{}", free[0]), format!("127.0.0.1:{}", free[1]));
         let base = ["run", "--data-dir", &data, "--listen", &client, "--peer-listen", &peer];
         let open = format!("0.0.0.0:{}", free[0]);
         let (open_peer, far) = (format!("0.0.0.0:{}", free[1]), format!("node1:{}", free[1]));
-        refused(&["run"], &[], &["--data-dir"]).await?;
+        expect_start_failure(&["run"], &[], &["--data-dir"]).await?;
         // A node that other machines can reach needs a key.
         for (listen, peer_listen, member) in [(&open, &peer, &peer), (&client, &open_peer, &far)] {
             let line = format!(
                 "run --listen {listen} --peer-listen {peer_listen} --advertise node1:7400 --peer-advertise {member} --initial-cluster {member}"
             );
             let args: Vec<&str> = line.split(' ').chain(["--data-dir", &data]).collect();
-            refused(&args, &[], &["schednode key", "--join"]).await?;
+            expect_start_failure(&args, &[], &["schednode key", "--join"]).await?;
         }
         for (more, parts) in [
             (&["--frobnicate"][..], &["--frobnicate"][..]),
@@ -92,24 +92,24 @@ fn invalid_settings_are_rejected_by_name() -> Result<()> {
             (&["--log", "a=b=c"], &["log"]),
             (&["--config", "/no/such/file.toml"], &["/no/such/file.toml"]),
         ] {
-            refused(&[&base[..], more].concat(), &[], parts).await?;
+            expect_start_failure(&[&base[..], more].concat(), &[], parts).await?;
         }
-        refused(
+        expect_start_failure(
             &base,
             &[("SCHED_INITIAL_CLUSTER", "nonsense")],
             &["initial_cluster", "host:port"],
         )
         .await?;
         // Neither a cluster to form nor one to join.
-        refused(&base, &[], &["initial"]).await?;
+        expect_start_failure(&base, &[], &["initial"]).await?;
         Ok(())
     })
 }
 
 #[test]
-fn unusable_files_and_ports_are_named() -> Result<()> {
+fn startup_error_names_the_unusable_file_or_port() -> Result<()> {
     run(async {
-        let folder = TempDir::new_in(binaries::scratch()?)?;
+        let folder = TempDir::new_in(binaries::scratch_folder()?)?;
         let free = ports::free(2)?;
         let (client, peer) = (format!("127.0.0.1:{}", free[0]), format!("127.0.0.1:{}", free[1]));
         let base = [
@@ -124,8 +124,8 @@ fn unusable_files_and_ports_are_named() -> Result<()> {
 
         let config = folder.path().join("node.toml");
         std::fs::write(&config, "listn = '127.0.0.1:1'\n")?;
-        refused(
-            &[&base[..], &["--config", &text(&config)]].concat(),
+        expect_start_failure(
+            &[&base[..], &["--config", &path_to_string(&config)]].concat(),
             &[],
             &["node.toml", "listn"],
         )
@@ -133,23 +133,23 @@ fn unusable_files_and_ports_are_named() -> Result<()> {
 
         let file = folder.path().join("file");
         std::fs::write(&file, "not a folder")?;
-        refused(
-            &[&base[..], &["--data-dir", &text(&file)]].concat(),
+        expect_start_failure(
+            &[&base[..], &["--data-dir", &path_to_string(&file)]].concat(),
             &[],
-            &[&text(&file)],
+            &[&path_to_string(&file)],
         )
         .await?;
-        refused(
-            &["check", "--data-dir", &text(&folder.path().join("nowhere"))],
+        expect_start_failure(
+            &["check", "--data-dir", &path_to_string(&folder.path().join("nowhere"))],
             &[],
             &["nowhere"],
         )
         .await?;
 
-        let data = text(&folder.path().join("data"));
+        let data = path_to_string(&folder.path().join("data"));
         for address in [&client, &peer] {
             let _taken = TcpListener::bind(address)?;
-            refused(&[&base[..], &["--data-dir", &data]].concat(), &[], &[address, "in use"]).await?;
+            expect_start_failure(&[&base[..], &["--data-dir", &data]].concat(), &[], &[address, "in use"]).await?;
         }
         Ok(())
     })
@@ -158,10 +158,10 @@ fn unusable_files_and_ports_are_named() -> Result<()> {
 #[test]
 fn flags_override_environment_and_file() -> Result<()> {
     run(async {
-        let folder = TempDir::new_in(binaries::scratch()?)?;
+        let folder = TempDir::new_in(binaries::scratch_folder()?)?;
         let config = folder.path().join("node.toml");
         std::fs::write(&config, "slots = 3\nname = 'from-file'\nlog = 'debug'\n")?;
-        let config = text(&config);
+        let config = path_to_string(&config);
         let arguments = ["config", "--config", &config, "--data-dir", "/d", "--slots", "5"];
         let (code, printed) =
             schednode(&arguments, &[("SCHED_NAME", "from-environment"), ("SCHED_SLOTS", "4")]).await?;

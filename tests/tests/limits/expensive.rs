@@ -1,13 +1,13 @@
 //! Requests that are expensive to read or to check.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
 use sched_tests::{Cluster, Plan, hostile, http, scenario};
 use sched_trust::Token;
 
 #[test]
 fn expensive_requests_cause_no_election() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let leader = cluster.leader().await?;
         let term = cluster.nodes[leader].status().await?.term;
         hostile::send_all(cluster, leader).await?;
@@ -18,7 +18,7 @@ fn expensive_requests_cause_no_election() {
 }
 
 /// Announces a body that is too large, and sends none. Returns the status of the answer.
-async fn announce(cluster: &Cluster, token: &Token, (method, path): (&str, &str)) -> Result<u16> {
+async fn send_oversized_content_length(cluster: &Cluster, token: &Token, (method, path): (&str, &str)) -> Result<u16> {
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\nContent-Length: 9000000\r\n\r\n",
         *token.to_text()
@@ -29,7 +29,7 @@ async fn announce(cluster: &Cluster, token: &Token, (method, path): (&str, &str)
 
 #[test]
 fn role_and_rate_are_checked_before_a_body_is_read() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let submit = ("POST", "/v1/tasks");
         for (role, target, expected) in [
             ("viewer", submit, 403),
@@ -39,12 +39,13 @@ fn role_and_rate_are_checked_before_a_body_is_read() {
             ("worker", ("PATCH", "/v1/tasks/x"), 403),
             ("submitter", submit, 413),
         ] {
-            let status = announce(cluster, &hostile::token(cluster, role, None).await?, target).await?;
+            let status =
+                send_oversized_content_length(cluster, &hostile::token(cluster, role, None).await?, target).await?;
             ensure!(status == expected, "{role} gets {status} for {target:?}");
         }
         // Requests that never become a call count, too. Sooner or later, two fall into the same second.
         let limited = hostile::token(cluster, "submitter", Some(1)).await?;
-        while announce(cluster, &limited, submit).await? != 429 {}
+        while send_oversized_content_length(cluster, &limited, submit).await? != 429 {}
         Ok(())
     });
 }

@@ -1,6 +1,6 @@
 //! Invalid bytes on every port must close the connection and not harm the node.
 
-use crate::{LIMIT, holds_and_serves};
+use crate::{SCENARIO_TIMEOUT, check_task_count_and_health};
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
 use rand::rngs::StdRng;
@@ -13,9 +13,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Longest time for an invalid connection to be closed; the daemon's own timeouts are 10 s.
-const END_LIMIT: Duration = Duration::from_secs(45);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Idle connections per port.
-const IDLE: usize = 300;
+const IDLE_CONNECTIONS_PER_PORT: usize = 300;
 /// Fixed, so that a failure is reproducible.
 const SEED: u64 = 0x5eed;
 
@@ -75,7 +75,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
 
 #[test]
 fn invalid_bytes_close_the_connection_but_not_the_node() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let leader = cluster.leader().await?;
         let term = cluster.nodes[leader].status().await?.term;
         let samples = samples();
@@ -90,7 +90,7 @@ fn invalid_bytes_close_the_connection_but_not_the_node() {
             sent.with_context(|| format!("{what} to {address}"))
         }));
         all.await.into_iter().collect::<Result<Vec<()>>>()?;
-        holds_and_serves(cluster, 0).await?;
+        check_task_count_and_health(cluster, 0).await?;
         ensure!(
             cluster.nodes[leader].status().await?.term == term,
             "the leader was deposed by garbage"
@@ -101,7 +101,7 @@ fn invalid_bytes_close_the_connection_but_not_the_node() {
 
 #[test]
 fn unknown_paths_are_reported() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         let (status, body) = http::get(&node.client, "/nowhere").await?;
         ensure!(status == 400 && body.contains("requires TLS"), "{status}: {body}");
@@ -114,33 +114,33 @@ fn unknown_paths_are_reported() {
             *admin.to_text()
         );
         let stream = http::connect(&node.client, admin.cluster).await?;
-        let answer = timeout(END_LIMIT, http::send(stream, &call)).await??;
+        let answer = timeout(CLOSE_TIMEOUT, http::send(stream, &call)).await??;
         let answer = String::from_utf8_lossy(&answer);
         ensure!(answer.contains("grpc-status: 12"), "{answer}");
-        holds_and_serves(cluster, 0).await
+        check_task_count_and_health(cluster, 0).await
     });
 }
 
 #[test]
 fn idle_connections_are_closed_and_harmless() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut idle = Vec::new();
         for address in ports(cluster) {
-            for _ in 0..IDLE {
+            for _ in 0..IDLE_CONNECTIONS_PER_PORT {
                 idle.push(TcpStream::connect(&address).await?);
             }
         }
         // Other clients are still served.
-        cluster.cli(&["status"]).await?.done()?;
-        let ends = join_all(idle.into_iter().map(|stream| ended(stream, &[])));
+        cluster.cli(&["status"]).await?.expect_success()?;
+        let ends = join_all(idle.into_iter().map(|stream| send_and_wait_for_close(stream, &[])));
         ends.await.into_iter().collect::<Result<Vec<()>>>()?;
-        holds_and_serves(cluster, 0).await
+        check_task_count_and_health(cluster, 0).await
     });
 }
 
 #[test]
 fn reset_connections_leak_no_files() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let pid = cluster.nodes[0].pid()?;
         let before = open_files(pid)?;
         for address in ports(cluster) {
@@ -151,13 +151,13 @@ fn reset_connections_leak_no_files() {
                 stream.set_zero_linger()?;
             }
         }
-        sched_tests::eventually("the connections are closed", END_LIMIT, async || {
+        sched_tests::eventually("the connections are closed", CLOSE_TIMEOUT, async || {
             let now = open_files(pid)?;
             ensure!(now <= before + 20, "{before} open files before, {now} now");
             Ok(())
         })
         .await?;
-        holds_and_serves(cluster, 0).await
+        check_task_count_and_health(cluster, 0).await
     });
 }
 
@@ -172,16 +172,16 @@ fn ports(cluster: &Cluster) -> Vec<String> {
 
 /// Sends bytes to a port, as they are and within TLS, and waits until the node closes both connections.
 async fn send(address: &str, key: Fingerprint, bytes: &[u8]) -> Result<()> {
-    let plain = async { ended(TcpStream::connect(address).await?, bytes).await };
+    let plain = async { send_and_wait_for_close(TcpStream::connect(address).await?, bytes).await };
     let within = async {
         let stream = http::connect(address, key).await.context("the handshake")?;
-        ended(stream, bytes).await.context("within TLS")
+        send_and_wait_for_close(stream, bytes).await.context("within TLS")
     };
     futures::try_join!(plain, within).map(drop)
 }
 
 /// Waits until the node closes the connection, and ignores its response.
-async fn ended(stream: impl AsyncRead + AsyncWrite, bytes: &[u8]) -> Result<()> {
+async fn send_and_wait_for_close(stream: impl AsyncRead + AsyncWrite, bytes: &[u8]) -> Result<()> {
     let (mut read, mut write) = tokio::io::split(stream);
     let talk = async {
         // The connection may be closed while sending.
@@ -190,7 +190,9 @@ async fn ended(stream: impl AsyncRead + AsyncWrite, bytes: &[u8]) -> Result<()> 
         // A reset also closes the connection.
         while read.read(&mut answer).await.unwrap_or(0) > 0 {}
     };
-    timeout(END_LIMIT, talk).await.context("the connection is still open")
+    timeout(CLOSE_TIMEOUT, talk)
+        .await
+        .context("the connection is still open")
 }
 
 fn open_files(pid: u32) -> Result<usize> {

@@ -1,41 +1,50 @@
 //! Text from users is escaped on terminals and in logs, and a node's files are private.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
 use sched_tests::{Cluster, Plan, Site, ports, scenario};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// Sets a terminal's title, clears the screen, and starts a forged line.
-const EVIL: &str = "x\u{1b}]0;owned\u{7}\u{1b}[2J\u{9b}31m\r\nforged";
+const TERMINAL_INJECTION_TEXT: &str = "x\u{1b}]0;owned\u{7}\u{1b}[2J\u{9b}31m\r\nforged";
 
-fn is_plain(text: &str) -> bool {
+fn has_no_control_characters(text: &str) -> bool {
     text.chars().all(|c| c == '\n' || !c.is_control())
 }
 
 #[test]
 fn control_characters_in_user_text_are_escaped() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
-        let program = format!("/nowhere/{EVIL}");
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let program = format!("/nowhere/{TERMINAL_INJECTION_TEXT}");
         let enqueue = [
             "enqueue",
             "--manual",
             "--name",
             "job",
             "--description",
-            EVIL,
+            TERMINAL_INJECTION_TEXT,
             "--",
             &program,
         ];
-        cluster.cli(&enqueue).await?.done()?;
+        cluster.cli(&enqueue).await?.expect_success()?;
         let ran = cluster.cli(&["run", "job", "--wait"]).await?;
         ensure!(
             ran.code == 1 && ran.stderr.contains("owned"),
             "the reason names the program: {ran}"
         );
-        ensure!(is_plain(&ran.stderr) && is_plain(&ran.stdout), "{ran:?}");
-        cluster.cli(&["pause", "job", "--note", EVIL]).await?.done()?;
-        cluster.cli(&["workers", "drain", "n1", "--note", EVIL]).await?.done()?;
+        ensure!(
+            has_no_control_characters(&ran.stderr) && has_no_control_characters(&ran.stdout),
+            "{ran:?}"
+        );
+        cluster
+            .cli(&["pause", "job", "--note", TERMINAL_INJECTION_TEXT])
+            .await?
+            .expect_success()?;
+        cluster
+            .cli(&["workers", "drain", "n1", "--note", TERMINAL_INJECTION_TEXT])
+            .await?
+            .expect_success()?;
         let mut shown = 0;
         for verb in [
             &["list"][..],
@@ -51,12 +60,18 @@ fn control_characters_in_user_text_are_escaped() {
             &["check"],
         ] {
             let ran = cluster.cli(verb).await?;
-            ensure!(is_plain(&ran.stdout) && is_plain(&ran.stderr), "{verb:?}: {ran:?}");
+            ensure!(
+                has_no_control_characters(&ran.stdout) && has_no_control_characters(&ran.stderr),
+                "{verb:?}: {ran:?}"
+            );
             shown += usize::from(ran.stdout.contains("owned"));
         }
         ensure!(shown >= 5, "only {shown} verbs show the texts");
         let log = cluster.nodes[0].log()?;
-        ensure!(is_plain(&log), "control characters in the log: {log:?}");
+        ensure!(
+            has_no_control_characters(&log),
+            "control characters in the log: {log:?}"
+        );
         ensure!(
             !log.lines().any(|line| line.starts_with("forged")),
             "a forged line in the log: {log}"
@@ -67,13 +82,13 @@ fn control_characters_in_user_text_are_escaped() {
 
 #[test]
 fn node_files_are_private_whatever_the_umask() {
-    scenario(Plan::empty(), LIMIT, async |cluster| {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let ports = ports::free(2)?;
         let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
         site.prefix = ["/bin/sh", "-c", "umask 0; exec \"$@\"", "sh"]
             .map(str::to_owned)
             .to_vec();
-        cluster.describe(Plan::nodes(1).at(vec![site]).not_started())?;
+        cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]).not_started())?;
         cluster.start(0)?;
         cluster.wait_until_ready().await?;
         let line = [
@@ -84,17 +99,17 @@ fn node_files_are_private_whatever_the_umask() {
             "-c",
             "echo out; umask; touch made",
         ];
-        cluster.cli(&line).await?.done()?;
+        cluster.cli(&line).await?.expect_success()?;
         let data = cluster.nodes[0].data.clone();
-        let files = private_files(&data, &data.join("worker/work"))?;
+        let files = check_files_private(&data, &data.join("worker/work"))?;
         ensure!(files > 10, "only {files} files");
-        umask_of_tasks(cluster).await
+        check_task_umask(cluster).await
     });
 }
 
 /// Commands run with the umask with which the node was started, or with their own as another user.
-async fn umask_of_tasks(cluster: &Cluster) -> Result<()> {
-    let output = cluster.cli(&["logs", "1"]).await?.done()?;
+async fn check_task_umask(cluster: &Cluster) -> Result<()> {
+    let output = cluster.cli(&["logs", "1"]).await?.expect_success()?;
     let expected = if rustix::process::geteuid().is_root() {
         "out\n0077"
     } else {
@@ -105,7 +120,7 @@ async fn umask_of_tasks(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks the file modes below a folder, except for the tasks' own files, and returns the number of files.
-fn private_files(folder: &Path, of_tasks: &Path) -> Result<usize> {
+fn check_files_private(folder: &Path, of_tasks: &Path) -> Result<usize> {
     let mode = |path: &Path| Ok::<_, std::io::Error>(std::fs::symlink_metadata(path)?.permissions().mode() & 0o777);
     ensure!(mode(folder)? == 0o700, "{}: {:o}", folder.display(), mode(folder)?);
     let mut files = 0;
@@ -115,7 +130,7 @@ fn private_files(folder: &Path, of_tasks: &Path) -> Result<usize> {
             continue;
         }
         if path.is_dir() {
-            files += private_files(&path, of_tasks)?;
+            files += check_files_private(&path, of_tasks)?;
         } else if path.exists() {
             // RocksDB may have deleted a file meanwhile.
             ensure!(mode(&path)? == 0o600, "{}: {:o}", path.display(), mode(&path)?);

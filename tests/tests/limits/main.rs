@@ -16,10 +16,10 @@ use sched_tests::{Cluster, http};
 use std::time::Duration;
 
 /// Timeout of a scenario.
-const LIMIT: Duration = Duration::from_secs(120);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Checks that the cluster has `tasks` tasks, and that it accepts and runs another.
-async fn holds_and_serves(cluster: &mut Cluster, tasks: usize) -> Result<()> {
+async fn check_task_count_and_health(cluster: &mut Cluster, tasks: usize) -> Result<()> {
     let listed = cluster.json(&["list", "--limit", "0"]).await?;
     let count = listed
         .as_array()
@@ -30,7 +30,7 @@ async fn holds_and_serves(cluster: &mut Cluster, tasks: usize) -> Result<()> {
         "expected {tasks} tasks, {count} are stored: {listed:.2000}"
     );
     for node in &mut cluster.nodes {
-        node.still_runs()?;
+        node.check_alive()?;
         ensure!(
             http::get(&node.client, "/livez").await?.0 == 200,
             "{} is not alive",
@@ -47,7 +47,7 @@ async fn holds_and_serves(cluster: &mut Cluster, tasks: usize) -> Result<()> {
     cluster
         .cli(&["enqueue", "--sample", "ok", "--wait"])
         .await?
-        .done()
+        .expect_success()
         .map(drop)
 }
 

@@ -1,6 +1,6 @@
 //! Invalid requests from other clients, which skip the checks of ours.
 
-use crate::{LIMIT, failure, holds_and_serves};
+use crate::{SCENARIO_TIMEOUT, check_task_count_and_health, failure};
 use anyhow::{Context, Result, bail, ensure};
 use sched_proto::v1;
 use sched_proto::v1::action::Kind;
@@ -10,15 +10,15 @@ use sched_tests::{Plan, scenario, tasks};
 use tonic::Code;
 
 /// Makes a valid request invalid.
-type Spoil = fn(&mut v1::SubmitRequest);
+type RequestMutation = fn(&mut v1::SubmitRequest);
 
 /// Invalid requests, with the field that the error must name.
-const SPOILED: &[(&str, Spoil)] = &[
+const INVALID_REQUESTS: &[(&str, RequestMutation)] = &[
     ("action", |r| r.task = None),
     ("schedule", |r| task(r).schedule = None),
     ("schedule", |r| task(r).schedule = Some(v1::Schedule { form: None })),
     ("schedule", |r| {
-        form(
+        set_schedule(
             r,
             Form::Cron(v1::CronSchedule {
                 expr: "x".into(),
@@ -27,7 +27,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("schedule", |r| {
-        form(
+        set_schedule(
             r,
             Form::Cron(v1::CronSchedule {
                 expr: "@daily".into(),
@@ -37,7 +37,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("schedule", |r| {
-        form(
+        set_schedule(
             r,
             Form::Cron(v1::CronSchedule {
                 expr: "@daily".into(),
@@ -47,7 +47,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("schedule", |r| {
-        form(
+        set_schedule(
             r,
             Form::Cron(v1::CronSchedule {
                 expr: "* ".repeat(100_000),
@@ -56,7 +56,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("schedule", |r| {
-        form(
+        set_schedule(
             r,
             Form::Every(v1::EverySchedule {
                 every_ms: 0,
@@ -65,7 +65,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("schedule", |r| {
-        form(
+        set_schedule(
             r,
             Form::Every(v1::EverySchedule {
                 every_ms: u64::MAX,
@@ -73,29 +73,33 @@ const SPOILED: &[(&str, Spoil)] = &[
             }),
         )
     }),
-    ("schedule", |r| form(r, Form::In(v1::InSchedule { delay_ms: u64::MAX }))),
     ("schedule", |r| {
-        form(r, Form::At(v1::AtSchedule { at_unix_ms: i64::MAX }))
+        set_schedule(r, Form::In(v1::InSchedule { delay_ms: u64::MAX }))
     }),
     ("schedule", |r| {
-        form(r, Form::At(v1::AtSchedule { at_unix_ms: i64::MIN }))
+        set_schedule(r, Form::At(v1::AtSchedule { at_unix_ms: i64::MAX }))
     }),
-    ("schedule", |r| form(r, Form::At(v1::AtSchedule { at_unix_ms: 0 }))),
-    ("schedule", |r| rules(r, &[])),
-    ("schedule", |r| rules(r, &["FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30"])),
-    ("schedule", |r| rules(r, &["FREQ=SECONDLY;BYHOUR=1;BYMINUTE=99"])),
-    ("schedule", |r| rules(r, &["FREQ=DAILY"; 1000])),
+    ("schedule", |r| {
+        set_schedule(r, Form::At(v1::AtSchedule { at_unix_ms: i64::MIN }))
+    }),
+    ("schedule", |r| {
+        set_schedule(r, Form::At(v1::AtSchedule { at_unix_ms: 0 }))
+    }),
+    ("schedule", |r| set_rrules(r, &[])),
+    ("schedule", |r| set_rrules(r, &["FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30"])),
+    ("schedule", |r| set_rrules(r, &["FREQ=SECONDLY;BYHOUR=1;BYMINUTE=99"])),
+    ("schedule", |r| set_rrules(r, &["FREQ=DAILY"; 1000])),
     ("action", |r| task(r).action = None),
     ("action", |r| task(r).action = Some(v1::Action { kind: None })),
-    ("action", |r| kind(r, tasks::command(Vec::new()))),
-    ("action", |r| kind(r, tasks::command(vec![String::new()]))),
+    ("action", |r| set_action(r, tasks::command(Vec::new()))),
+    ("action", |r| set_action(r, tasks::command(vec![String::new()]))),
     ("action", |r| {
-        kind(r, tasks::command(vec!["/bin/echo".into(), "a\0b".into()]))
+        set_action(r, tasks::command(vec!["/bin/echo".into(), "a\0b".into()]))
     }),
-    ("action", |r| kind(r, tasks::command(vec!["x".into(); 70_000]))),
-    ("action", |r| kind(r, tasks::sample(0, 64 * 1024 + 1))),
+    ("action", |r| set_action(r, tasks::command(vec!["x".into(); 70_000]))),
+    ("action", |r| set_action(r, tasks::sample(0, 64 * 1024 + 1))),
     ("action", |r| {
-        kind(
+        set_action(
             r,
             Kind::Http(v1::HttpAction {
                 url: "gopher://x/".into(),
@@ -104,7 +108,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("action", |r| {
-        kind(
+        set_action(
             r,
             Kind::Http(v1::HttpAction {
                 url: "http://x/".into(),
@@ -114,7 +118,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("action", |r| {
-        kind(
+        set_action(
             r,
             Kind::Http(v1::HttpAction {
                 url: "http://x/".into(),
@@ -124,7 +128,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("action", |r| {
-        kind(
+        set_action(
             r,
             Kind::Worker(v1::WorkerAction {
                 queue: "q".into(),
@@ -143,20 +147,22 @@ const SPOILED: &[(&str, Spoil)] = &[
         task(r).labels.extend((0..33).map(|n| (n.to_string(), String::new())))
     }),
     ("labels", |r| task(r).labels.extend([(String::new(), "x".to_owned())])),
-    ("policy.priority", |r| policy(r, "priority", "1000")),
-    ("policy.overlap", |r| policy(r, "overlap", "77")),
-    ("policy.delivery", |r| policy(r, "delivery", "")),
-    ("policy.grace", |r| policy(r, "grace", "18446744073709551615ms")),
-    ("policy.time_limit", |r| policy(r, "time_limit", "100y")),
-    ("policy.missed", |r| policy(r, "missed", "all:0")),
-    ("policy.tries", |r| policy(r, "tries", "0")),
-    ("policy.retry_factor", |r| policy(r, "retry_factor", "NaN")),
-    ("policy.of_a_newer_release", |r| policy(r, "of_a_newer_release", "1")),
-    ("policy.", |r| policy(r, &"n".repeat(100_000), "1")),
+    ("policy.priority", |r| add_policy(r, "priority", "1000")),
+    ("policy.overlap", |r| add_policy(r, "overlap", "77")),
+    ("policy.delivery", |r| add_policy(r, "delivery", "")),
+    ("policy.grace", |r| add_policy(r, "grace", "18446744073709551615ms")),
+    ("policy.time_limit", |r| add_policy(r, "time_limit", "100y")),
+    ("policy.missed", |r| add_policy(r, "missed", "all:0")),
+    ("policy.tries", |r| add_policy(r, "tries", "0")),
+    ("policy.retry_factor", |r| add_policy(r, "retry_factor", "NaN")),
+    ("policy.of_a_newer_release", |r| {
+        add_policy(r, "of_a_newer_release", "1")
+    }),
+    ("policy.", |r| add_policy(r, &"n".repeat(100_000), "1")),
     ("request", |r| r.request = None),
     ("request", |r| r.request = Some(v1::RequestKey { key: None })),
     ("request", |r| {
-        key(
+        set_request_key(
             r,
             Key::Caller(v1::CallerKey {
                 namespace: String::new(),
@@ -165,7 +171,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("request", |r| {
-        key(
+        set_request_key(
             r,
             Key::Caller(v1::CallerKey {
                 namespace: String::new(),
@@ -174,7 +180,7 @@ const SPOILED: &[(&str, Spoil)] = &[
         )
     }),
     ("request", |r| {
-        key(
+        set_request_key(
             r,
             Key::Client(v1::ClientKey {
                 expires_at_unix_ms: i64::MAX,
@@ -189,13 +195,13 @@ fn task(request: &mut v1::SubmitRequest) -> &mut v1::TaskSpec {
     request.task.get_or_insert_default()
 }
 
-fn form(request: &mut v1::SubmitRequest, form: Form) {
+fn set_schedule(request: &mut v1::SubmitRequest, form: Form) {
     task(request).schedule = Some(v1::Schedule { form: Some(form) });
 }
 
-fn rules(request: &mut v1::SubmitRequest, rules: &[&str]) {
+fn set_rrules(request: &mut v1::SubmitRequest, rules: &[&str]) {
     let rules = rules.iter().map(|rule| (*rule).to_owned()).collect();
-    form(
+    set_schedule(
         request,
         Form::Rrule(v1::RruleSchedule {
             rules,
@@ -204,19 +210,19 @@ fn rules(request: &mut v1::SubmitRequest, rules: &[&str]) {
     );
 }
 
-fn kind(request: &mut v1::SubmitRequest, kind: Kind) {
+fn set_action(request: &mut v1::SubmitRequest, kind: Kind) {
     task(request).action = Some(v1::Action { kind: Some(kind) });
 }
 
-fn policy(request: &mut v1::SubmitRequest, name: &str, value: &str) {
+fn add_policy(request: &mut v1::SubmitRequest, name: &str, value: &str) {
     task(request).policy.push(v1::Param::new(name, value));
 }
 
-fn key(request: &mut v1::SubmitRequest, key: Key) {
+fn set_request_key(request: &mut v1::SubmitRequest, key: Key) {
     request.request = Some(v1::RequestKey { key: Some(key) });
 }
 
-fn good() -> v1::SubmitRequest {
+fn valid_request() -> v1::SubmitRequest {
     tasks::submit_request(tasks::task(
         tasks::schedule_at(tasks::now_ms() + 3_600_000),
         tasks::sample(0, 16),
@@ -225,15 +231,15 @@ fn good() -> v1::SubmitRequest {
 
 #[test]
 fn node_validates_every_field() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut api = cluster.nodes[0].api();
         let mut wrong = Vec::new();
-        for (index, (field, spoil)) in SPOILED.iter().enumerate() {
-            let mut request = good();
+        for (index, (field, spoil)) in INVALID_REQUESTS.iter().enumerate() {
+            let mut request = valid_request();
             spoil(&mut request);
             let said = match api.submit(request).await {
                 Ok(reply) => Err(anyhow::anyhow!("accepted as {:?}", reply.into_inner())),
-                Err(status) => invalid(&status, field),
+                Err(status) => check_invalid_field_error(&status, field),
             };
             wrong.extend(said.err().map(|error| format!("row {index} ({field}): {error:#}")));
         }
@@ -241,14 +247,14 @@ fn node_validates_every_field() {
             wrong.is_empty(),
             "{} of {}:\n{}",
             wrong.len(),
-            SPOILED.len(),
+            INVALID_REQUESTS.len(),
             wrong.join("\n")
         );
-        holds_and_serves(cluster, 0).await
+        check_task_count_and_health(cluster, 0).await
     });
 }
 
-fn invalid(status: &tonic::Status, field: &str) -> Result<()> {
+fn check_invalid_field_error(status: &tonic::Status, field: &str) -> Result<()> {
     ensure!(
         status.code() == Code::InvalidArgument,
         "expected INVALID_ARGUMENT: {status:?}"
@@ -268,10 +274,10 @@ fn invalid(status: &tonic::Status, field: &str) -> Result<()> {
 
 #[test]
 fn oversized_requests_are_rejected_whole() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut api = cluster.nodes[0].api();
         let many = v1::SubmitManyRequest {
-            items: (0..1001).map(|_| good()).collect(),
+            items: (0..1001).map(|_| valid_request()).collect(),
         };
         let status = api.submit_many(many).await.err().context("1001 items were accepted")?;
         ensure!(
@@ -280,8 +286,8 @@ fn oversized_requests_are_rejected_whole() {
         );
 
         // Larger than the maximum message size: the call fails, the connection and the node continue.
-        let mut large = good();
-        kind(&mut large, tasks::sample(0, 32 * 1024 * 1024));
+        let mut large = valid_request();
+        set_action(&mut large, tasks::sample(0, 32 * 1024 * 1024));
         let status = api.submit(large).await.err().context("32 MiB were accepted")?;
         ensure!(
             [Code::OutOfRange, Code::ResourceExhausted, Code::InvalidArgument].contains(&status.code()),
@@ -289,10 +295,10 @@ fn oversized_requests_are_rejected_whole() {
         );
 
         // An invalid item is rejected alone.
-        let mut bad = good();
+        let mut bad = valid_request();
         task(&mut bad).name = Some(String::new());
         let mixed = v1::SubmitManyRequest {
-            items: vec![good(), bad, good()],
+            items: vec![valid_request(), bad, valid_request()],
         };
         let results = api.submit_many(mixed).await?.into_inner().results;
         let accepted: Vec<bool> = results
@@ -300,16 +306,16 @@ fn oversized_requests_are_rejected_whole() {
             .map(|r| matches!(r.result, Some(v1::submit_result::Result::Accepted(_))))
             .collect();
         ensure!(accepted == [true, false, true], "{results:?}");
-        holds_and_serves(cluster, 2).await
+        check_task_count_and_health(cluster, 2).await
     });
 }
 
 #[test]
 fn expired_request_key_is_rejected() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut api = cluster.nodes[0].api();
-        let mut late = good();
-        key(
+        let mut late = valid_request();
+        set_request_key(
             &mut late,
             Key::Client(v1::ClientKey {
                 expires_at_unix_ms: tasks::now_ms() - 1000,
@@ -324,26 +330,26 @@ fn expired_request_key_is_rejected() {
         );
 
         // The same key gets the first answer again, but not for another request.
-        let request = good();
+        let request = valid_request();
         let first = api.submit(request.clone()).await?.into_inner();
         let again = api.submit(request.clone()).await?.into_inner();
         ensure!(first == again, "{first:?} and {again:?}");
         let other = v1::SubmitRequest {
             request: request.request,
-            ..good()
+            ..valid_request()
         };
         let status = api.submit(other).await.err().context("a used key was accepted")?;
         ensure!(
             status.code() == Code::InvalidArgument && status.message().contains("other content"),
             "{status:?}"
         );
-        holds_and_serves(cluster, 1).await
+        check_task_count_and_health(cluster, 1).await
     });
 }
 
 #[test]
 fn reads_are_bounded() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut api = cluster.nodes[0].api();
         for limit in [1001, u32::MAX] {
             match api
@@ -389,6 +395,6 @@ fn reads_are_bounded() {
             bail!("no task was asked for")
         };
         ensure!(status.code() == Code::InvalidArgument, "{status:?}");
-        holds_and_serves(cluster, 0).await
+        check_task_count_and_health(cluster, 0).await
     });
 }

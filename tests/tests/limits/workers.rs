@@ -1,27 +1,29 @@
 //! Invalid messages and copied or restored journals of workers are rejected with a reason, logged and counted, and change nothing.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use sched_proto::worker as pb;
-use sched_tests::impostor::{Impostor, hello};
+use sched_tests::impostor::{FakeWorker, hello};
 use sched_tests::{Cluster, Fleet, Plan, scenario};
 
-async fn counted(cluster: &Cluster, name: &str) -> Result<u64> {
+async fn read_counter(cluster: &Cluster, name: &str) -> Result<u64> {
     cluster.nodes[0].metric(name).await.map(|value| value as u64)
 }
 
 #[test]
 fn reports_of_foreign_attempts_and_repeats_have_no_effect() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
-        let mut own = Impostor::welcomed(node, admin, hello("own", 1, 1, &[1])).await?;
-        let mut other = Impostor::welcomed(node, admin, hello("other", 2, 1, &[1])).await?;
-        own.live();
-        other.live();
+        let mut own = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
+        let mut other = FakeWorker::open_session(node, admin, hello("other", 2, 1, &[1])).await?;
+        own.start_heartbeats();
+        other.start_heartbeats();
         let id = cluster
             .enqueue(&["--require", "impostor=own", "--sample", "ok"])
             .await?;
-        let heard = own.hear("a run", |message| !message.runs.is_empty()).await?;
+        let heard = own
+            .wait_for_message("a run", |message| !message.runs.is_empty())
+            .await?;
         let attempt = heard.runs[0].attempt.context("a run names its attempt")?;
         let run = format!("{id}:1");
 
@@ -33,20 +35,20 @@ fn reports_of_foreign_attempts_and_repeats_have_no_effect() {
         };
         own.complete(never).await?;
         // The answer is that of any report, so that the worker does not repeat it.
-        let answer = other.recorded().await?;
+        let answer = other.wait_for_recorded_attempts().await?;
         ensure!(answer == [attempt], "{answer:?}");
-        let answer = own.recorded().await?;
+        let answer = own.wait_for_recorded_attempts().await?;
         ensure!(answer == [never], "{answer:?}");
         let log = cluster.nodes[0].log()?;
         ensure!(log.contains("was never assigned to worker \"other\""), "{log}");
         let shown = cluster.json(&["get", &run]).await?;
         ensure!(shown["state"] == "RUNNING" && shown["stale_reports"] == 0, "{shown}");
-        ensure!(counted(cluster, "sched_reports_refused_total").await? == 2);
+        ensure!(read_counter(cluster, "sched_reports_refused_total").await? == 2);
 
         // Its own attempt, reported twice.
         for _ in 0..2 {
             own.complete(attempt).await?;
-            let answer = own.recorded().await?;
+            let answer = own.wait_for_recorded_attempts().await?;
             ensure!(answer == [attempt], "{answer:?}");
         }
         let shown = cluster.json(&["get", &run]).await?;
@@ -57,25 +59,27 @@ fn reports_of_foreign_attempts_and_repeats_have_no_effect() {
 
 #[test]
 fn late_report_is_recorded_as_stale() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
-        let mut worker = Impostor::welcomed(node, admin, hello("own", 1, 1, &[1])).await?;
+        let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
         let id = cluster
             .enqueue(&["--require", "impostor=own", "--sample", "ok"])
             .await?;
-        let heard = worker.hear("a run", |message| !message.runs.is_empty()).await?;
+        let heard = worker
+            .wait_for_message("a run", |message| !message.runs.is_empty())
+            .await?;
         let old = heard.runs[0].attempt.context("a run names its attempt")?;
         // Without heartbeats its lease expires, and the run waits for another worker.
-        worker.refused().await?;
-        let mut worker = Impostor::welcomed(node, admin, hello("own", 1, 2, &[1, 2])).await?;
+        worker.wait_for_refusal().await?;
+        let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 2, &[1, 2])).await?;
         worker.complete(old).await?;
-        worker.recorded().await?;
+        worker.wait_for_recorded_attempts().await?;
         let run = format!("{id}:1");
         let shown = cluster.json(&["get", &run]).await?;
         ensure!(shown["stale_reports"] == 1, "{shown}");
-        let said = cluster.cli(&["explain", &id.to_string()]).await?.done()?;
+        let said = cluster.cli(&["explain", &id.to_string()]).await?.expect_success()?;
         ensure!(said.contains("after the attempt had been given up"), "{said}");
-        ensure!(counted(cluster, "sched_reports_stale_total").await? == 1);
+        ensure!(read_counter(cluster, "sched_reports_stale_total").await? == 1);
         Ok(())
     });
 }
@@ -83,18 +87,22 @@ fn late_report_is_recorded_as_stale() {
 /// A worker stops reading when it says goodbye, so it misses a run that is assigned to it meanwhile.
 #[test]
 fn run_assigned_to_a_leaving_worker_starts_again() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
-        let mut worker = Impostor::welcomed(node, admin, hello("own", 1, 1, &[1])).await?;
+        let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
         cluster
             .enqueue(&["--require", "impostor=own", "--sample", "ok"])
             .await?;
-        let heard = worker.hear("a run", |message| !message.runs.is_empty()).await?;
+        let heard = worker
+            .wait_for_message("a run", |message| !message.runs.is_empty())
+            .await?;
         let unread = heard.runs[0].attempt.context("a run names its attempt")?;
         worker.leave().await?;
-        let mut worker = Impostor::welcomed(node, admin, hello("own", 1, 2, &[1, 2])).await?;
-        worker.live();
-        let heard = worker.hear("the run", |message| !message.runs.is_empty()).await?;
+        let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 2, &[1, 2])).await?;
+        worker.start_heartbeats();
+        let heard = worker
+            .wait_for_message("the run", |message| !message.runs.is_empty())
+            .await?;
         let again = heard.runs[0].attempt.context("a run names its attempt")?;
         ensure!(again.run == unread.run && again.token != unread.token, "{again:?}");
         Ok(())
@@ -103,32 +111,32 @@ fn run_assigned_to_a_leaving_worker_starts_again() {
 
 #[test]
 fn restored_or_copied_journals_and_duplicate_names_are_rejected() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
-        let first = Impostor::welcomed(node, admin, hello("w", 1, 10, &[1])).await?;
-        first.live();
+        let first = FakeWorker::open_session(node, admin, hello("w", 1, 10, &[1])).await?;
+        first.start_heartbeats();
         // Another worker with the same name, while the first is connected.
-        let (reason, new_journal) = Impostor::connect(node, admin, hello("w", 2, 1, &[1]))
+        let (reason, new_journal) = FakeWorker::connect(node, admin, hello("w", 2, 1, &[1]))
             .await?
-            .refused()
+            .wait_for_refusal()
             .await?;
         ensure!(
             reason.contains("another worker named \"w\"") && !new_journal,
             "{reason}"
         );
         // A restored journal is shorter than the session knows. For a copied one, another copy has opened the session since.
-        let second = Impostor::welcomed(node, admin, hello("w", 1, 12, &[1, 2])).await?;
-        second.live();
+        let second = FakeWorker::open_session(node, admin, hello("w", 1, 12, &[1, 2])).await?;
+        second.start_heartbeats();
         for (records, openings, problem) in [
             (11, &[1, 2][..], "has 11 records, but had 12 before"),
             (13, &[1, 3], "does not contain the newest opening"),
         ] {
-            let mut copy = Impostor::connect(node, admin, hello("w", 1, records, openings)).await?;
-            let (reason, new_journal) = copy.refused().await?;
+            let mut copy = FakeWorker::connect(node, admin, hello("w", 1, records, openings)).await?;
+            let (reason, new_journal) = copy.wait_for_refusal().await?;
             ensure!(reason.contains(problem) && new_journal, "{reason}");
         }
-        ensure!(counted(cluster, "sched_journals_refused_total").await? == 2);
-        ensure!(counted(cluster, "sched_workers_refused_total").await? == 1);
+        ensure!(read_counter(cluster, "sched_journals_refused_total").await? == 2);
+        ensure!(read_counter(cluster, "sched_workers_refused_total").await? == 1);
         let log = cluster.nodes[0].log()?;
         ensure!(log.contains("worker journal refused"), "{log}");
         drop((first, second));
@@ -138,7 +146,7 @@ fn restored_or_copied_journals_and_duplicate_names_are_rejected() {
 
 #[test]
 fn worker_of_another_cluster_is_rejected() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         let own = cluster.nodes[0].status().await?.cluster;
         let of = |cluster: &str| pb::Hello {
@@ -151,13 +159,16 @@ fn worker_of_another_cluster_is_rejected() {
             "no cluster".to_owned(),
             "x".repeat(1 << 20),
         ] {
-            let (reason, new_journal) = Impostor::connect(node, admin, of(&other)).await?.refused().await?;
+            let (reason, new_journal) = FakeWorker::connect(node, admin, of(&other))
+                .await?
+                .wait_for_refusal()
+                .await?;
             for part in [own.as_str(), &other[..10], "its own cluster", "empty folder"] {
                 ensure!(reason.contains(part), "expected {part:?} in: {reason:.2000}");
             }
             ensure!(reason.len() < 100_000 && !new_journal, "{} bytes", reason.len());
         }
-        ensure!(counted(cluster, "sched_workers_refused_total").await? == 3);
+        ensure!(read_counter(cluster, "sched_workers_refused_total").await? == 3);
         ensure!(cluster.nodes[0].log()?.contains("worker of another cluster refused"));
         let workers = cluster.json(&["workers"]).await?;
         ensure!(
@@ -166,15 +177,18 @@ fn worker_of_another_cluster_is_rejected() {
                 .is_some_and(|all| all.iter().all(|w| w["name"] != "w")),
             "{workers}"
         );
-        Impostor::welcomed(node, admin, of(&own)).await.map(drop)
+        FakeWorker::open_session(node, admin, of(&own)).await.map(drop)
     });
 }
 
 /// A worker whose folder was copied joins as a new worker.
 #[test]
 fn copied_worker_folder_gets_a_new_worker() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
-        cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster
+            .cli(&["enqueue", "--sample", "ok", "--wait"])
+            .await?
+            .expect_success()?;
         let status = cluster.sigterm(0).await?;
         ensure!(status.success(), "stopped with {status}");
         let folder = cluster.nodes[0].data.join("worker");
@@ -183,7 +197,10 @@ fn copied_worker_folder_gets_a_new_worker() {
         std::fs::rename(&copy, &journal)?;
         cluster.start(0)?;
         cluster.wait_until_ready().await?;
-        cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+        cluster
+            .cli(&["enqueue", "--sample", "ok", "--wait"])
+            .await?
+            .expect_success()?;
         ensure!(folder.join("journal.refused").exists());
         ensure!(cluster.nodes[0].log()?.contains("was copied or restored"));
         // A damaged journal keeps the worker away, and the log gives advice.
@@ -206,11 +223,13 @@ fn copied_worker_folder_gets_a_new_worker() {
 
 #[test]
 fn more_workers_connect_than_the_soft_limit_of_open_files() {
-    scenario(Plan::nodes(1).not_started(), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         let prefix = ["sh", "-c", "ulimit -Sn 128 && exec \"$@\"", "sh"];
         cluster.nodes[0].set_prefix(prefix.map(str::to_owned).to_vec());
         cluster.start(0)?;
         cluster.wait_until_ready().await?;
-        Fleet::start(cluster, 150, 1).wait_until_connected(LIMIT / 2).await
+        Fleet::start(cluster, 150, 1)
+            .wait_until_connected(SCENARIO_TIMEOUT / 2)
+            .await
     });
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 /// A tenth of the number for which the figures are promised.
 const TASKS: usize = 100_000;
 /// Promised are 10 s for a million tasks.
-const BACKUP_SECONDS: f64 = 5.0;
+const BACKUP_SECONDS_MAX: f64 = 5.0;
 /// Promised are 30 s for a million tasks.
-const RESTORE_SECONDS: f64 = 10.0;
+const RESTORE_SECONDS_MAX: f64 = 10.0;
 /// Promised is 1.5.
-const SLOWER: f64 = 3.0;
+const SLOWDOWN_FACTOR_MAX: f64 = 3.0;
 
 #[test]
-fn backups_are_quick_beside_enqueues() {
+fn backup_and_restore_are_fast_and_barely_slow_enqueues() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
         figures::fill(cluster, TASKS).await?;
         let done = figures::backup(cluster).await?;

@@ -12,11 +12,11 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 /// Promised time from a change of the leader until the worker has a session again.
-const BACK_WITHIN: Duration = Duration::from_secs(3);
-const SOON: Duration = Duration::from_secs(30);
+const RECONNECT_TIME_MAX: Duration = Duration::from_secs(3);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 const BALANCER: &str = "10.77.0.1:7000";
 /// Set in the namespace of the nodes.
-const INSIDE: &str = "SCHED_TEST_NAMESPACE";
+const NAMESPACE_VARIABLE: &str = "SCHED_TEST_NAMESPACE";
 
 #[test]
 fn a_worker_returns_through_a_balancer_that_takes_turns() {
@@ -28,7 +28,7 @@ fn a_worker_returns_through_a_balancer_that_prefers_a_follower() {
     in_namespace("a_worker_returns_through_a_balancer_that_prefers_a_follower", "first");
 }
 
-fn in_namespace(test: &str, balance: &str) {
+fn run_in_namespace(test: &str, balance: &str) {
     if std::env::var_os(INSIDE).is_some() {
         let site = |n| Site::new(format!("10.77.1.{n}:7400"), format!("10.77.1.{n}:7500"));
         let plan = Plan::nodes(3).at((1..=3).map(site).collect()).with("--slots").with("0");
@@ -64,7 +64,7 @@ fn start(cluster: &mut Cluster, mut command: Command, log: &str) -> Result<Child
 }
 
 /// Makes the worker's namespace. Returns the process that keeps it.
-async fn outside(cluster: &mut Cluster) -> Result<Child> {
+async fn create_worker_namespace(cluster: &mut Cluster) -> Result<Child> {
     let mut command = Command::new("unshare");
     command.args(["--net", "sh", "-c", "echo; exec cat"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -100,7 +100,7 @@ async fn haproxy(cluster: &mut Cluster, balance: &str) -> Result<Child> {
 }
 
 /// Waits until the worker is connected to the leader of a term after `term`. Returns that leader and its term.
-async fn connected(cluster: &Cluster, term: u64) -> Result<(usize, u64)> {
+async fn wait_for_connected_worker(cluster: &Cluster, term: u64) -> Result<(usize, u64)> {
     eventually("the worker is connected", SOON, async || {
         let leader = cluster.leader().await?;
         let now = cluster.nodes[leader].status().await?.term;
@@ -112,7 +112,7 @@ async fn connected(cluster: &Cluster, term: u64) -> Result<(usize, u64)> {
     .await
 }
 
-async fn changes_of_leader(cluster: &mut Cluster, balance: &str) -> Result<()> {
+async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &str) -> Result<()> {
     let keeper = outside(cluster).await?;
     let _haproxy = haproxy(cluster, balance).await?;
     let mut command = Command::new("nsenter");

@@ -12,7 +12,7 @@ const COMMANDS: usize = 8;
 const BUSY_SECONDS: u64 = 600;
 
 /// Returns a metric of each node.
-async fn of_each(cluster: &Cluster, name: &str) -> Result<Vec<f64>> {
+async fn metric_per_node(cluster: &Cluster, name: &str) -> Result<Vec<f64>> {
     let mut values = Vec::new();
     for node in &cluster.nodes {
         values.push(node.metric(name).await?);
@@ -21,7 +21,7 @@ async fn of_each(cluster: &Cluster, name: &str) -> Result<Vec<f64>> {
 }
 
 #[test]
-fn no_request_keeps_the_thread_of_consensus_for_20_ms() {
+fn no_request_blocks_the_consensus_thread_for_20_ms() {
     scenario(Plan::nodes(3), Duration::from_secs(300), async |cluster| {
         for node in [cluster.leader().await?, cluster.follower().await?] {
             hostile::send_all(cluster, node).await?;

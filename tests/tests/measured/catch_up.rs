@@ -12,7 +12,7 @@ const SNAPSHOT_ENTRIES: &str = "200";
 const PAYLOAD_BYTES: usize = 56 * 1024;
 const CALLERS: usize = 8;
 /// Longest time for the load, which normally ends when the node has caught up.
-const LIMIT: Duration = Duration::from_secs(120);
+const LOAD_TIME_MAX: Duration = Duration::from_secs(120);
 
 #[test]
 fn node_behind_the_purged_log_catches_up_by_snapshot_under_load() {
@@ -56,7 +56,7 @@ fn node_behind_the_purged_log_catches_up_by_snapshot_under_load() {
 }
 
 /// Waits until the log entries that the node missed are purged.
-async fn purged(cluster: &Cluster, leader: usize, missed: f64) -> Result<()> {
+async fn wait_for_log_purge(cluster: &Cluster, leader: usize, missed: f64) -> Result<()> {
     eventually("what was missed is purged", Duration::from_secs(60), async || {
         let purged = cluster.nodes[leader].metric("sched_log_purged_index").await?;
         ensure!(purged > missed, "purged up to {purged} of {missed}");
@@ -65,7 +65,7 @@ async fn purged(cluster: &Cluster, leader: usize, missed: f64) -> Result<()> {
     .await
 }
 
-async fn caught_up(cluster: &Cluster, node: usize, leader: usize) -> Result<()> {
+async fn wait_for_catch_up(cluster: &Cluster, node: usize, leader: usize) -> Result<()> {
     let node = &cluster.nodes[node];
     let goal = cluster.nodes[leader].metric("sched_log_committed_index").await?;
     eventually(
@@ -89,7 +89,7 @@ async fn caught_up(cluster: &Cluster, node: usize, leader: usize) -> Result<()> 
 }
 
 /// Waits until all nodes have the same number of tasks.
-async fn same_tables(cluster: &Cluster) -> Result<()> {
+async fn wait_for_equal_task_counts(cluster: &Cluster) -> Result<()> {
     eventually("all nodes count the same tasks", Duration::from_secs(20), async || {
         let mut counts = Vec::new();
         for node in &cluster.nodes {

@@ -12,27 +12,27 @@ use tokio::time::Instant;
 /// Number of kills, unless `KILLS=N` is set.
 const KILLS: u32 = 20;
 /// Starts between two kills: two seconds of them.
-const QUIET_STARTS: usize = 20;
+const STARTS_BETWEEN_KILLS: usize = 20;
 /// Longest time from one kill to the next, on a busy machine.
 const KILL_LIMIT: Duration = Duration::from_secs(20);
 /// Longest wait for the first start after a kill.
-const BACK_LIMIT: Duration = Duration::from_secs(30);
+const NEXT_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum 99th percentile of the gap between starts around a kill.
-const GAP_KILL: Duration = Duration::from_secs(3);
+const KILL_GAP_P99_MAX: Duration = Duration::from_secs(3);
 /// Longest gap between starts around a clean stop.
-const GAP_TERM: Duration = Duration::from_secs(1);
+const CLEAN_STOP_GAP_MAX: Duration = Duration::from_secs(1);
 /// Gaps that begin later than this after an event were not caused by it.
-const EVENT_SPAN: Duration = Duration::from_secs(6);
+const GAP_SEARCH_WINDOW: Duration = Duration::from_secs(6);
 
 /// A killed or stopped node.
-struct Departure {
+struct NodeExit {
     at: Instant,
     /// Name of the node and of its worker.
     worker: String,
 }
 
 #[test]
-fn every_task_starts_through_killed_leaders() {
+fn every_task_starts_despite_leader_kills() {
     let kills = std::env::var("KILLS").map_or(KILLS, |text| text.parse().expect("KILLS is a number"));
     scenario(
         Plan::nodes(3),
@@ -69,7 +69,7 @@ fn every_task_starts_through_killed_leaders() {
             );
             ensure!(
                 gaps.summary().p99_ms <= GAP_KILL.as_millis() as f64,
-                "the gap's p99 is above {GAP_KILL:?}"
+                "the gap's p99 is above {KILL_GAP_P99_MAX:?}"
             );
             Ok(())
         },
@@ -114,7 +114,7 @@ fn clean_stop_of_the_leader_causes_only_a_short_gap() {
         println!("3 clean stops, {} tasks; gaps: {}", accepted.len(), gaps.summary());
         ensure!(
             gaps.summary().max_ms <= GAP_TERM.as_millis() as f64,
-            "a gap is above {GAP_TERM:?}"
+            "a gap is above {CLEAN_STOP_GAP_MAX:?}"
         );
         Ok(())
     });
@@ -144,14 +144,14 @@ fn killed_follower_causes_only_a_short_gap() {
         println!("a follower killed; gap: {}", gaps.summary());
         ensure!(
             gaps.summary().max_ms <= GAP_TERM.as_millis() as f64,
-            "the gap is above {GAP_TERM:?}"
+            "the gap is above {CLEAN_STOP_GAP_MAX:?}"
         );
         Ok(())
     });
 }
 
 /// Waits for `number` more starts.
-async fn further_starts(recorder: &Recorder, number: usize) -> Result<()> {
+async fn wait_for_more_starts(recorder: &Recorder, number: usize) -> Result<()> {
     let before = recorder.starts().len();
     let heard = recorder.until("tasks start", BACK_LIMIT, |starts| {
         (starts.len() >= before + number).then_some(())
@@ -160,7 +160,7 @@ async fn further_starts(recorder: &Recorder, number: usize) -> Result<()> {
 }
 
 /// Checks that every second attempt is recorded with a lost worker, and that this worker was killed.
-fn repeats_are_marked(account: &Account, departures: &[Departure]) -> Result<()> {
+fn check_repeats_follow_worker_loss(account: &Account, departures: &[Departure]) -> Result<()> {
     for (number, run) in account.repeated() {
         let (last, earlier) = run.attempts.split_last().context("a run that was tried has attempts")?;
         for attempt in earlier {

@@ -12,11 +12,11 @@ const WORKERS: usize = 200;
 /// Slots per worker.
 const SLOTS: u32 = 4;
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A worker starts no runs if its last acknowledged heartbeat is older than this.
-const LATE: Duration = Duration::from_secs(4);
+const CONTACT_AGE_MAX: Duration = Duration::from_secs(4);
 /// Time for observing the workers: five heartbeats each.
-const WATCHED: Duration = Duration::from_secs(10);
+const OBSERVATION_TIME: Duration = Duration::from_secs(10);
 
 #[test]
 fn two_hundred_workers_keep_contact_and_share_the_runs() {

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 const TASKS: usize = 1_000_000;
 /// As many as the page shows. Each costs two reads.
-const MONITORED: usize = 500;
+const MONITORED_TASKS: usize = 500;
 const SCRAPES: usize = 51;
 /// Longest time of the median scrape, with a new connection.
 const SCRAPE_LIMIT: Duration = Duration::from_millis(20);
@@ -38,7 +38,9 @@ fn metrics_of_a_million_tasks_take_less_than_20_ms() {
         }
         times.sort_unstable();
         let (median, longest) = (times[SCRAPES / 2], times[SCRAPES - 1]);
-        println!("metrics of {TASKS} tasks, {MONITORED} of them monitored: p50 {median:.1?}, longest {longest:.1?}");
+        println!(
+            "metrics of {TASKS} tasks, {MONITORED_TASKS} of them monitored: p50 {median:.1?}, longest {longest:.1?}"
+        );
         ensure!(median < SCRAPE_LIMIT, "{median:?}");
         Ok(())
     });

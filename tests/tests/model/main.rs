@@ -27,7 +27,7 @@ fn explore(name: &str, protocol: Protocol) -> usize {
 }
 
 /// Explores until a promise is broken, and returns the shortest sequence of steps to it.
-fn broken(name: &str, protocol: Protocol, promise: &'static str) -> Vec<Step> {
+fn find_counterexample(name: &str, protocol: Protocol, promise: &'static str) -> Vec<Step> {
     let checker = protocol
         .checker()
         .threads(threads())
@@ -53,7 +53,7 @@ fn threads() -> usize {
 }
 
 /// Checks the number of states. Another number means that the explored protocol is not the described one.
-fn about(states: usize, expected: usize) {
+fn assert_state_count_near(states: usize, expected: usize) {
     let plausible = expected - expected / 5..=expected + expected / 5;
     assert!(
         plausible.contains(&states),
@@ -83,7 +83,7 @@ fn a_long_lease_outlasts_the_session_and_never_overlaps() {
 }
 
 #[test]
-fn each_rule_of_long_leases_is_needed() {
+fn removing_any_long_lease_rule_violates_a_property() {
     for (name, mutant, promise) in [
         ("a start without a grant", Mutant::NoGrant, NO_OVERLAP),
         ("a silence that stays after a return", Mutant::SilenceKept, NO_OVERLAP),
@@ -100,7 +100,7 @@ fn each_rule_of_long_leases_is_needed() {
 }
 
 #[test]
-fn each_rule_is_needed() {
+fn removing_any_protocol_rule_violates_a_property() {
     use Delivery::{AtLeastOnce, AtMostOnce};
     let mutants = [
         (

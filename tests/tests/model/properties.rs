@@ -7,10 +7,10 @@ use stateright::Property;
 pub(crate) const ONE_START: &str = "an at-most-once occurrence is started at most once";
 pub(crate) const NO_OVERLAP: &str = "no two attempts of an at-least-once run are alive at once";
 pub(crate) const NO_NEEDLESS_KILL: &str = "no process is killed while its machine lives and its lease lasts";
-pub(crate) const COUNTS_ONCE: &str = "the completion of a token counts at most once";
-pub(crate) const TRUE_SUCCESS: &str = "a run that is finished has an attempt that ended well and counted";
+pub(crate) const COMPLETION_COUNTS_ONCE: &str = "the completion of a token counts at most once";
+pub(crate) const NO_FALSE_SUCCESS: &str = "a run that is finished has an attempt that ended well and counted";
 
-pub(crate) fn of(protocol: &Protocol) -> Vec<Property<Protocol>> {
+pub(crate) fn protocol_properties(protocol: &Protocol) -> Vec<Property<Protocol>> {
     let mut properties = vec![
         always(COUNTS_ONCE, |_, state| {
             state.attempts.iter().all(|attempt| attempt.counted <= 1)
@@ -82,7 +82,7 @@ pub(crate) fn of(protocol: &Protocol) -> Vec<Property<Protocol>> {
     properties
 }
 
-type Holds = fn(&Protocol, &State) -> bool;
+type Predicate = fn(&Protocol, &State) -> bool;
 
 fn always(name: &'static str, holds: Holds) -> Property<Protocol> {
     Property::always(name, holds)
@@ -97,7 +97,7 @@ fn journals(state: &State) -> impl Iterator<Item = Record> {
 }
 
 /// Returns attempts whose end is on disk but did not count.
-fn outstanding(state: &State) -> impl Iterator<Item = Token> {
+fn uncounted_completions(state: &State) -> impl Iterator<Item = Token> {
     state.attempts.iter().enumerate().filter_map(|(token, attempt)| {
         let (worker, _) = attempt.to?;
         let machine = &state.machines[worker];
@@ -106,7 +106,7 @@ fn outstanding(state: &State) -> impl Iterator<Item = Token> {
     })
 }
 
-fn counted_success(state: &State) -> bool {
+fn has_counted_success(state: &State) -> bool {
     state.attempts.iter().enumerate().any(|(token, attempt)| {
         attempt.counted == 1
             && attempt

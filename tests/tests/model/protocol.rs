@@ -5,10 +5,10 @@ use stateright::{Model, Property};
 
 /// Time passes in ticks; only the order of deadlines matters. After two ticks without contact the worker starts nothing and has killed the
 /// processes with short leases (8 s in the protocol), after three the leader may expire the session (11 s).
-const KILLED: u8 = 2;
-const EXPIRED: u8 = 3;
+const KILL_AFTER_TICKS: u8 = 2;
+const EXPIRE_AFTER_TICKS: u8 = 3;
 /// What a long lease adds to both: its process is still alive when the session expires.
-const LONGER: u8 = 2;
+const LONG_LEASE_EXTRA_TICKS: u8 = 2;
 
 /// Delivery guarantee.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +50,7 @@ pub(crate) struct Protocol {
     pub(crate) mutant: Mutant,
     /// Ticks by which the lease of an attempt is longer than that of a session.
     pub(crate) longer: u8,
-    /// Maximum number of attempts, up to [`TOKENS`].
+    /// Maximum number of attempts, up to [`ATTEMPTS_MAX`].
     pub(crate) tokens: usize,
     /// Maximum number of sessions of both workers.
     pub(crate) sessions: u8,
@@ -129,7 +129,7 @@ impl Protocol {
         !self.timed() || self.longer > 0
     }
 
-    fn timed(&self) -> bool {
+    fn has_lease_timers(&self) -> bool {
         self.delivery == Delivery::AtLeastOnce
     }
 
@@ -175,7 +175,7 @@ impl Protocol {
             .is_some_and(|(_, machine)| matches!(machine.journal[token], Record::Succeeded | Record::Failed))
     }
 
-    fn committed(&self, state: &State, steps: &mut Vec<Step>) {
+    fn add_leader_steps(&self, state: &State, steps: &mut Vec<Step>) {
         steps.extend((0..WORKERS).filter(|w| self.may_assign(state, *w)).map(Step::Assign));
         steps.extend((0..WORKERS).filter(|w| self.may_expire(state, *w)).map(Step::Expire));
         for token in 0..self.tokens {
@@ -195,7 +195,7 @@ impl Protocol {
         }
     }
 
-    fn of_workers(&self, state: &State, steps: &mut Vec<Step>) {
+    fn add_worker_steps(&self, state: &State, steps: &mut Vec<Step>) {
         for token in 0..self.tokens {
             let Some((worker, _)) = state.attempts[token].to else {
                 continue;
@@ -419,7 +419,7 @@ impl Protocol {
         kills
     }
 
-    fn confirm(&self, state: &mut State, worker: Worker) {
+    fn confirm_heartbeat(&self, state: &mut State, worker: Worker) {
         let session = &mut state.sessions[worker];
         if !session.live {
             session.live = true;
@@ -468,7 +468,7 @@ impl Protocol {
 }
 
 /// A process ends. Its supervisor keeps the result for a worker that is away, which writes `X` before it does anything else.
-fn ended(machine: &mut Machine, token: Token, well: bool) {
+fn end_process(machine: &mut Machine, token: Token, well: bool) {
     machine.processes[token] = Process::None;
     machine.journal[token] = if well { Record::Succeeded } else { Record::Failed };
 }

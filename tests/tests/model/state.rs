@@ -3,10 +3,10 @@
 //! The model has no network. Every message either states a committed fact (`Run`, `Granted`: any leader, even a deposed one, may send it at
 //! any time, in any order and repeatedly) or repeats what is on a worker's disk (`Completed`, `Nack`: the same). So a message may arrive at
 //! any time after its fact. That covers delay, duplication, reordering and resending; a lost message never arrives. Only acknowledgements
-//! age, so they are part of the state: see [`Beat`].
+//! age, so they are part of the state: see [`HeartbeatAck`].
 
 /// Maximum number of attempts: enough for an old, a current and a next one.
-pub(crate) const TOKENS: usize = 3;
+pub(crate) const ATTEMPTS_MAX: usize = 3;
 /// Number of workers.
 pub(crate) const WORKERS: usize = 2;
 
@@ -29,7 +29,7 @@ pub(crate) enum Run {
 }
 
 impl Run {
-    pub(crate) fn holder(self) -> Option<Token> {
+    pub(crate) fn current_attempt(self) -> Option<Token> {
         match self {
             Run::Assigned(token) | Run::Running(token) => Some(token),
             _ => None,
@@ -67,7 +67,7 @@ pub(crate) enum Process {
 /// A heartbeat is sent and confirmed in one step. Its delay on the way to the leader only makes the leader wait longer than the worker,
 /// which is safe. The way back is critical, and how contact is counted after it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub(crate) enum Beat {
+pub(crate) enum HeartbeatAck {
     #[default]
     None,
     /// Ticks since it was sent and confirmed, and its session.
@@ -143,7 +143,7 @@ impl State {
     }
 
     /// Returns the number of live processes on both machines.
-    pub(crate) fn alive(&self) -> usize {
+    pub(crate) fn live_process_count(&self) -> usize {
         let alive = |machine: &Machine| {
             machine
                 .processes
@@ -158,14 +158,14 @@ impl State {
     }
 
     /// Returns whether the session of an attempt is live.
-    pub(crate) fn held(&self, token: Token) -> bool {
+    pub(crate) fn has_live_session(&self, token: Token) -> bool {
         self.attempts[token]
             .to
             .is_some_and(|(worker, session)| self.sessions[worker].live && self.sessions[worker].opened == session)
     }
 
     /// Returns the state with the workers swapped.
-    fn exchanged(&self) -> Self {
+    fn with_workers_swapped(&self) -> Self {
         let mut other = self.clone();
         other.sessions.swap(0, 1);
         other.machines.swap(0, 1);

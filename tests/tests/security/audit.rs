@@ -1,6 +1,6 @@
 //! The audit log has a line for each change, and an exported copy shows whether lines are missing or were changed.
 
-use crate::{LIMIT, revoke, token};
+use crate::{SCENARIO_TIMEOUT, revoke, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, scenario};
@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 /// Reads a part of the audit log from its beginning.
 pub(super) async fn lines(cluster: &Cluster, part: v1::AuditPart) -> Result<Vec<v1::AuditLine>> {
-    let mut access = cluster.nodes[cluster.leader().await?].access();
+    let mut access = cluster.nodes[cluster.leader().await?].access_api();
     let (mut lines, mut from) = (Vec::new(), 0);
     loop {
         let request = v1::AuditRequest {
@@ -58,16 +58,16 @@ fn is_complete(lines: &[v1::AuditLine]) -> bool {
 
 #[test]
 fn missing_and_changed_audit_lines_are_noticed() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let user = token(cluster, "submitter", |request| request.name = "ann".to_owned()).await?;
         for number in 0..5 {
             let name = format!("job-{number}");
             let line = ["enqueue", "--manual", "--name", &name, "--sample", "ok"];
-            cluster.cli_as(&user, &line).await?.done()?;
+            cluster.cli_as(&user, &line).await?.expect_success()?;
             cluster
                 .cli_as(&user, &["pause", &name, "--note", "canary"])
                 .await?
-                .done()?;
+                .expect_success()?;
         }
         revoke(cluster, &user).await?;
 

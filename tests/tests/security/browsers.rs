@@ -1,6 +1,6 @@
 //! A web page on the user's machine sends requests to a node. The browser may even know a token, and nothing comes of it.
 
-use crate::{LIMIT, has_no_tasks};
+use crate::{SCENARIO_TIMEOUT, check_no_tasks};
 use anyhow::{Context, Result, ensure};
 use http_body_util::Full;
 use prost::Message;
@@ -22,36 +22,36 @@ struct Case {
     status: u16,
 }
 
-const fn sends(host: &'static str, headers: &'static [(&'static str, &'static str)], status: u16) -> Case {
+const fn request_case(host: &'static str, headers: &'static [(&'static str, &'static str)], status: u16) -> Case {
     Case { host, headers, status }
 }
 
 /// Forms, `fetch`, and a name of the attacker that resolves to this machine.
 const CASES: [Case; 12] = [
-    sends("localhost", &[("content-type", "text/plain")], 415),
-    sends(
+    request_case("localhost", &[("content-type", "text/plain")], 415),
+    request_case(
         "localhost",
         &[("content-type", "application/x-www-form-urlencoded")],
         415,
     ),
-    sends("localhost", &[("content-type", "multipart/form-data; boundary=x")], 415),
-    sends("localhost", &[("content-type", "application/json")], 415),
-    sends("localhost", &[("content-type", "application/grpc-web+proto")], 415),
-    sends("localhost", &[], 415),
-    sends(
+    request_case("localhost", &[("content-type", "multipart/form-data; boundary=x")], 415),
+    request_case("localhost", &[("content-type", "application/json")], 415),
+    request_case("localhost", &[("content-type", "application/grpc-web+proto")], 415),
+    request_case("localhost", &[], 415),
+    request_case(
         "localhost",
         &[("content-type", "text/plain"), ("origin", "https://evil.example")],
         403,
     ),
-    sends("localhost", &[("content-type", "text/plain"), ("origin", "null")], 403),
-    sends(
+    request_case("localhost", &[("content-type", "text/plain"), ("origin", "null")], 403),
+    request_case(
         "localhost",
         &[("content-type", "application/grpc"), ("sec-fetch-site", "cross-site")],
         403,
     ),
-    sends("evil.example", &[("content-type", "text/plain")], 421),
-    sends("evil.example", &[("content-type", "application/grpc")], 421),
-    sends(
+    request_case("evil.example", &[("content-type", "text/plain")], 421),
+    request_case("evil.example", &[("content-type", "application/grpc")], 421),
+    request_case(
         "localhost",
         &[("content-type", "application/grpc"), ("origin", "https://evil.example")],
         403,
@@ -59,7 +59,7 @@ const CASES: [Case; 12] = [
 ];
 
 /// Returns a call that would create a task.
-fn submit() -> Vec<u8> {
+fn framed_submit_request() -> Vec<u8> {
     let request = tasks::submit_request(tasks::task(Form::Now(v1::NowSchedule {}), tasks::sample(0, 0)));
     let message = request.encode_to_vec();
     let mut framed = vec![0];
@@ -69,14 +69,14 @@ fn submit() -> Vec<u8> {
 }
 
 #[test]
-fn pages_of_other_sites_reach_no_call() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn cross_site_requests_are_rejected() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         for case in &CASES {
             let headers = &case.headers;
-            let status = over_http2(node, admin, case).await?;
+            let status = send_over_http2(node, admin, case).await?;
             ensure!(status == case.status, "HTTP/2 to {}, {headers:?}: {status}", case.host);
-            let (secure, plain) = over_http1(node, admin, case).await?;
+            let (secure, plain) = send_over_http1(node, admin, case).await?;
             ensure!(secure == case.status, "HTTP/1 to {}, {headers:?}: {secure}", case.host);
             // Without TLS, all that a page gets is a reason.
             ensure!(
@@ -85,10 +85,10 @@ fn pages_of_other_sites_reach_no_call() {
                 case.host
             );
         }
-        has_no_tasks(cluster).await?;
+        check_no_tasks(cluster).await?;
         // The same bytes from a client that is not a browser create a task.
-        let client = sends(metadata::CLUSTER_HOST, &[("content-type", "application/grpc")], 200);
-        ensure!(over_http2(node, admin, &client).await? == client.status);
+        let client = request_case(metadata::CLUSTER_HOST, &[("content-type", "application/grpc")], 200);
+        ensure!(send_over_http2(node, admin, &client).await? == client.status);
         let listed = cluster.json(&["list"]).await?;
         ensure!(listed.as_array().is_some_and(|tasks| tasks.len() == 1), "{listed}");
         Ok(())
@@ -96,7 +96,7 @@ fn pages_of_other_sites_reach_no_call() {
 }
 
 /// Sends the call over HTTP/2, which browsers use only with TLS.
-async fn over_http2(node: &Node, token: &Token, case: &Case) -> Result<u16> {
+async fn send_over_http2(node: &Node, token: &Token, case: &Case) -> Result<u16> {
     let origin = Uri::try_from(format!("https://{}", case.host))?;
     let endpoint = keys::endpoint(&node.client, token.cluster, None)?.origin(origin);
     let mut channel = endpoint.connect().await?;
@@ -105,13 +105,13 @@ async fn over_http2(node: &Node, token: &Token, case: &Case) -> Result<u16> {
     for (name, value) in case.headers {
         request = request.header(*name, *value);
     }
-    let request = request.body(Body::new(Full::<Bytes>::from(submit())))?;
+    let request = request.body(Body::new(Full::<Bytes>::from(framed_submit_request())))?;
     poll_fn(|cx| channel.poll_ready(cx)).await?;
     Ok(channel.call(request).await?.status().as_u16())
 }
 
 /// Sends the call over HTTP/1, with TLS and without.
-async fn over_http1(node: &Node, token: &Token, case: &Case) -> Result<(u16, u16)> {
+async fn send_over_http1(node: &Node, token: &Token, case: &Case) -> Result<(u16, u16)> {
     // HTTP/1 accepts no gRPC at all, so the content does not matter.
     let mut request = format!(
         "POST /{SERVICE_NAME}/Submit HTTP/1.1\r\nHost: {}\r\nAuthorization: Bearer {}\r\nContent-Length: 0\r\nConnection: close\r\n",
@@ -132,11 +132,11 @@ async fn over_http1(node: &Node, token: &Token, case: &Case) -> Result<(u16, u16
 }
 
 /// The media type of forms.
-const FORM: &str = "content-type: application/x-www-form-urlencoded";
+const FORM_CONTENT_TYPE: &str = "content-type: application/x-www-form-urlencoded";
 
 #[test]
-fn pages_need_a_login_and_forms_a_proof() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn pages_require_login_and_forms_require_a_csrf_token() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, trusted) = (&cluster.nodes[0], cluster.keys.admin().cluster);
         for path in [
             "/ui/now",
@@ -156,10 +156,20 @@ fn pages_need_a_login_and_forms_a_proof() {
             );
         }
         for path in ["/ui/act", "/ui/tasks/new"] {
-            let refused = http::call(&node.client, None, trusted, ("POST", path), &[FORM], "do=start").await?;
+            let refused = http::call(
+                &node.client,
+                None,
+                trusted,
+                ("POST", path),
+                &[FORM_CONTENT_TYPE],
+                "do=start",
+            )
+            .await?;
             ensure!(refused.status == 401, "{path}: {refused:?}");
             // The token alone is not enough: a browser may send it for another site.
-            let refused = node.http(("POST", path), &[FORM], "do=shutdown&sure=1").await?;
+            let refused = node
+                .http(("POST", path), &[FORM_CONTENT_TYPE], "do=shutdown&sure=1")
+                .await?;
             ensure!(refused.status == 403, "{path}: {refused:?}");
         }
         for path in ["/ui/events", "/ui/runs/1:1/output"] {
@@ -168,6 +178,6 @@ fn pages_need_a_login_and_forms_a_proof() {
         }
         let status = cluster.json(&["status"]).await?;
         ensure!(status["state"] == "RUNNING", "{status}");
-        has_no_tasks(cluster).await
+        check_no_tasks(cluster).await
     });
 }

@@ -1,6 +1,6 @@
 //! Each call of each service needs a valid token with the right role and namespace.
 
-use crate::{LIMIT, SOON, has_no_tasks, only, revoke, token};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, allow_list, check_no_tasks, revoke, token};
 use anyhow::{Context, Result, ensure};
 use sched_core::access::Role;
 use sched_core::call::Call;
@@ -40,7 +40,7 @@ fn paths() -> Result<Vec<String>> {
 }
 
 /// Makes a call with an empty message, and returns its status. No empty message changes anything.
-async fn outcome(link: &Link, path: &str) -> Result<Code> {
+async fn call_with_empty_message(link: &Link, path: &str) -> Result<Code> {
     let mut client = Grpc::new(link.clone());
     client.ready().await?;
     let codec = ProstCodec::<(), ()>::default();
@@ -53,19 +53,22 @@ async fn outcome(link: &Link, path: &str) -> Result<Code> {
 
 #[test]
 fn calls_without_a_valid_token_are_refused() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let admin = cluster.keys.admin();
-        let (revoked, expired) = (token(cluster, "admin", |_| {}).await?, expired(cluster).await?);
+        let (revoked, expired) = (
+            token(cluster, "admin", |_| {}).await?,
+            create_expired_token(cluster).await?,
+        );
         revoke(cluster, &revoked).await?;
         let strange = ClusterKey::generate()?.admin_token();
         let cases = [
             ("none", Bearer::default()),
-            ("an empty one", Bearer::text("")?),
-            ("the scheme alone", Bearer::text("Bearer")?),
-            ("another scheme", Bearer::text("Basic YWRtaW46YWRtaW4=")?),
+            ("an empty one", Bearer::from_text("")?),
+            ("the scheme alone", Bearer::from_text("Bearer")?),
+            ("another scheme", Bearer::from_text("Basic YWRtaW46YWRtaW4=")?),
             (
                 "half a token",
-                Bearer::text(&format!("Bearer {}", &admin.to_text()[..60]))?,
+                Bearer::from_text(&format!("Bearer {}", &admin.to_text()[..60]))?,
             ),
             (
                 "an id without its secret",
@@ -84,20 +87,20 @@ fn calls_without_a_valid_token_are_refused() {
             let channel = keys::endpoint(&node.client, admin.cluster, None)?.connect_lazy();
             let link = InterceptedService::new(channel, bearer);
             for path in paths()? {
-                let code = outcome(&link, &path).await?;
+                let code = call_with_empty_message(&link, &path).await?;
                 ensure!(code == Code::Unauthenticated, "{path} with {what}: {code:?}");
             }
         }
-        pages(node, admin).await?;
-        has_no_tasks(cluster).await
+        check_public_pages(node, admin).await?;
+        check_no_tasks(cluster).await
     });
 }
 
 /// Returns a token that has expired by the time of the state.
-async fn expired(cluster: &Cluster) -> Result<Token> {
+async fn create_expired_token(cluster: &Cluster) -> Result<Token> {
     let expired = token(cluster, "admin", |request| request.lifetime_ms = Some(1)).await?;
     let mut api = SchedulerClient::new(cluster.nodes[0].dial(&expired)?);
-    eventually("the token has expired", SOON, async || {
+    eventually("the token has expired", EVENT_TIMEOUT, async || {
         // Each change moves the time of the state.
         token(cluster, "viewer", |_| {}).await?;
         let status = api.status(v1::StatusRequest {}).await;
@@ -109,7 +112,7 @@ async fn expired(cluster: &Cluster) -> Result<Token> {
 }
 
 /// Without a token, the client port has only three pages.
-async fn pages(node: &Node, admin: &Token) -> Result<()> {
+async fn check_public_pages(node: &Node, admin: &Token) -> Result<()> {
     for (path, expected) in [
         ("/livez", 200),
         ("/readyz", 200),
@@ -130,15 +133,15 @@ async fn pages(node: &Node, admin: &Token) -> Result<()> {
 }
 
 #[test]
-fn roles_limit_what_a_token_may_call() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn token_role_limits_the_permitted_calls() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for role in [Role::Viewer, Role::Submitter, Role::Operator, Role::Worker, Role::Node] {
             for is_limited in [false, true] {
                 if role == Role::Node && is_limited {
                     continue;
                 }
                 let token = token(cluster, role.as_str(), |request| {
-                    request.namespaces = is_limited.then(|| only(&["shop"])).flatten();
+                    request.namespaces = is_limited.then(|| allow_list(&["shop"])).flatten();
                     request.uses = (role == Role::Node).then_some(1);
                 })
                 .await?;
@@ -148,7 +151,7 @@ fn roles_limit_what_a_token_may_call() {
                     let needed = Call::from_name(name).and_then(Call::permission);
                     let needed = needed.with_context(|| format!("{name} has no permission"))?;
                     let may = role.includes(needed.role) && !(needed.everywhere && is_limited);
-                    let code = outcome(&link, &path).await?;
+                    let code = call_with_empty_message(&link, &path).await?;
                     let is_right = match code {
                         Code::Unauthenticated => false,
                         // An empty message means the namespace `default`, to which a limited token has no access.
@@ -162,27 +165,33 @@ fn roles_limit_what_a_token_may_call() {
                 }
             }
         }
-        has_no_tasks(cluster).await
+        check_no_tasks(cluster).await
     });
 }
 
 #[test]
 fn tasks_of_other_namespaces_look_like_missing_ones() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let line = ["--name", "hidden", "--sample", "ok"];
         let hidden = cluster.enqueue(&line).await?;
-        cluster.cli(&["wait", &hidden.to_string()]).await?.done()?;
-        let token = token(cluster, "operator", |request| request.namespaces = only(&["shop"])).await?;
+        cluster.cli(&["wait", &hidden.to_string()]).await?.expect_success()?;
+        let token = token(cluster, "operator", |request| {
+            request.namespaces = allow_list(&["shop"])
+        })
+        .await?;
         for node in &cluster.nodes {
             let mut api = SchedulerClient::new(node.dial(&token)?);
-            let (found, missing) = (refusals(&mut api, hidden).await?, refusals(&mut api, 4711).await?);
+            let (found, missing) = (
+                collect_refusal_messages(&mut api, hidden).await?,
+                collect_refusal_messages(&mut api, 4711).await?,
+            );
             ensure!(found == missing, "{found:?} and {missing:?}");
             let listed = api.list_tasks(v1::ListTasksRequest::default()).await?.into_inner();
             ensure!(listed.tasks.is_empty(), "{listed:?}");
         }
         // A name contains its namespace, so the answer may say what is missing: access.
         let named = cluster.cli_as(&token, &["get", "hidden"]).await?;
-        named.failed(sched_tests::cli::REFUSED, &["no access to namespace \"default\""])?;
+        named.expect_failure(sched_tests::cli::REFUSED, &["no access to namespace \"default\""])?;
         let task = cluster.json(&["get", "hidden"]).await?;
         ensure!(task["state"] == "FINISHED" && task["runs_created"] == 1, "{task}");
         Ok(())
@@ -190,7 +199,7 @@ fn tasks_of_other_namespaces_look_like_missing_ones() {
 }
 
 /// Uses a task and its run in every way, and returns the reasons for the refusals without their numbers.
-async fn refusals(api: &mut SchedulerClient<Link>, id: u64) -> Result<Vec<String>> {
+async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id: u64) -> Result<Vec<String>> {
     let by = Some(v1::task_ref::By::Id(id));
     let task = Some(v1::TaskRef { by });
     let run = Some(v1::RunId { task: id, number: 1 });

@@ -1,6 +1,6 @@
 //! Wrong clocks lock no user out, and no token expires early or late.
 
-use crate::{SOON, token};
+use crate::{EVENT_TIMEOUT, token};
 use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -13,26 +13,26 @@ use tonic::Code;
 const DAY_MS: i64 = 86_400_000;
 const YEAR_MS: i64 = 365 * DAY_MS;
 /// Timeout of a scenario.
-const LIMIT: Duration = Duration::from_secs(240);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time in which the leader compares the clocks several times.
-const COMPARED: Duration = Duration::from_secs(60);
+const CLOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_cluster_whose_clocks_are_thirty_years_off_serves() {
     for off_ms in [-30 * YEAR_MS, 30 * YEAR_MS] {
-        scenario(Plan::empty(), LIMIT, async |cluster| {
+        scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
             let clocks = start(cluster, off_ms).await?;
-            works(cluster).await?;
+            check_task_runs(cluster).await?;
             // One clock is corrected, and now differs from the others.
             clocks[2].set_clock(0)?;
-            works(cluster).await
+            check_task_runs(cluster).await
         });
     }
 }
 
 #[test]
 fn tokens_expire_by_the_time_of_the_cluster() {
-    scenario(Plan::empty(), LIMIT, async |cluster| {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let clocks = start(cluster, 0).await?;
         let short = token(cluster, "viewer", |request| {
             request.lifetime_ms = Some(90 * DAY_MS.unsigned_abs())
@@ -43,15 +43,15 @@ fn tokens_expire_by_the_time_of_the_cluster() {
         // The leader's clock jumps, and its machine restarts with it.
         let leader = cluster.leader().await?;
         clocks[leader].set_clock(3 * YEAR_MS)?;
-        works(cluster).await?;
+        check_task_runs(cluster).await?;
         cluster.sigterm(leader).await?;
         cluster.start(leader)?;
-        eventually("another node leads", COMPARED, async || {
+        eventually("another node leads", CLOCK_CHECK_TIMEOUT, async || {
             ensure!(cluster.leader().await? != leader);
             Ok(())
         })
         .await?;
-        works(cluster).await?;
+        check_task_runs(cluster).await?;
         for token in [&short, &endless] {
             ensure!(is_valid(cluster, token).await?, "a token has expired early");
         }
@@ -67,8 +67,8 @@ fn tokens_expire_by_the_time_of_the_cluster() {
             cluster.start(node)?;
         }
         cluster.wait_until_ready().await?;
-        works(cluster).await?;
-        eventually("the token has expired", SOON, async || {
+        check_task_runs(cluster).await?;
+        eventually("the token has expired", EVENT_TIMEOUT, async || {
             ensure!(!is_valid(cluster, &short).await?);
             Ok(())
         })
@@ -80,7 +80,7 @@ fn tokens_expire_by_the_time_of_the_cluster() {
 
 /// Starts three nodes whose clocks are off.
 async fn start(cluster: &mut Cluster, off_ms: i64) -> Result<Vec<Shim>> {
-    let library = shim::library(cluster.folder())?;
+    let library = shim::compile_library(cluster.folder())?;
     let (mut sites, mut clocks) = (Vec::new(), Vec::new());
     for (node, ports) in ports::free(6)?.chunks(2).enumerate() {
         let clock = Shim::new(cluster.file(&format!("clock-{node}")))?;
@@ -90,7 +90,7 @@ async fn start(cluster: &mut Cluster, off_ms: i64) -> Result<Vec<Shim>> {
         sites.push(site);
         clocks.push(clock);
     }
-    cluster.describe(Plan::nodes(3).at(sites))?;
+    cluster.add_initial_nodes(Plan::nodes(3).with_sites(sites))?;
     for node in 0..3 {
         cluster.start(node)?;
     }
@@ -99,10 +99,10 @@ async fn start(cluster: &mut Cluster, off_ms: i64) -> Result<Vec<Shim>> {
 }
 
 /// Runs a task. Its request id does not depend on the client's clock, which is right.
-async fn works(cluster: &Cluster) -> Result<()> {
+async fn check_task_runs(cluster: &Cluster) -> Result<()> {
     let id = rand::random::<u64>().to_string();
     let line = ["enqueue", "--sample", "ok", "--wait", "--request-id", &id];
-    cluster.cli(&line).await?.done().map(drop)
+    cluster.cli(&line).await?.expect_success().map(drop)
 }
 
 async fn is_valid(cluster: &Cluster, token: &Token) -> Result<bool> {

@@ -3,19 +3,19 @@
 //! The cluster of the test has an address that is not loopback: a cluster that only this machine can reach belongs to the user who has
 //! started it, and its commands have the rights of that user.
 
-use crate::LIMIT;
+use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
 use rustix::process::geteuid;
 use sched_tests::{Cluster, Plan, Site, ports, scenario};
 use sched_trust::paths;
 
 /// Tries a command without showing its output.
-const TRY: &str =
+const TRY_SHELL_FUNCTION: &str =
     "try() { what=$1; shift; if \"$@\" >/dev/null 2>&1; then echo \"$what works\"; else echo \"$what fails\"; fi; }";
 
 #[test]
-fn commands_reach_neither_keys_nor_other_namespaces() {
-    scenario(Plan::empty(), LIMIT, async |cluster| {
+fn commands_cannot_access_keys_or_other_namespaces() {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         start(cluster).await?;
         let data = cluster.nodes[0].data.clone();
         let private = "echo private > file; echo private; pwd";
@@ -47,7 +47,12 @@ fn commands_reach_neither_keys_nor_other_namespaces() {
                 "NOT CHECKED: signals and memory; without root, this depends on the kernel's version of Landlock"
             );
         }
-        let said = run(cluster, "default", &format!("{TRY}\n{}", attempts.join("\n"))).await?;
+        let said = run(
+            cluster,
+            "default",
+            &format!("{TRY_SHELL_FUNCTION}\n{}", attempts.join("\n")),
+        )
+        .await?;
         ensure!(!said.contains("works"), "{said}");
         ensure!(said.matches("fails").count() == attempts.len(), "{said}");
 
@@ -74,8 +79,8 @@ fn commands_reach_neither_keys_nor_other_namespaces() {
 }
 
 #[test]
-fn a_supervisor_serves_several_commands_and_a_replaced_key_stays_hidden() {
-    scenario(Plan::empty(), LIMIT, async |cluster| {
+fn replaced_key_file_stays_unreadable_under_a_reused_supervisor() {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         start(cluster).await?;
         // On a busy machine, a supervisor can exit before the next command comes.
         while run(cluster, "default", "echo $PPID").await? != run(cluster, "default", "echo $PPID").await? {}
@@ -83,7 +88,7 @@ fn a_supervisor_serves_several_commands_and_a_replaced_key_stays_hidden() {
         let new = key.with_extension("new");
         std::fs::copy(&key, &new)?;
         std::fs::rename(&new, &key)?;
-        let script = format!("{TRY}\ntry key-file grep -q . '{}'", key.display());
+        let script = format!("{TRY_SHELL_FUNCTION}\ntry key-file grep -q . '{}'", key.display());
         let said = run(cluster, "default", &script).await?;
         ensure!(said == "key-file fails\n", "{said}");
         Ok(())
@@ -95,9 +100,9 @@ async fn start(cluster: &mut Cluster) -> Result<()> {
     let ports = ports::free(2)?;
     let site = Site::new(format!("0.0.0.0:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let advertised = format!("127.0.0.1:{}", ports[0]);
-    cluster.describe(
+    cluster.add_initial_nodes(
         Plan::nodes(1)
-            .at(vec![site])
+            .with_sites(vec![site])
             .with_arg("--advertise")
             .with_arg(&advertised),
     )?;
@@ -109,6 +114,6 @@ async fn start(cluster: &mut Cluster) -> Result<()> {
 async fn run(cluster: &Cluster, namespace: &str, script: &str) -> Result<String> {
     let line = ["--namespace", namespace, "--", "/bin/sh", "-c", script];
     let id = cluster.enqueue(&line).await?.to_string();
-    cluster.cli(&["wait", &id]).await?.done()?;
-    cluster.cli(&["logs", &id]).await?.done()
+    cluster.cli(&["wait", &id]).await?.expect_success()?;
+    cluster.cli(&["logs", &id]).await?.expect_success()
 }

@@ -1,6 +1,6 @@
 //! Key files that others could have read or placed, and a node that has lost its key.
 
-use crate::{LIMIT, SOON};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use sched_tests::keys::Keys;
 use sched_tests::{Cluster, Plan, eventually, scenario};
@@ -10,10 +10,10 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 
 #[test]
 fn key_files_that_others_can_read_are_refused() {
-    scenario(Plan::nodes(1).not_started(), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         let key = cluster.keys.file()?;
         fs::set_permissions(&key, Permissions::from_mode(0o644))?;
-        refused(cluster, &["cluster.key", "other users have access", "chmod 600"]).await?;
+        expect_start_failure(cluster, &["cluster.key", "other users have access", "chmod 600"]).await?;
         fs::set_permissions(&key, Permissions::from_mode(0o600))?;
         // Keys in a folder of someone else.
         let data = cluster.nodes[0].data.clone();
@@ -24,7 +24,7 @@ fn key_files_that_others_can_read_are_refused() {
         let elsewhere = cluster.file("elsewhere");
         fs::create_dir(&elsewhere)?;
         symlink(&elsewhere, data.join("keys"))?;
-        refused(cluster, &["keys"]).await?;
+        expect_start_failure(cluster, &["keys"]).await?;
         ensure!(fs::read_dir(&elsewhere)?.next().is_none(), "a key was written there");
         fs::remove_file(data.join("keys"))?;
         cluster.start(0)?;
@@ -38,10 +38,10 @@ fn key_files_that_others_can_read_are_refused() {
 }
 
 /// Starts the node, which must exit with an error that contains all `parts`.
-async fn refused(cluster: &mut Cluster, parts: &[&str]) -> Result<()> {
+async fn expect_start_failure(cluster: &mut Cluster, parts: &[&str]) -> Result<()> {
     let seen = cluster.nodes[0].log().map_or(0, |log| log.len());
     cluster.start(0)?;
-    let status = cluster.ended(0, SOON).await?;
+    let status = cluster.wait_for_exit(0, EVENT_TIMEOUT).await?;
     let log = cluster.nodes[0].log()?;
     let said = log.get(seen..).context("a log only grows")?;
     ensure!(!status.success() && !said.contains("panicked"), "{status}: {said}");
@@ -53,7 +53,7 @@ async fn refused(cluster: &mut Cluster, parts: &[&str]) -> Result<()> {
 
 #[test]
 fn a_node_without_its_cluster_key_gets_it_from_the_leader() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let node = cluster.follower().await?;
         cluster.sigterm(node).await?;
         let file = paths::cluster_key(&cluster.nodes[node].data);
@@ -66,19 +66,19 @@ fn a_node_without_its_cluster_key_gets_it_from_the_leader() {
         cluster
             .cli_at(node, &["enqueue", "--sample", "ok", "--wait"])
             .await?
-            .done()
+            .expect_success()
             .map(drop)
     });
 }
 
 #[test]
-fn a_node_with_another_cluster_key_says_why_it_does_not_join() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn node_with_wrong_cluster_key_logs_the_join_failure() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let stranger = cluster.add(&[])?;
         let other = Keys::save(cluster.file("other-home"), &ClusterKey::generate()?)?;
         cluster.nodes[stranger].use_keys(&other)?;
         cluster.start(stranger)?;
-        eventually("the node names the reason", SOON, async || {
+        eventually("the node names the reason", EVENT_TIMEOUT, async || {
             let log = cluster.nodes[stranger].log()?;
             ensure!(log.contains("has another cluster key"), "{log}");
             Ok(())

@@ -1,6 +1,6 @@
 //! Attackers between client and node, or at the address of a stopped one, learn no token. Forged metadata has no effect.
 
-use crate::{LIMIT, SOON, token};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_proto::v1::schedule::Form;
@@ -57,14 +57,14 @@ impl Eavesdropper {
     }
 
     /// Returns what each ended connection has sent so far.
-    fn notes(&self) -> Vec<Vec<u8>> {
+    fn captured_bytes(&self) -> Vec<Vec<u8>> {
         self.notes.lock().clone()
     }
 
     /// Waits for the end of a connection, and returns what each has sent.
-    async fn heard(&self) -> Result<Vec<Vec<u8>>> {
-        eventually("a client has connected and hung up", SOON, async || {
-            let notes = self.notes();
+    async fn wait_for_captured_bytes(&self) -> Result<Vec<Vec<u8>>> {
+        eventually("a client has connected and hung up", EVENT_TIMEOUT, async || {
+            let notes = self.captured_bytes();
             ensure!(!notes.is_empty());
             Ok(notes)
         })
@@ -130,16 +130,16 @@ fn contains_token(bytes: &[u8], token: &Token) -> bool {
 }
 
 #[test]
-fn servers_of_strangers_get_no_token() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn client_sends_no_token_to_untrusted_servers() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let token = token(cluster, "submitter", |_| {}).await?;
         let other = ClusterKey::generate()?.certify(&NodeKey::generate()?, 1)?;
         let certificate = Answer::Certificate(ServerTls::new(&other)?);
         for (answer, is_plain) in [(Answer::Silence, true), (Answer::Plain, true), (certificate, false)] {
             let attacker = Eavesdropper::start(answer).await?;
             let ran = status(&token, &attacker.address).await?;
-            ensure!(ran.code != cli::DONE, "{ran}");
-            for bytes in attacker.heard().await? {
+            ensure!(ran.code != cli::SUCCESS, "{ran}");
+            for bytes in attacker.wait_for_captured_bytes().await? {
                 ensure!(!contains_token(&bytes, &token), "{bytes:?}");
                 let is_right = if is_plain {
                     is_handshake(&bytes)
@@ -151,8 +151,8 @@ fn servers_of_strangers_get_no_token() {
         }
         // An attacker who passes everything on learns nothing either.
         let between = Eavesdropper::start(Answer::Relay(cluster.nodes[0].client.clone())).await?;
-        status(&token, &between.address).await?.done()?;
-        let heard = between.heard().await?;
+        status(&token, &between.address).await?.expect_success()?;
+        let heard = between.wait_for_captured_bytes().await?;
         ensure!(
             heard.iter().any(|bytes| !is_handshake(bytes)),
             "no call was made: {heard:?}"
@@ -166,7 +166,7 @@ fn servers_of_strangers_get_no_token() {
 }
 
 /// Runs `schedcli status` against an address.
-async fn status(token: &Token, address: &str) -> Result<cli::Ran> {
+async fn status(token: &Token, address: &str) -> Result<cli::CliOutput> {
     let mut command = cli::command(&["status", "--deadline", "2s"])?;
     command
         .env("SCHED_ENDPOINT", address)
@@ -176,11 +176,11 @@ async fn status(token: &Token, address: &str) -> Result<cli::Ran> {
 
 /// The node names an attacker's address as the leader's, as if its answers were forged.
 #[test]
-fn clients_follow_no_redirect_to_a_stranger() {
-    scenario(Plan::empty(), LIMIT, async |cluster| {
+fn client_ignores_redirect_to_an_untrusted_server() {
+    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let other = ClusterKey::generate()?.certify(&NodeKey::generate()?, 1)?;
         let attacker = Eavesdropper::start(Answer::Certificate(ServerTls::new(&other)?)).await?;
-        cluster.describe(
+        cluster.add_initial_nodes(
             Plan::nodes(1)
                 .with_arg("--slots")
                 .with_arg("0")
@@ -197,7 +197,7 @@ fn clients_follow_no_redirect_to_a_stranger() {
                 .await
                 .context("the address that was given still works")?;
         }
-        let heard = attacker.notes();
+        let heard = attacker.captured_bytes();
         ensure!(heard.iter().all(Vec::is_empty), "{heard:?}");
         Ok(())
     });
@@ -206,7 +206,7 @@ fn clients_follow_no_redirect_to_a_stranger() {
 /// Only nodes can pass on calls for other callers.
 #[test]
 fn forged_metadata_is_ignored() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let token = token(cluster, "submitter", |_| {}).await?;
         let follower = &cluster.nodes[cluster.follower().await?];
         let leader = follower.status().await?.leader.context("a leader")?;
@@ -229,7 +229,7 @@ fn forged_metadata_is_ignored() {
 }
 
 #[test]
-fn handshakes_are_told_from_data() -> Result<()> {
+fn is_handshake_distinguishes_tls_handshake_from_data() -> Result<()> {
     ensure!(is_handshake(&[22, 3, 1, 0, 2, 1, 0, 21, 3, 3, 0, 1, 0]));
     ensure!(is_handshake(&[]));
     ensure!(!is_handshake(&[22, 3, 1, 0, 1, 1, 23, 3, 3, 0, 1, 0]));

@@ -28,15 +28,15 @@ use sched_trust::{Secret, Token};
 use std::time::Duration;
 
 /// Default timeout of a scenario.
-const LIMIT: Duration = Duration::from_secs(120);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for something that happens at once.
-const SOON: Duration = Duration::from_secs(20);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates a token. `limit` changes the request, which has no limits otherwise.
 async fn token(cluster: &Cluster, role: &str, limit: impl FnOnce(&mut v1::CreateTokenRequest)) -> Result<Token> {
     let secret = Secret::generate()?;
     let mut request = v1::CreateTokenRequest {
-        request: Some(tasks::timeless_key()),
+        request: Some(tasks::caller_request_key()),
         name: format!("{role} token"),
         secret_sha256: secret.hash().0.to_vec().into(),
         role: role.to_owned(),
@@ -44,7 +44,7 @@ async fn token(cluster: &Cluster, role: &str, limit: impl FnOnce(&mut v1::Create
     };
     limit(&mut request);
     let leader = &cluster.nodes[cluster.leader().await?];
-    let created = leader.access().create_token(request).await;
+    let created = leader.access_api().create_token(request).await;
     let id = created.context("creating a token")?.into_inner().id;
     Ok(Token::new(cluster.keys.admin().cluster, id, secret))
 }
@@ -52,10 +52,10 @@ async fn token(cluster: &Cluster, role: &str, limit: impl FnOnce(&mut v1::Create
 async fn revoke(cluster: &Cluster, token: &Token) -> Result<()> {
     let leader = &cluster.nodes[cluster.leader().await?];
     let request = v1::RevokeTokenRequest {
-        request: Some(tasks::timeless_key()),
+        request: Some(tasks::caller_request_key()),
         id: token.id,
     };
-    let revoked = leader.access().revoke_token(request).await;
+    let revoked = leader.access_api().revoke_token(request).await;
     revoked.context("revoking a token").map(drop)
 }
 
@@ -63,23 +63,23 @@ async fn revoke(cluster: &Cluster, token: &Token) -> Result<()> {
 async fn set_rules(cluster: &Cluster, namespace: &str, rules: v1::NamespaceRules) -> Result<()> {
     let leader = &cluster.nodes[cluster.leader().await?];
     let request = v1::SetNamespaceRequest {
-        request: Some(tasks::timeless_key()),
+        request: Some(tasks::caller_request_key()),
         name: namespace.to_owned(),
         rules: Some(rules),
         generation: None,
     };
-    let set = leader.access().set_namespace(request).await;
+    let set = leader.access_api().set_namespace(request).await;
     set.context("setting rules").map(drop)
 }
 
 /// Returns a list that allows only these names.
-fn only(names: &[&str]) -> Option<v1::AllowList> {
+fn allow_list(names: &[&str]) -> Option<v1::AllowList> {
     let names = names.iter().map(|name| (*name).to_owned()).collect();
     Some(v1::AllowList { names })
 }
 
 /// Checks that the cluster has no tasks.
-async fn has_no_tasks(cluster: &Cluster) -> Result<()> {
+async fn check_no_tasks(cluster: &Cluster) -> Result<()> {
     let listed = cluster.json(&["list", "--limit", "0"]).await?;
     ensure!(listed.as_array().is_some_and(Vec::is_empty), "{listed:.2000}");
     Ok(())

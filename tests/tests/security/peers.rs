@@ -1,6 +1,6 @@
 //! Strangers at the peer port. Their messages end at the connection: no vote, log entry or address changes.
 
-use crate::SOON;
+use crate::EVENT_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use futures::stream;
 use sched_proto::peer::peer_client::PeerClient;
@@ -16,7 +16,7 @@ use std::time::Duration;
 const ELECTIONS_MAX: u64 = 100;
 
 /// Someone who is not the node that it claims to be.
-struct Stranger {
+struct UntrustedPeer {
     what: &'static str,
     certificate: Option<NodeCertificate>,
     /// Claimed number.
@@ -24,14 +24,14 @@ struct Stranger {
 }
 
 #[test]
-fn strangers_have_no_voice_among_peers() {
+fn peer_messages_from_non_members_are_rejected() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
         let removed = removed_member(cluster).await?;
         let key = ClusterKey::read(&cluster.keys.file()?)?.context("the cluster key")?;
         let other = ClusterKey::generate()?;
         let (ann, bob) = (&cluster.nodes[0], &cluster.nodes[1]);
         let victim = bob.id()?;
-        let stranger = |what, certificate| Stranger {
+        let stranger = |what, certificate| UntrustedPeer {
             what,
             certificate,
             from: victim,
@@ -53,10 +53,10 @@ fn strangers_have_no_voice_among_peers() {
             stranger("a member that poses as another", Some(ann.certificate()?)),
             removed,
         ];
-        let name = name_of(cluster).await?;
-        let (term, members) = state(cluster).await?;
+        let name = cluster_name_bytes(cluster).await?;
+        let (term, members) = term_and_members(cluster).await?;
         for stranger in &strangers {
-            for node in cluster.nodes.iter().filter(|node| node.runs()) {
+            for node in cluster.nodes.iter().filter(|node| node.is_running()) {
                 attack(node, key.fingerprint(), &name, stranger).await?;
             }
         }
@@ -74,32 +74,32 @@ fn strangers_have_no_voice_among_peers() {
         let reply = peer.vote(vote).await.context("the vote of a member")?.into_inner();
         ensure!(!reply.granted, "{reply:?}");
 
-        let (now, same) = state(cluster).await?;
+        let (now, same) = term_and_members(cluster).await?;
         ensure!(now <= term + ELECTIONS_MAX, "term {term} before, {now} now");
         ensure!(members == same, "{members:?} before, {same:?} now");
         cluster
             .cli(&["enqueue", "--sample", "ok", "--wait"])
             .await?
-            .done()
+            .expect_success()
             .map(drop)
     });
 }
 
 /// Adds a node and removes it again. It keeps its keys.
-async fn removed_member(cluster: &mut Cluster) -> Result<Stranger> {
+async fn removed_member(cluster: &mut Cluster) -> Result<UntrustedPeer> {
     let index = cluster.add(&[])?;
     cluster.start(index)?;
     cluster.wait_until_ready().await?;
     let (from, certificate) = (cluster.nodes[index].id()?, cluster.nodes[index].certificate()?);
-    eventually("the new node is a member", SOON, async || {
-        let (_, members) = state(cluster).await?;
+    eventually("the new node is a member", EVENT_TIMEOUT, async || {
+        let (_, members) = term_and_members(cluster).await?;
         ensure!(members.iter().any(|(member, _)| *member == from), "{members:?}");
         Ok(())
     })
     .await?;
     cluster.json(&["cluster", "remove", &from.to_string()]).await?;
-    cluster.ended(index, SOON).await?;
-    Ok(Stranger {
+    cluster.wait_for_exit(index, EVENT_TIMEOUT).await?;
+    Ok(UntrustedPeer {
         what: "a removed member",
         certificate: Some(certificate),
         from,
@@ -107,14 +107,14 @@ async fn removed_member(cluster: &mut Cluster) -> Result<Stranger> {
 }
 
 /// Returns the cluster's name, as peers send it.
-async fn name_of(cluster: &Cluster) -> Result<Vec<u8>> {
+async fn cluster_name_bytes(cluster: &Cluster) -> Result<Vec<u8>> {
     let text = cluster.nodes[0].status().await?.cluster;
     let name = u128::from_str_radix(&text, 16).with_context(|| format!("the name {text:?}"))?;
     Ok(name.to_be_bytes().to_vec())
 }
 
 /// Returns the term, and the number and peer address of each member.
-async fn state(cluster: &Cluster) -> Result<(u64, Vec<(u64, String)>)> {
+async fn term_and_members(cluster: &Cluster) -> Result<(u64, Vec<(u64, String)>)> {
     let status = cluster.nodes[cluster.leader().await?].status().await?;
     let members = status.nodes.into_iter().map(|node| (node.id, node.peer_address));
     let mut members: Vec<_> = members.collect();
@@ -132,7 +132,7 @@ fn route(to: &Node, cluster: &[u8], from: u64) -> Result<Route> {
 }
 
 /// Claims the highest term in every way, and another address for a voter.
-async fn attack(node: &Node, key: Fingerprint, name: &[u8], stranger: &Stranger) -> Result<()> {
+async fn attack(node: &Node, key: Fingerprint, name: &[u8], stranger: &UntrustedPeer) -> Result<()> {
     let endpoint = keys::endpoint(&node.peer, key, stranger.certificate.as_ref())?;
     let mut peer = PeerClient::new(endpoint.connect_lazy());
     let route = Some(route(node, name, stranger.from)?);

@@ -1,6 +1,6 @@
 //! Http tasks, webhooks and calendars reach only the addresses that their namespace allows, however these are written.
 
-use crate::{SOON, set_rules};
+use crate::{EVENT_TIMEOUT, set_rules};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_proto::v1;
@@ -17,12 +17,12 @@ use tokio::net::TcpListener;
 use tonic::Code;
 
 /// Words of the reason for which a request is not sent. It also names the rule.
-const REASON: &str = "does not allow requests to";
+const REFUSAL_TEXT: &str = "does not allow requests to";
 /// The only private address that the tests allow.
-const ALLOWED: &str = "127.0.0.9";
+const ALLOWED_ADDRESS: &str = "127.0.0.9";
 
 /// Addresses that a namespace with the rule `public` must not reach.
-const FORBIDDEN: [&str; 41] = [
+const FORBIDDEN_ADDRESSES: [&str; 41] = [
     // This machine, as people and programs write it.
     "127.0.0.1",
     "127.0.0.1.",
@@ -69,15 +69,15 @@ const FORBIDDEN: [&str; 41] = [
     "[fc00::1]",
 ];
 /// Names of this machine. Some systems do not know all of them.
-const NAMES: [&str; 5] = ["localhost", "LOCALHOST", "localhost.", "x.localhost", "ip6-localhost"];
+const LOCALHOST_NAMES: [&str; 5] = ["localhost", "LOCALHOST", "localhost.", "x.localhost", "ip6-localhost"];
 
 /// Accepts connections at all addresses of this machine, and notes which ones were reached.
-struct Trap {
+struct RecordingServer {
     port: u16,
     reached: Arc<Mutex<BTreeSet<IpAddr>>>,
 }
 
-impl Trap {
+impl RecordingServer {
     async fn open() -> Result<Self> {
         let listener = match TcpListener::bind("[::]:0").await {
             Ok(listener) => listener,
@@ -104,15 +104,15 @@ impl Trap {
         Ok(Self { port, reached })
     }
 
-    fn reached(&self) -> BTreeSet<IpAddr> {
+    fn reached_addresses(&self) -> BTreeSet<IpAddr> {
         self.reached.lock().clone()
     }
 }
 
 #[test]
-fn forbidden_addresses_are_reached_in_no_spelling() {
+fn forbidden_addresses_are_blocked_in_every_notation() {
     scenario(Plan::empty(), Duration::from_secs(180), async |cluster| {
-        let trap = Trap::open().await?;
+        let trap = RecordingServer::open().await?;
         // Proxies would reach any address.
         let ports = ports::free(2)?;
         let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
@@ -120,17 +120,17 @@ fn forbidden_addresses_are_reached_in_no_spelling() {
         site.environment = ["http_proxy", "HTTP_PROXY", "ALL_PROXY"]
             .map(|name| (name.to_owned(), proxy.clone()))
             .into();
-        cluster.describe(Plan::nodes(1).at(vec![site]))?;
+        cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]))?;
         cluster.start(0)?;
         cluster.wait_until_ready().await?;
         let rules = v1::NamespaceRules {
-            http: Some(format!("public, {ALLOWED}")),
+            http: Some(format!("public, {ALLOWED_ADDRESS}")),
             ..v1::NamespaceRules::default()
         };
         set_rules(cluster, "default", rules).await?;
 
         let mut accepted = Vec::new();
-        for host in FORBIDDEN.into_iter().chain(NAMES) {
+        for host in FORBIDDEN_ADDRESSES.into_iter().chain(LOCALHOST_NAMES) {
             let url = format!("http://{host}:{}/", trap.port);
             let reasons = [
                 submit(cluster, get(&url), None).await?,
@@ -147,23 +147,28 @@ fn forbidden_addresses_are_reached_in_no_spelling() {
             let run = &runs[0];
             let reason = run["reason"].as_str().unwrap_or_default();
             // Tasks with a webhook succeed themselves.
-            let is_right = run["state"] == "FINISHED" || reason.contains(REASON) || NAMES.contains(host);
+            let is_right =
+                run["state"] == "FINISHED" || reason.contains(REFUSAL_TEXT) || LOCALHOST_NAMES.contains(host);
             ensure!(is_right, "{host}: {run}");
         }
         // What is allowed arrives, from a task and then from a webhook.
-        let url = format!("http://{ALLOWED}:{}/", trap.port);
+        let url = format!("http://{ALLOWED_ADDRESS}:{}/", trap.port);
         for (action, notify) in [(get(&url), None), (tasks::sample(0, 0), Some(url.as_str()))] {
             let id = submit(cluster, action, notify).await?;
             let id = id.with_context(|| format!("{url} was refused"))?;
-            cluster.cli(&["wait", &id.to_string()]).await?.done()?;
+            cluster.cli(&["wait", &id.to_string()]).await?.expect_success()?;
         }
-        eventually("the allowed address is reached", SOON, async || {
-            ensure!(!trap.reached().is_empty());
+        eventually("the allowed address is reached", EVENT_TIMEOUT, async || {
+            ensure!(!trap.reached_addresses().is_empty());
             Ok(())
         })
         .await?;
-        let allowed = BTreeSet::from([ALLOWED.parse::<IpAddr>()?]);
-        ensure!(trap.reached() == allowed, "reached: {:?}", trap.reached());
+        let allowed = BTreeSet::from([ALLOWED_ADDRESS.parse::<IpAddr>()?]);
+        ensure!(
+            trap.reached_addresses() == allowed,
+            "reached: {:?}",
+            trap.reached_addresses()
+        );
         Ok(())
     });
 }
@@ -187,7 +192,7 @@ async fn submit(cluster: &Cluster, action: Kind, notify: Option<&str>) -> Result
         // Some spellings are not addresses at all.
         Err(status) if status.code() == Code::InvalidArgument => Ok(None),
         Err(status) => {
-            ensure!(status.message().contains(REASON), "{status:?}");
+            ensure!(status.message().contains(REFUSAL_TEXT), "{status:?}");
             Ok(None)
         }
     }

@@ -1,6 +1,6 @@
 //! Request keys belong to the caller who chose them, and to one content.
 
-use crate::{LIMIT, token};
+use crate::{SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::request_key::Key;
@@ -13,8 +13,8 @@ use sched_trust::Token;
 const KEY: &str = "order-1";
 
 #[test]
-fn request_keys_of_others_and_for_other_content_are_worthless() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+fn request_key_is_bound_to_its_caller_and_content() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (ann, bob) = (
             token(cluster, "submitter", |_| {}).await?,
             token(cluster, "submitter", |_| {}).await?,

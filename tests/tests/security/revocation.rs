@@ -1,10 +1,10 @@
 //! A revoked token has no effect from the moment at which the revocation is acknowledged, whatever happens to the leader.
 
-use crate::{LIMIT, SOON, audit, revoke, token};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit, revoke, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_tests::impostor::{Impostor, hello};
+use sched_tests::impostor::{FakeWorker, hello};
 use sched_tests::keys::Link;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use sched_trust::Token;
@@ -25,25 +25,29 @@ const ROUND_LIMIT: Duration = Duration::from_secs(60);
 /// Concurrent callers for each node.
 const CALLERS: usize = 8;
 /// Accepted tasks before the token is revoked.
-const BEFORE: usize = 200;
+const TASKS_BEFORE_REVOCATION: usize = 200;
 /// Longest time for a stream to outlive its token, and extra time for a busy machine.
 const STREAM_LIMIT: Duration = Duration::from_secs(5 + 3);
 
 #[test]
 fn revoked_token_submits_nothing_while_leaders_are_killed() {
     let rounds = std::env::var("REVOCATIONS").map_or(ROUNDS, |text| text.parse().expect("REVOCATIONS is a number"));
-    scenario(Plan::nodes(3), LIMIT + rounds * ROUND_LIMIT, async |cluster| {
-        let mut accepted = 0;
-        for _ in 0..rounds {
-            accepted += round(cluster).await?;
-        }
-        println!("{rounds} tokens revoked while the leader was killed: {accepted} tasks before, 0 after");
-        Ok(())
-    });
+    scenario(
+        Plan::nodes(3),
+        SCENARIO_TIMEOUT + rounds * ROUND_LIMIT,
+        async |cluster| {
+            let mut accepted = 0;
+            for _ in 0..rounds {
+                accepted += revoke_during_leader_kill(cluster).await?;
+            }
+            println!("{rounds} tokens revoked while the leader was killed: {accepted} tasks before, 0 after");
+            Ok(())
+        },
+    );
 }
 
 /// Revokes a token under load and kills the leader. Returns the number of accepted tasks.
-async fn round(cluster: &mut Cluster) -> Result<usize> {
+async fn revoke_during_leader_kill(cluster: &mut Cluster) -> Result<usize> {
     let token = token(cluster, "submitter", |_| {}).await?;
     let count = Arc::new(AtomicUsize::new(0));
     let mut callers = JoinSet::new();
@@ -52,31 +56,31 @@ async fn round(cluster: &mut Cluster) -> Result<usize> {
             callers.spawn(submit(node.dial(&token)?, count.clone()));
         }
     }
-    eventually("the load runs", SOON, async || {
-        ensure!(count.load(Ordering::Relaxed) >= BEFORE);
+    eventually("the load runs", EVENT_TIMEOUT, async || {
+        ensure!(count.load(Ordering::Relaxed) >= TASKS_BEFORE_REVOCATION);
         Ok(())
     })
     .await?;
     let leader = cluster.leader().await?;
     // The request is on its way when the leader dies.
-    let (revoked, killed) = tokio::join!(revoked_at(cluster, &token), async {
+    let (revoked, killed) = tokio::join!(revoke_through_any_node(cluster, &token), async {
         cluster.nodes[leader].signal(rustix::process::Signal::KILL)
     });
     let (revoked, ()) = (revoked?, killed?);
-    cluster.ended(leader, SOON).await?;
+    cluster.wait_for_exit(leader, EVENT_TIMEOUT).await?;
     cluster.start(leader)?;
     cluster.wait_until_ready().await?;
     while let Some(last) = callers.join_next().await {
         let last = last.context("a caller panicked")??;
         ensure!(last.is_none_or(|last| last <= revoked), "accepted after the revocation");
     }
-    no_line_after(cluster, &token).await?;
-    same_tasks(cluster).await?;
+    check_no_audit_line_after_revocation(cluster, &token).await?;
+    wait_for_equal_task_counts(cluster).await?;
     Ok(count.load(Ordering::Relaxed))
 }
 
 /// Revokes a token through any node, and returns the time of the acknowledgement.
-async fn revoked_at(cluster: &Cluster, token: &Token) -> Result<Instant> {
+async fn revoke_through_any_node(cluster: &Cluster, token: &Token) -> Result<Instant> {
     let request = v1::RevokeTokenRequest {
         request: Some(tasks::request_key()),
         id: token.id,
@@ -84,7 +88,7 @@ async fn revoked_at(cluster: &Cluster, token: &Token) -> Result<Instant> {
     eventually("the token is revoked", ROUND_LIMIT, async || {
         let mut last = None;
         for node in &cluster.nodes {
-            match node.access().revoke_token(request.clone()).await {
+            match node.access_api().revoke_token(request.clone()).await {
                 Ok(_) => return Ok(Instant::now()),
                 Err(status) => last = Some(status),
             }
@@ -115,7 +119,7 @@ async fn submit(link: Link, count: Arc<AtomicUsize>) -> Result<Option<Instant>> 
 }
 
 /// Checks that the log has no command of the token after its revocation.
-async fn no_line_after(cluster: &Cluster, token: &Token) -> Result<()> {
+async fn check_no_audit_line_after_revocation(cluster: &Cluster, token: &Token) -> Result<()> {
     let principal = format!("token {}", token.id);
     let lines = audit::lines(cluster, v1::AuditPart::Cluster).await?;
     let revoked = lines
@@ -138,8 +142,8 @@ async fn no_line_after(cluster: &Cluster, token: &Token) -> Result<()> {
 }
 
 /// Waits until all nodes have the same number of tasks.
-async fn same_tasks(cluster: &Cluster) -> Result<()> {
-    eventually("all nodes have the same tasks", SOON, async || {
+async fn wait_for_equal_task_counts(cluster: &Cluster) -> Result<()> {
+    eventually("all nodes have the same tasks", EVENT_TIMEOUT, async || {
         let mut counts = Vec::new();
         for node in &cluster.nodes {
             counts.push(node.metric("sched_tasks").await?);
@@ -151,8 +155,8 @@ async fn same_tasks(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn streams_end_soon_after_their_token() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+fn streams_close_soon_after_token_revocation() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (user, worker) = (
             token(cluster, "submitter", |_| {}).await?,
             token(cluster, "worker", |_| {}).await?,
@@ -161,8 +165,8 @@ fn streams_end_soon_after_their_token() {
             .enqueue(&["--", "/bin/sh", "-c", "echo begun; exec sleep 100"])
             .await?;
         let run = Some(v1::RunId { task: long, number: 1 });
-        eventually("the run has output", SOON, async || {
-            let output = cluster.cli(&["logs", &long.to_string()]).await?.done()?;
+        eventually("the run has output", EVENT_TIMEOUT, async || {
+            let output = cluster.cli(&["logs", &long.to_string()]).await?.expect_success()?;
             ensure!(output == "begun\n", "{output:?}");
             Ok(())
         })
@@ -170,19 +174,22 @@ fn streams_end_soon_after_their_token() {
         let mut streams = JoinSet::new();
         for node in &cluster.nodes {
             let api = SchedulerClient::new(node.dial(&user)?);
-            streams.spawn(follow(api.clone(), run));
+            streams.spawn(follow_logs(api.clone(), run));
             streams.spawn(wait(api.clone(), run));
-            streams.spawn(send(api));
+            streams.spawn(hold_submit_stream_open(api));
         }
         let leader = &cluster.nodes[cluster.leader().await?];
-        let mut session = Impostor::welcomed(leader, &worker, hello("w", 1, 1, &[1])).await?;
-        session.live();
+        let mut session = FakeWorker::open_session(leader, &worker, hello("w", 1, 1, &[1])).await?;
+        session.start_heartbeats();
         streams.spawn(async move {
-            let refused = session.refused().await;
+            let refused = session.wait_for_refusal().await;
             refused.map_or_else(|error| format!("{error:#}"), |(reason, _)| reason)
         });
         // All of them are open: the cluster answers others meanwhile, and none ends.
-        cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+        cluster
+            .cli(&["enqueue", "--sample", "ok", "--wait"])
+            .await?
+            .expect_success()?;
         ensure!(streams.try_join_next().is_none(), "a stream ended by itself");
         for token in [&user, &worker] {
             revoke(cluster, token).await?;
@@ -205,7 +212,7 @@ fn reason(end: Option<Status>) -> String {
     })
 }
 
-async fn follow(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> String {
+async fn follow_logs(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> String {
     let request = v1::LogsRequest {
         run,
         follow: true,
@@ -236,13 +243,13 @@ async fn wait(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> String 
 }
 
 /// Keeps a stream of submits open without sending anything.
-async fn send(mut api: SchedulerClient<Link>) -> String {
+async fn hold_submit_stream_open(mut api: SchedulerClient<Link>) -> String {
     let (_open, requests) = mpsc::channel(1);
     let mut replies = match api.submit_stream(ReceiverStream::new(requests)).await {
         Ok(reply) => reply.into_inner(),
         Err(status) => return reason(Some(status)),
     };
-    match timeout(LIMIT, replies.next()).await {
+    match timeout(SCENARIO_TIMEOUT, replies.next()).await {
         Ok(Some(Err(status))) => reason(Some(status)),
         _ => reason(None),
     }

@@ -1,6 +1,6 @@
 //! The cluster gets a new key while it works, and continues after all copies of the key were lost.
 
-use crate::{LIMIT, token};
+use crate::{SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::load::{Arrival, Enqueue, Lateness, SubmitMode};
@@ -11,26 +11,26 @@ use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
 /// Whether the test has the machine to itself. `make test` runs others beside it.
-fn is_thorough() -> bool {
+fn is_prove_run() -> bool {
     std::env::var_os("PROVE").is_some()
 }
 
 /// Calls and runs per second during a rotation.
 fn rate() -> f64 {
-    if is_thorough() { 200.0 } else { 20.0 }
+    if is_prove_run() { 200.0 } else { 20.0 }
 }
 
 /// Length of the load.
-const LOAD: Duration = Duration::from_secs(10);
+const LOAD_DURATION: Duration = Duration::from_secs(10);
 /// Longest time for all members to have the new key.
-const ROTATED: Duration = Duration::from_secs(60);
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_key_rotation_under_load_disturbs_nobody() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+fn key_rotation_under_load_fails_no_calls_or_runs() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let user = token(cluster, "submitter", |_| {}).await?;
         set_secret(cluster).await?;
-        eventually("all members have the first key", ROTATED, async || {
+        eventually("all members have the first key", ROTATION_TIMEOUT, async || {
             let before = trust(cluster).await?;
             ensure!(before.keys.len() == 1 && before.waiting_for.is_empty(), "{before:?}");
             Ok(())
@@ -45,13 +45,13 @@ fn a_key_rotation_under_load_disturbs_nobody() {
             way: SubmitMode::Unary,
             arrival: Arrival::Open(rate()),
             warm_up: Duration::ZERO,
-            duration: LOAD,
+            duration: LOAD_DURATION,
             stop: CancellationToken::new(),
             pids: Vec::new(),
         };
         let runs = Lateness {
             rate: rate(),
-            duration: LOAD,
+            duration: LOAD_DURATION,
             lead: Duration::from_secs(2),
             pids: Vec::new(),
         };
@@ -71,22 +71,22 @@ fn a_key_rotation_under_load_disturbs_nobody() {
             .unwrap_or_default()
             .contains("knows no leader");
         ensure!(
-            calls.ops > 0 && (calls.errors == 0 || !is_same_term || !is_thorough() && !had_leader),
+            calls.ops > 0 && (calls.errors == 0 || !is_same_term || !is_prove_run() && !had_leader),
             "{calls}"
         );
 
         // The old fingerprint still works, also for new connections.
         let after = trust(cluster).await?;
         ensure!(after.keys.len() == 2, "{after:?}");
-        works(cluster, &user).await?;
-        works(cluster, &with_newest(&user, &after)?).await?;
+        check_submit_accepted(cluster, &user).await?;
+        check_submit_accepted(cluster, &with_newest_fingerprint(&user, &after)?).await?;
 
         // In an emergency, only the new one does.
-        let now = ask(cluster, true).await?;
+        let now = request_rotation(cluster, true).await?;
         ensure!(now.keys.len() == 1, "{now:?}");
-        let newest = with_newest(&user, &now)?;
+        let newest = with_newest_fingerprint(&user, &now)?;
         let file = paths::cluster_key(&cluster.nodes[0].data);
-        let key = eventually("the node has stored the new key", ROTATED, async || {
+        let key = eventually("the node has stored the new key", ROTATION_TIMEOUT, async || {
             let key = ClusterKey::read(&file)?.context("there is no key")?;
             ensure!(key.fingerprint() == newest.cluster, "{key:?}");
             Ok(key)
@@ -94,14 +94,17 @@ fn a_key_rotation_under_load_disturbs_nobody() {
         .await?;
         cluster.use_key(&key)?;
         cluster.wait_until_ready().await?;
-        ensure!(works(cluster, &user).await.is_err(), "the old fingerprint still works");
-        works(cluster, &newest).await
+        ensure!(
+            check_submit_accepted(cluster, &user).await.is_err(),
+            "the old fingerprint still works"
+        );
+        check_submit_accepted(cluster, &newest).await
     });
 }
 
 #[test]
 fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let mut user = token(cluster, "submitter", |_| {}).await?;
         set_secret(cluster).await?;
         for node in 0..3 {
@@ -117,21 +120,21 @@ fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
         cluster.wait_until_ready().await?;
         // Tokens need only the new fingerprint. Secrets must be set again.
         user.cluster = key.fingerprint();
-        works(cluster, &user).await?;
-        ensure!(is_locked(cluster).await?, "the secret opens with another key");
+        check_submit_accepted(cluster, &user).await?;
+        ensure!(is_secret_locked(cluster).await?, "the secret opens with another key");
         set_secret(cluster).await?;
-        ensure!(!is_locked(cluster).await?, "a new value is locked");
+        ensure!(!is_secret_locked(cluster).await?, "a new value is locked");
         Ok(())
     });
 }
 
 /// Asks for a new key.
-async fn ask(cluster: &Cluster, now: bool) -> Result<v1::TrustReply> {
+async fn request_rotation(cluster: &Cluster, now: bool) -> Result<v1::TrustReply> {
     let request = v1::RotateKeyRequest {
         request: Some(tasks::request_key()),
         now,
     };
-    let mut access = cluster.nodes[cluster.leader().await?].access();
+    let mut access = cluster.nodes[cluster.leader().await?].access_api();
     Ok(access
         .rotate_key(request)
         .await
@@ -141,8 +144,8 @@ async fn ask(cluster: &Cluster, now: bool) -> Result<v1::TrustReply> {
 
 /// Changes the key, and waits until all members have it and all secrets are encrypted with it.
 async fn rotate(cluster: &Cluster) -> Result<()> {
-    ask(cluster, false).await?;
-    eventually("the rotation is complete", ROTATED, async || {
+    request_rotation(cluster, false).await?;
+    eventually("the rotation is complete", ROTATION_TIMEOUT, async || {
         let trust = trust(cluster).await?;
         ensure!(trust.waiting_for.is_empty() && trust.secrets_left == 0, "{trust:?}");
         Ok(())
@@ -151,7 +154,7 @@ async fn rotate(cluster: &Cluster) -> Result<()> {
 }
 
 /// Returns the token with the fingerprint of the newest key, as `SCHED_TRUST` does.
-fn with_newest(token: &Token, trust: &v1::TrustReply) -> Result<Token> {
+fn with_newest_fingerprint(token: &Token, trust: &v1::TrustReply) -> Result<Token> {
     let mut token = token.clone();
     token.cluster = trust.keys.last().context("there is no key")?.fingerprint.parse()?;
     Ok(token)
@@ -164,12 +167,12 @@ async fn set_secret(cluster: &Cluster) -> Result<()> {
         value: b"open sesame".to_vec().into(),
         ..v1::SetSecretRequest::default()
     };
-    let mut access = cluster.nodes[cluster.leader().await?].access();
+    let mut access = cluster.nodes[cluster.leader().await?].access_api();
     access.set_secret(request).await.context("setting a secret").map(drop)
 }
 
-async fn is_locked(cluster: &Cluster) -> Result<bool> {
-    let mut access = cluster.nodes[cluster.leader().await?].access();
+async fn is_secret_locked(cluster: &Cluster) -> Result<bool> {
+    let mut access = cluster.nodes[cluster.leader().await?].access_api();
     let secrets = access
         .list_secrets(v1::ListSecretsRequest::default())
         .await?
@@ -178,13 +181,13 @@ async fn is_locked(cluster: &Cluster) -> Result<bool> {
     Ok(secrets.first().context("the secret is gone")?.locked)
 }
 
-async fn works(cluster: &Cluster, token: &Token) -> Result<()> {
+async fn check_submit_accepted(cluster: &Cluster, token: &Token) -> Result<()> {
     let task = tasks::task(tasks::schedule_at(tasks::now_ms()), tasks::sample(0, 0));
     cluster.client_as(token)?.submit(tasks::submission(task)?).await?;
     Ok(())
 }
 
 async fn trust(cluster: &Cluster) -> Result<v1::TrustReply> {
-    let mut access = cluster.nodes[cluster.leader().await?].access();
+    let mut access = cluster.nodes[cluster.leader().await?].access_api();
     Ok(access.get_trust(v1::GetTrustRequest {}).await?.into_inner())
 }

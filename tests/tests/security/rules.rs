@@ -1,6 +1,6 @@
 //! Tasks do only what the rules of their namespace and the owner of the worker allow.
 
-use crate::{LIMIT, SOON, only, set_rules};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, allow_list, set_rules};
 use anyhow::{Result, ensure};
 use sched_proto::v1::NamespaceRules;
 use sched_tests::cli::REFUSED;
@@ -9,25 +9,25 @@ use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
 /// A Job whose first container alone would be allowed.
 const JOB: &str = r#"{"spec": {"template": {"spec": {"containers": [{"image": "ghcr.io/acme/a"}], "initContainers": [{"image": "alpine"}]}}}}"#;
 
-async fn refused(cluster: &Cluster, task: &[&str], reason: &str) -> Result<()> {
+async fn expect_enqueue_refused(cluster: &Cluster, task: &[&str], reason: &str) -> Result<()> {
     let line = [&["enqueue"], task].concat();
-    cluster.cli(&line).await?.failed(REFUSED, &[reason])
+    cluster.cli(&line).await?.expect_failure(REFUSED, &[reason])
 }
 
 #[test]
 fn rules_of_a_namespace_hold_at_submit_and_at_start() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
-        refused(
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        expect_enqueue_refused(
             cluster,
             &["--user", "root", "--", "/bin/true"],
             "commands never run as root",
         )
         .await?;
-        refused(cluster, &["--user", "mail", "--", "/bin/true"], "user \"mail\"").await?;
+        expect_enqueue_refused(cluster, &["--user", "mail", "--", "/bin/true"], "user \"mail\"").await?;
         let rules = NamespaceRules {
-            actions: only(&["command", "mail"]),
-            programs: only(&["/bin/true"]),
-            mail_domains: only(&["example.org"]),
+            actions: allow_list(&["command", "mail"]),
+            programs: allow_list(&["/bin/true"]),
+            mail_domains: allow_list(&["example.org"]),
             ..NamespaceRules::default()
         };
         set_rules(cluster, "default", rules.clone()).await?;
@@ -44,23 +44,23 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
                     "mails to \"example.net\"",
                 ),
             ] {
-                refused(cluster, &[&["--namespace", namespace], task].concat(), reason).await?;
+                expect_enqueue_refused(cluster, &[&["--namespace", namespace], task].concat(), reason).await?;
             }
         }
         let old = ["enqueue", "--manual", "--name", "old", "--", "/bin/true"];
-        cluster.cli(&old).await?.done()?;
-        cluster.cli(&["run", "old", "--wait"]).await?.done()?;
+        cluster.cli(&old).await?.expect_success()?;
+        cluster.cli(&["run", "old", "--wait"]).await?.expect_success()?;
         let images = NamespaceRules {
-            images: only(&["ghcr.io/acme/"]),
+            images: allow_list(&["ghcr.io/acme/"]),
             ..NamespaceRules::default()
         };
         set_rules(cluster, "images", images).await?;
         for task in [&["--image", "evil.example/acme/backup"][..], &["--kubernetes", JOB]] {
-            refused(cluster, &[&["--namespace", "images"], task].concat(), "image \"").await?;
+            expect_enqueue_refused(cluster, &[&["--namespace", "images"], task].concat(), "image \"").await?;
         }
         // A newer rule also holds for tasks that were accepted before it.
         let rules = NamespaceRules {
-            actions: only(&["sample"]),
+            actions: allow_list(&["sample"]),
             ..rules
         };
         set_rules(cluster, "default", rules).await?;
@@ -74,17 +74,17 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
 }
 
 #[test]
-fn the_owner_of_a_worker_limits_what_it_does() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+fn worker_refuses_actions_outside_its_allow_list() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let limits = ["--labels", "owner=careful", "--allow-actions", "sample"];
         let mut worker = Worker::new(cluster, "careful", &limits);
         worker.start(cluster)?;
         let there = ["enqueue", "--require", "owner=careful", "--wait"];
-        eventually("the worker is connected", SOON, async || {
+        eventually("the worker is connected", EVENT_TIMEOUT, async || {
             cluster
                 .cli(&[&there[..], &["--sample", "ok"]].concat())
                 .await?
-                .done()
+                .expect_success()
                 .map(drop)
         })
         .await?;

@@ -1,6 +1,6 @@
 //! The value of a secret reaches the process that needs it, and nothing else: no file, log, answer, metric or notification.
 
-use crate::{LIMIT, SOON, audit};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_proto::v1;
@@ -20,14 +20,14 @@ const SCRIPT: &str = "printf %s \"$WORD\" | sha256sum; echo \"$WORD\"; printf %s
 fn a_secret_appears_nowhere_but_in_its_task() {
     scenario(
         Plan::nodes(3).with_arg("--snapshot-entries").with_arg("50"),
-        LIMIT,
+        SCENARIO_TIMEOUT,
         async |cluster| {
             let mut canary = String::from("canary-");
             for byte in Sha256::digest(std::process::id().to_le_bytes()) {
                 write!(canary, "{byte:02x}")?;
             }
             let forms = [canary.clone(), base64(&canary).await?];
-            set(cluster, &canary).await?;
+            set_secret(cluster, &canary).await?;
             let server = Server::start().await?;
 
             let hook = format!("failure={}/hook", server.url);
@@ -45,7 +45,7 @@ fn a_secret_appears_nowhere_but_in_its_task() {
             ];
             cluster.enqueue(&line).await?;
             cluster.cli(&["wait", "prints"]).await?;
-            let output = cluster.cli(&["logs", "prints"]).await?.done()?;
+            let output = cluster.cli(&["logs", "prints"]).await?.expect_success()?;
             let sum: String = Sha256::digest(&canary)
                 .iter()
                 .map(|byte| format!("{byte:02x}"))
@@ -61,7 +61,7 @@ fn a_secret_appears_nowhere_but_in_its_task() {
                 "Authorization=canary",
                 "--wait",
             ];
-            cluster.cli(&line).await?.done()?;
+            cluster.cli(&line).await?.expect_success()?;
             let line = [
                 "--name",
                 "lasts",
@@ -75,10 +75,10 @@ fn a_secret_appears_nowhere_but_in_its_task() {
             cluster.enqueue(&line).await?;
             eventually(
                 "the notification has arrived, and a process has the secret",
-                SOON,
+                EVENT_TIMEOUT,
                 async || {
                     ensure!(server.requests().iter().any(|request| request.contains("/hook")));
-                    ensure!(cluster.cli(&["logs", "lasts"]).await?.done()? == "begun\n");
+                    ensure!(cluster.cli(&["logs", "lasts"]).await?.expect_success()? == "begun\n");
                     Ok(())
                 },
             )
@@ -92,17 +92,17 @@ fn a_secret_appears_nowhere_but_in_its_task() {
                 cluster.enqueue(&["--manual", "--sample", "ok"]).await?;
             }
 
-            in_no_command_line(&forms)?;
-            for answer in answers(cluster).await? {
+            check_absent_from_command_lines(&forms)?;
+            for answer in collect_api_outputs(cluster).await? {
                 ensure!(forms.iter().all(|form| !answer.contains(form)), "{answer}");
             }
-            in_no_file(cluster, &forms).await
+            check_absent_from_files(cluster, &forms).await
         },
     );
 }
 
 /// Sets the secret `canary`.
-async fn set(cluster: &Cluster, value: &str) -> Result<()> {
+async fn set_secret(cluster: &Cluster, value: &str) -> Result<()> {
     let request = v1::SetSecretRequest {
         request: Some(tasks::request_key()),
         name: "canary".to_owned(),
@@ -111,7 +111,7 @@ async fn set(cluster: &Cluster, value: &str) -> Result<()> {
     };
     let leader = &cluster.nodes[cluster.leader().await?];
     leader
-        .access()
+        .access_api()
         .set_secret(request)
         .await
         .context("setting the secret")
@@ -119,7 +119,7 @@ async fn set(cluster: &Cluster, value: &str) -> Result<()> {
 }
 
 /// Returns what the cluster says about tasks, secrets and itself.
-async fn answers(cluster: &Cluster) -> Result<Vec<String>> {
+async fn collect_api_outputs(cluster: &Cluster) -> Result<Vec<String>> {
     let mut answers = Vec::new();
     for verb in [
         &["list"][..],
@@ -139,7 +139,7 @@ async fn answers(cluster: &Cluster) -> Result<Vec<String>> {
             answers.push(ran.to_string());
         }
     }
-    let mut access = cluster.nodes[cluster.leader().await?].access();
+    let mut access = cluster.nodes[cluster.leader().await?].access_api();
     let secrets = access
         .list_secrets(v1::ListSecretsRequest::default())
         .await?
@@ -156,7 +156,7 @@ async fn answers(cluster: &Cluster) -> Result<Vec<String>> {
 }
 
 /// Searches the command lines of all processes, which every user of the machine can read.
-fn in_no_command_line(forms: &[String]) -> Result<()> {
+fn check_absent_from_command_lines(forms: &[String]) -> Result<()> {
     for entry in std::fs::read_dir("/proc")? {
         // The process may have ended.
         let line = std::fs::read(entry?.path().join("cmdline")).unwrap_or_default();
@@ -167,7 +167,7 @@ fn in_no_command_line(forms: &[String]) -> Result<()> {
 }
 
 /// Searches all files of all nodes: logs, tables, snapshots, journals, output.
-async fn in_no_file(cluster: &Cluster, forms: &[String]) -> Result<()> {
+async fn check_absent_from_files(cluster: &Cluster, forms: &[String]) -> Result<()> {
     let mut search = Command::new("grep");
     search.args([
         "--recursive",

@@ -1,6 +1,6 @@
 //! The address of a webhook is a secret: only callers who may change the task see it.
 
-use crate::{LIMIT, token};
+use crate::{SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -12,7 +12,7 @@ const SECRET: &str = "T0-canary";
 
 #[test]
 fn viewers_do_not_learn_the_addresses_of_webhooks() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let address = format!("http://127.0.0.1:9/{SECRET}");
         let hook = format!("failure={address}");
         let line = ["--name", "told", "--notify", &hook, "--heartbeat-url", &address];
@@ -25,7 +25,7 @@ fn viewers_do_not_learn_the_addresses_of_webhooks() {
             token(cluster, "submitter", |_| {}).await?,
         );
         for (token, is_owner) in [(&viewer, false), (&owner, true)] {
-            let (definitions, others) = answers(cluster, token).await?;
+            let (definitions, others) = collect_api_outputs(cluster, token).await?;
             for answer in definitions {
                 ensure!(answer.contains(SECRET) == is_owner, "owner: {is_owner}: {answer}");
             }
@@ -33,12 +33,12 @@ fn viewers_do_not_learn_the_addresses_of_webhooks() {
                 ensure!(!answer.contains(SECRET), "{answer}");
             }
         }
-        definitions_can_be_sent_back(cluster, &viewer, &owner).await
+        check_export_round_trip(cluster, &viewer, &owner).await
     });
 }
 
 /// Returns the answers that contain the definition of the task, and others about it.
-async fn answers(cluster: &Cluster, token: &Token) -> Result<(Vec<String>, Vec<String>)> {
+async fn collect_api_outputs(cluster: &Cluster, token: &Token) -> Result<(Vec<String>, Vec<String>)> {
     let node = &cluster.nodes[0];
     let read = async |path: &str| {
         let answer = http::call(&node.client, Some(token), token.cluster, ("GET", path), &[], "").await?;
@@ -77,11 +77,11 @@ async fn answers(cluster: &Cluster, token: &Token) -> Result<(Vec<String>, Vec<S
 }
 
 /// The owner's export changes nothing. A viewer's export has no addresses, and must not replace them.
-async fn definitions_can_be_sent_back(cluster: &Cluster, viewer: &Token, owner: &Token) -> Result<()> {
+async fn check_export_round_trip(cluster: &Cluster, viewer: &Token, owner: &Token) -> Result<()> {
     let file = cluster.file("told.yaml");
     let path = file.to_str().context("a path that is text")?;
     for (reader, is_accepted) in [(owner, true), (viewer, false)] {
-        let document = cluster.cli_as(reader, &["export", "told"]).await?.done()?;
+        let document = cluster.cli_as(reader, &["export", "told"]).await?.expect_success()?;
         std::fs::write(&file, &document)?;
         let sent = cluster.cli_as(owner, &["enqueue", "-f", path]).await?;
         ensure!((sent.code == 0) == is_accepted, "{document}\n{sent}");

@@ -1,6 +1,6 @@
 //! Child processes cannot outlive their run, even if they leave their process group, session and parent.
 
-use crate::escapees::{TRIES, Witness, ended};
+use crate::escapees::{ESCAPEES_PER_RUN, ProcessMonitor, wait_for_exits};
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, scenario};
@@ -8,14 +8,14 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Runs per way of ending. With [`TRIES`] processes each and four ways, this makes 200 tries.
+/// Runs per way of ending. With [`ESCAPEES_PER_RUN`] processes each and four ways, this makes 200 tries.
 const RUNS: usize = 10;
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between SIGTERM and SIGKILL by the worker.
 const GRACE: Duration = Duration::from_secs(5);
 /// Time from the last acknowledged heartbeat, which may be two seconds old, to the kill. The worker's own lease is 10 s.
-const KILLED_WITHOUT_CONTACT: Duration = Duration::from_secs(8);
+const KILL_DELAY_WITHOUT_CONTACT: Duration = Duration::from_secs(8);
 /// Lease, as counted by the leader: before it expires, nothing starts on other workers.
 const LEASE: Duration = Duration::from_secs(10);
 /// Extra time for a busy machine.
@@ -23,33 +23,38 @@ const SLACK: Duration = Duration::from_secs(4);
 
 #[test]
 fn no_process_escapes_the_supervisor() {
-    four_ways("subreaper");
+    run_containment_scenario("subreaper");
 }
 
 #[test]
 fn no_process_escapes_a_cgroup_of_version_2() {
-    four_ways("cgroup2");
+    run_containment_scenario("cgroup2");
 }
 
 #[test]
 fn no_process_escapes_a_cgroup_of_version_1() {
-    four_ways("cgroup1");
+    run_containment_scenario("cgroup1");
 }
 
-fn four_ways(containment: &'static str) {
+fn run_containment_scenario(containment: &'static str) {
     let plan = Plan::nodes(1)
         .with_arg("--slots")
         .with_arg("64")
         .with_arg("--containment")
         .with_arg(containment);
-    if let Err(reason) = can_hold(containment) {
+    if let Err(reason) = check_containment_available(containment) {
         // Not an error even with CI=true: no single machine supports all of them.
         eprintln!("NOT RUN: {containment}: {reason:#}");
         return;
     }
     scenario(plan, Duration::from_secs(240), async |cluster| {
         let mut tries = 0;
-        for way in [Way::TimeLimit, Way::Cancel, Way::WorkerKilled, Way::WorkerStopped] {
+        for way in [
+            EndCause::TimeLimit,
+            EndCause::Cancel,
+            EndCause::WorkerKilled,
+            EndCause::WorkerStopped,
+        ] {
             let (count, after) = end_all(cluster, way).await.with_context(|| format!("{way:?}"))?;
             tries += count;
             println!(
@@ -57,13 +62,13 @@ fn four_ways(containment: &'static str) {
                 after.as_secs_f64()
             );
         }
-        ensure!(tries == 4 * RUNS * TRIES);
-        chain(cluster).await
+        ensure!(tries == 4 * RUNS * ESCAPEES_PER_RUN);
+        check_fork_chain_is_killed(cluster).await
     });
 }
 
 /// Checks that this process can create a child cgroup with the features that a worker needs.
-fn can_hold(containment: &str) -> Result<()> {
+fn check_containment_available(containment: &str) -> Result<()> {
     let (kind, option, controller, file) = match containment {
         "cgroup2" => ("cgroup2", "", "", "cgroup.kill"),
         "cgroup1" => ("cgroup", "freezer", "freezer", "freezer.state"),
@@ -93,7 +98,7 @@ fn can_hold(containment: &str) -> Result<()> {
 
 /// Way in which a run ends.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Way {
+enum EndCause {
     TimeLimit,
     Cancel,
     WorkerKilled,
@@ -101,14 +106,14 @@ enum Way {
 }
 
 /// Starts runs whose processes try to escape, and ends them. Returns the number of processes and the time until all were gone.
-async fn end_all(cluster: &mut Cluster, way: Way) -> Result<(usize, Duration)> {
+async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duration)> {
     let mut witnesses = Vec::new();
     let mut ids = Vec::new();
     for number in 0..RUNS {
-        let witness = Witness::at(cluster.file(&format!("{way:?}-{number}")))?;
+        let witness = ProcessMonitor::new(cluster.file(&format!("{way:?}-{number}")))?;
         let argv = witness.argv();
         let mut line = vec!["--delivery", "at-least-once", "--lease", "10s"];
-        if way == Way::TimeLimit {
+        if way == EndCause::TimeLimit {
             line.extend(["--time-limit", "3s"]);
         }
         line.push("--");
@@ -118,61 +123,61 @@ async fn end_all(cluster: &mut Cluster, way: Way) -> Result<(usize, Duration)> {
     }
     let mut processes = Vec::new();
     for witness in &mut witnesses {
-        processes.extend(witness.all_there(SOON).await?);
+        processes.extend(witness.wait_until_all_started(EVENT_TIMEOUT).await?);
     }
     let since = Instant::now();
     let within = match way {
-        Way::TimeLimit => Duration::from_secs(3) + GRACE,
-        Way::Cancel => {
+        EndCause::TimeLimit => Duration::from_secs(3) + GRACE,
+        EndCause::Cancel => {
             let runs: Vec<String> = ids.iter().map(|id| format!("{id}:1")).collect();
             let line: Vec<&str> = std::iter::once("cancel")
                 .chain(runs.iter().map(String::as_str))
                 .collect();
-            cluster.cli(&line).await?.done()?;
+            cluster.cli(&line).await?.expect_success()?;
             GRACE
         }
-        Way::WorkerKilled => {
+        EndCause::WorkerKilled => {
             cluster.kill9(0).await?;
-            KILLED_WITHOUT_CONTACT
+            KILL_DELAY_WITHOUT_CONTACT
         }
-        Way::WorkerStopped => {
+        EndCause::WorkerStopped => {
             cluster.sigstop(0)?;
-            KILLED_WITHOUT_CONTACT
+            KILL_DELAY_WITHOUT_CONTACT
         }
     };
     let mut last = since;
     for witness in &mut witnesses {
-        last = last.max(witness.all_gone(within + SLACK).await?);
+        last = last.max(witness.wait_until_all_exited(within + SLACK).await?);
     }
     let after = last - since;
     ensure!(after <= within + SLACK, "gone only after {after:?}");
-    if matches!(way, Way::WorkerKilled | Way::WorkerStopped) {
+    if matches!(way, EndCause::WorkerKilled | EndCause::WorkerStopped) {
         ensure!(after < LEASE, "gone only after {after:?}: the lease was over");
     }
-    ended(&processes).await?;
+    wait_for_exits(&processes).await?;
     match way {
-        Way::WorkerKilled => {
+        EndCause::WorkerKilled => {
             cluster.start(0)?;
             cluster.wait_until_ready().await?;
         }
-        Way::WorkerStopped => cluster.nodes[0].signal(Signal::CONT)?,
-        Way::TimeLimit | Way::Cancel => {}
+        EndCause::WorkerStopped => cluster.nodes[0].signal(Signal::CONT)?,
+        EndCause::TimeLimit | EndCause::Cancel => {}
     }
     for id in ids {
-        settle(cluster, id, way).await?;
+        check_result_and_clean_up(cluster, id, way).await?;
     }
     Ok((processes.len(), after))
 }
 
 /// Checks the result of the run. A run whose worker was lost starts again, so it is dequeued.
-async fn settle(cluster: &Cluster, id: u64, way: Way) -> Result<()> {
+async fn check_result_and_clean_up(cluster: &Cluster, id: u64, way: EndCause) -> Result<()> {
     let id = id.to_string();
     match way {
-        Way::TimeLimit | Way::Cancel => {
+        EndCause::TimeLimit | EndCause::Cancel => {
             cluster.cli(&["wait", &id]).await?;
         }
-        Way::WorkerKilled | Way::WorkerStopped => {
-            cluster.cli(&["dequeue", "--kill", &id]).await?.done()?;
+        EndCause::WorkerKilled | EndCause::WorkerStopped => {
+            cluster.cli(&["dequeue", "--kill", &id]).await?.expect_success()?;
         }
     }
     let runs = cluster.json(&["runs", &id]).await?;
@@ -180,25 +185,27 @@ async fn settle(cluster: &Cluster, id: u64, way: Way) -> Result<()> {
     let state = run["state"].as_str().unwrap_or_default();
     let reason = run["reason"].as_str().unwrap_or_default();
     match way {
-        Way::TimeLimit => ensure!(state == "FAILED" && reason.contains("time limit"), "{run}"),
-        Way::Cancel => ensure!(state == "TERMINATED", "{run}"),
-        Way::WorkerKilled | Way::WorkerStopped => {}
+        EndCause::TimeLimit => ensure!(state == "FAILED" && reason.contains("time limit"), "{run}"),
+        EndCause::Cancel => ensure!(state == "TERMINATED", "{run}"),
+        EndCause::WorkerKilled | EndCause::WorkerStopped => {}
     }
     Ok(())
 }
 
 /// A chain of processes that fork and exit, faster than they can be listed.
-async fn chain(cluster: &Cluster) -> Result<()> {
-    let mut witness = Witness::at(cluster.file("chain"))?;
-    let argv = witness.chain();
+async fn check_fork_chain_is_killed(cluster: &Cluster) -> Result<()> {
+    let mut witness = ProcessMonitor::new(cluster.file("chain"))?;
+    let argv = witness.fork_chain_argv();
     let line: Vec<&str> = ["--time-limit", "1s", "--"]
         .into_iter()
         .chain(argv.iter().map(String::as_str))
         .collect();
     let id = cluster.enqueue(&line).await?;
-    witness.one_there(SOON).await?;
+    witness.wait_for_first_pid(EVENT_TIMEOUT).await?;
     let since = Instant::now();
-    let gone = witness.all_gone(Duration::from_secs(1) + GRACE + SLACK).await?;
+    let gone = witness
+        .wait_until_all_exited(Duration::from_secs(1) + GRACE + SLACK)
+        .await?;
     println!("a chain of forks: gone after {:.1} s", (gone - since).as_secs_f64());
     cluster.cli(&["wait", &id.to_string()]).await?;
     Ok(())

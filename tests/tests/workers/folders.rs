@@ -1,6 +1,6 @@
 //! Workers with copied, shared, restored or damaged data folders report the problem and do not affect other workers' runs.
 
-use crate::lifecycle::{await_worker, is_connected, started, voters};
+use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::{Cluster, Recorder, Worker, eventually, scenario};
@@ -10,41 +10,41 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Timeout for expected events: workers wait ten seconds for a lock, and as long for a lease.
-const SOON: Duration = Duration::from_secs(40);
-const LIMIT: Duration = Duration::from_secs(180);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(40);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A run that ends when the test says so.
-struct Long {
+struct LongRun {
     run: String,
     go: std::path::PathBuf,
 }
 
-impl Long {
+impl LongRun {
     async fn start(cluster: &Cluster, recorder: &Recorder, label: &str) -> Result<Self> {
         let go = cluster.file("go");
         let more = format!("until [ -e '{}' ]; do sleep 0.1; done", go.display());
-        let argv = recorder.argv_then("long", &more);
+        let argv = recorder.argv_with_script("long", &more);
         let line: Vec<&str> = ["--require", label, "--"]
             .into_iter()
             .chain(argv.iter().map(String::as_str))
             .collect();
         let run = format!("{}:1", cluster.enqueue(&line).await?);
-        recorder.hear("long", 1, SOON).await?;
+        recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         Ok(Self { run, go })
     }
 
     /// Checks that the run is still on its worker, then lets it finish.
-    async fn ends(self, cluster: &Cluster, recorder: &Recorder, on: &str) -> Result<()> {
+    async fn check_and_finish(self, cluster: &Cluster, recorder: &Recorder, on: &str) -> Result<()> {
         let run = cluster.json(&["get", &self.run]).await?;
         ensure!(
             run["state"] == "RUNNING" && run["worker"] == on && run["attempts"] == 1,
             "{run}"
         );
         std::fs::write(&self.go, "")?;
-        cluster.cli(&["wait", &self.run]).await?.done()?;
+        cluster.cli(&["wait", &self.run]).await?.expect_success()?;
         let run = cluster.json(&["get", &self.run]).await?;
         ensure!(run["state"] == "FINISHED" && run["stale_reports"] == 0, "{run}");
-        let starts = recorder.by_note().remove("long").unwrap_or_default();
+        let starts = recorder.starts_by_note().remove("long").unwrap_or_default();
         ensure!(starts.len() == 1, "{starts:?}");
         Ok(())
     }
@@ -57,10 +57,10 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Starts a worker that must exit with an error that contains all `parts`.
-async fn refuses(cluster: &mut Cluster, worker: &mut Worker, parts: &[&str]) -> Result<()> {
+async fn expect_start_failure(cluster: &mut Cluster, worker: &mut Worker, parts: &[&str]) -> Result<()> {
     let seen = worker.log().len();
     worker.start(cluster)?;
-    let status = worker.ended(cluster, SOON).await?;
+    let status = worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
     let log = worker.log();
     let said = log.get(seen..).unwrap_or(&log);
     ensure!(
@@ -75,10 +75,10 @@ async fn refuses(cluster: &mut Cluster, worker: &mut Worker, parts: &[&str]) -> 
 
 #[test]
 fn copied_worker_folder_needs_its_own_name() {
-    scenario(voters(), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
-        let a1 = started(cluster, "a1", &["--labels", "which=original"]).await?;
-        let long = Long::start(cluster, &recorder, "which=original").await?;
+    scenario(plan_without_slots(), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let a1 = start_worker(cluster, "a1", &["--labels", "which=original"]).await?;
+        let long = LongRun::start(cluster, &recorder, "which=original").await?;
         let copied = cluster.file("copied");
         copy(&a1.data, &copied)?;
 
@@ -88,7 +88,7 @@ fn copied_worker_folder_needs_its_own_name() {
         // The original writes to the same log file.
         let seen = twin.log().len();
         twin.start(cluster)?;
-        eventually("the copy is refused", SOON, async || {
+        eventually("the copy is refused", EVENT_TIMEOUT, async || {
             let log = twin.log();
             let said = log.get(seen..).unwrap_or(&log);
             ensure!(said.contains("was copied or restored"), "{said}");
@@ -107,7 +107,7 @@ fn copied_worker_folder_needs_its_own_name() {
             "the copied journal is not set aside"
         );
         twin.signal(Signal::TERM)?;
-        twin.ended(cluster, SOON).await?;
+        twin.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
 
         // With its own name, it is a new worker and does not claim the original's runs.
         let mut a2 = Worker::new(cluster, "a2", &["--labels", "which=copy"]);
@@ -117,20 +117,20 @@ fn copied_worker_folder_needs_its_own_name() {
         cluster
             .cli(&["enqueue", "--require", "which=copy", "--sample", "ok", "--wait"])
             .await?
-            .done()?;
-        long.ends(cluster, &recorder, "a1").await
+            .expect_success()?;
+        long.check_and_finish(cluster, &recorder, "a1").await
     });
 }
 
 #[test]
 fn workers_cannot_share_a_folder_or_journal() {
-    scenario(voters(), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
-        let a1 = started(cluster, "a1", &["--labels", "which=first"]).await?;
-        let long = Long::start(cluster, &recorder, "which=first").await?;
+    scenario(plan_without_slots(), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let a1 = start_worker(cluster, "a1", &["--labels", "which=first"]).await?;
+        let long = LongRun::start(cluster, &recorder, "which=first").await?;
         let mut second = Worker::new(cluster, "a2", &[]);
         second.data.clone_from(&a1.data);
-        refuses(
+        expect_start_failure(
             cluster,
             &mut second,
             &["is in use by another worker", "a folder of its own"],
@@ -141,26 +141,29 @@ fn workers_cannot_share_a_folder_or_journal() {
         std::fs::create_dir(&third.data)?;
         std::os::unix::fs::symlink(a1.data.join("worker"), third.data.join("worker"))?;
         let parts = ["is in use by another process", "two workers cannot share a folder"];
-        refuses(cluster, &mut third, &["worker: is a symbolic link"]).await?;
+        expect_start_failure(cluster, &mut third, &["worker: is a symbolic link"]).await?;
         let mut fourth = Worker::new(cluster, "a4", &[]);
         std::fs::create_dir_all(fourth.data.join("worker"))?;
         for file in ["journal", "journal.lock"] {
             let of = |worker: &Worker| worker.data.join("worker").join(file);
             std::fs::hard_link(of(&a1), of(&fourth))?;
         }
-        refuses(cluster, &mut fourth, &parts).await?;
-        long.ends(cluster, &recorder, "a1").await
+        expect_start_failure(cluster, &mut fourth, &parts).await?;
+        long.check_and_finish(cluster, &recorder, "a1").await
     });
 }
 
 #[test]
 fn restored_journal_makes_a_new_worker() {
-    scenario(voters(), LIMIT, async |cluster| {
-        let mut a1 = started(cluster, "a1", &[]).await?;
+    scenario(plan_without_slots(), SCENARIO_TIMEOUT, async |cluster| {
+        let mut a1 = start_worker(cluster, "a1", &[]).await?;
         let journal = a1.data.join("worker/journal");
         let old = std::fs::read(&journal)?;
         for _ in 0..3 {
-            cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+            cluster
+                .cli(&["enqueue", "--sample", "ok", "--wait"])
+                .await?
+                .expect_success()?;
         }
         a1.kill9(cluster).await?;
         // Write in place, as on a restored disk: the worker itself would detect a new file.
@@ -169,7 +172,7 @@ fn restored_journal_makes_a_new_worker() {
         file.set_len(old.len().try_into()?)?;
         drop(file);
         a1.start(cluster)?;
-        eventually("the journal is refused", SOON, async || {
+        eventually("the journal is refused", EVENT_TIMEOUT, async || {
             let leader = &cluster.nodes[cluster.leader().await?];
             ensure!(leader.metric("sched_journals_refused_total").await? == 1.0);
             ensure!(leader.log()?.contains("worker journal refused"));
@@ -178,7 +181,10 @@ fn restored_journal_makes_a_new_worker() {
         })
         .await?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
-        cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+        cluster
+            .cli(&["enqueue", "--sample", "ok", "--wait"])
+            .await?
+            .expect_success()?;
         ensure!(a1.data.join("worker/journal.refused").exists(), "it is not set aside");
         Ok(())
     });
@@ -186,9 +192,12 @@ fn restored_journal_makes_a_new_worker() {
 
 #[test]
 fn worker_with_damaged_journal_exits_with_advice() {
-    scenario(voters(), LIMIT, async |cluster| {
-        let mut a1 = started(cluster, "a1", &[]).await?;
-        cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+    scenario(plan_without_slots(), SCENARIO_TIMEOUT, async |cluster| {
+        let mut a1 = start_worker(cluster, "a1", &[]).await?;
+        cluster
+            .cli(&["enqueue", "--sample", "ok", "--wait"])
+            .await?
+            .expect_success()?;
         a1.kill9(cluster).await?;
         let journal = a1.data.join("worker/journal");
         let byte = std::fs::read(&journal)?
@@ -199,7 +208,7 @@ fn worker_with_damaged_journal_exits_with_advice() {
         file.write_all_at(&[byte ^ 1], 40)?;
         let path = journal.display().to_string();
         let parts = [&path, "is damaged at byte", "move the file away", "schedcli resolve"];
-        refuses(cluster, &mut a1, &parts).await?;
+        expect_start_failure(cluster, &mut a1, &parts).await?;
         // Follow the advice.
         std::fs::rename(&journal, cluster.file("journal.damaged"))?;
         a1.start(cluster)?;
@@ -207,7 +216,7 @@ fn worker_with_damaged_journal_exits_with_advice() {
         cluster
             .cli(&["enqueue", "--sample", "ok", "--wait"])
             .await?
-            .done()
+            .expect_success()
             .map(drop)
     });
 }

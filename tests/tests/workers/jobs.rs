@@ -9,9 +9,9 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest time until a run continues on another worker.
-const ELSEWHERE: Duration = Duration::from_secs(45);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 
 fn one_node() -> Plan {
     Plan::nodes(1).with_arg("--slots").with_arg("0")
@@ -20,15 +20,15 @@ fn one_node() -> Plan {
 /// Starts a worker that runs Jobs.
 async fn worker(cluster: &mut Cluster, kubernetes: &Kubernetes, name: &str) -> Result<Worker> {
     let mut worker = Worker::new(cluster, name, &["--kubernetes", "shop", "--drain-ms", "0"]);
-    kubernetes.equip(&mut worker)?;
+    kubernetes.set_kubeconfig(&mut worker)?;
     worker.start(cluster)?;
     await_worker(cluster, name, "is there", is_connected).await?;
     Ok(worker)
 }
 
 /// Waits until the first run of a task satisfies a condition.
-async fn run(cluster: &Cluster, task: u64, what: &str, fits: impl Fn(&Value) -> bool) -> Result<Value> {
-    eventually(&format!("run {task}:1 {what}"), ELSEWHERE, async || {
+async fn await_run(cluster: &Cluster, task: u64, what: &str, fits: impl Fn(&Value) -> bool) -> Result<Value> {
+    eventually(&format!("run {task}:1 {what}"), FAILOVER_TIMEOUT, async || {
         let runs = cluster.json(&["runs", &task.to_string()]).await?;
         ensure!(fits(&runs[0]), "{runs}");
         Ok(runs[0].clone())
@@ -50,8 +50,8 @@ fn a_job_that_its_node_evicts_is_tried_again() {
         let _worker = worker(cluster, &kubernetes, "a1").await?;
 
         let task = cluster.enqueue(&["--kubernetes", &template(&["exit", "0"])]).await?;
-        cluster.cli(&["wait", &task.to_string()]).await?.done()?;
-        let log = cluster.cli(&["logs", &task.to_string()]).await?.done()?;
+        cluster.cli(&["wait", &task.to_string()]).await?.expect_success()?;
+        let log = cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
         ensure!(log == format!("runs {task}:1\ndone\n"), "{log:?}");
 
         // A node evicts the pod. The next try is a new Job.
@@ -64,18 +64,18 @@ fn a_job_that_its_node_evicts_is_tried_again() {
             &template(&["hold"]),
         ];
         let task = cluster.enqueue(&tries).await?;
-        let first = kubernetes.running().await?;
+        let first = kubernetes.wait_for_running_pod().await?;
         kubernetes.evict(&first)?;
-        let second = kubernetes.running().await?;
-        kubernetes.end(&second, 0)?;
-        let done = run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
+        let second = kubernetes.wait_for_running_pod().await?;
+        kubernetes.end_pod(&second, 0)?;
+        let done = await_run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
         ensure!(done["attempts"] == 2, "{done}");
         Ok(())
     });
 }
 
 #[test]
-fn another_worker_follows_the_same_job() {
+fn job_of_a_killed_worker_is_adopted_by_another_worker() {
     scenario(one_node(), Duration::from_secs(180), async |cluster| {
         let kubernetes = Kubernetes::start().await?;
         let mut lost = worker(cluster, &kubernetes, "a1").await?;
@@ -89,7 +89,7 @@ fn another_worker_follows_the_same_job() {
                     .await?,
             );
         }
-        let pods = eventually("all pods run", SOON, async || {
+        let pods = eventually("all pods run", EVENT_TIMEOUT, async || {
             let pods = kubernetes.pods();
             ensure!(pods.len() == tasks.len(), "{} pods", pods.len());
             Ok(pods)
@@ -98,13 +98,13 @@ fn another_worker_follows_the_same_job() {
         lost.kill9(cluster).await?;
         let _other = worker(cluster, &kubernetes, "a2").await?;
         for task in &tasks {
-            run(cluster, *task, "is on the other worker", |run| run["worker"] == "a2").await?;
+            await_run(cluster, *task, "is on the other worker", |run| run["worker"] == "a2").await?;
         }
         for pod in &pods {
-            kubernetes.end(pod["metadata"]["name"].as_str().context("a name")?, 0)?;
+            kubernetes.end_pod(pod["metadata"]["name"].as_str().context("a name")?, 0)?;
         }
         for task in &tasks {
-            run(cluster, *task, "is done", |run| run["state"] == "FINISHED").await?;
+            await_run(cluster, *task, "is done", |run| run["state"] == "FINISHED").await?;
         }
         ensure!(kubernetes.pods().len() == tasks.len(), "nothing ran twice");
         Ok(())
@@ -112,9 +112,9 @@ fn another_worker_follows_the_same_job() {
 }
 
 /// Waits until this attempt of the first run of a task has started.
-async fn attempt(cluster: &Cluster, task: u64, number: u32) -> Result<Value> {
+async fn await_attempt(cluster: &Cluster, task: u64, number: u32) -> Result<Value> {
     let fits = |run: &Value| run["state"] == "RUNNING" && run["attempts"] == number;
-    run(cluster, task, &format!("has attempt {number}"), fits).await
+    await_run(cluster, task, &format!("has attempt {number}"), fits).await
 }
 
 #[test]
@@ -123,25 +123,25 @@ fn an_at_most_once_job_outlives_workers_that_are_killed_stopped_and_frozen() {
         let kubernetes = Kubernetes::start().await?;
         let mut a1 = worker(cluster, &kubernetes, "a1").await?;
         let task = cluster.enqueue(&["--kubernetes", &template(&["hold"])]).await?;
-        let pod = kubernetes.running().await?;
+        let pod = kubernetes.wait_for_running_pod().await?;
         a1.kill9(cluster).await?;
         a1.start(cluster)?;
-        attempt(cluster, task, 2).await?;
+        await_attempt(cluster, task, 2).await?;
         a1.signal(Signal::TERM)?;
-        a1.ended(cluster, SOON).await?;
+        a1.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
         let a2 = worker(cluster, &kubernetes, "a2").await?;
-        attempt(cluster, task, 3).await?;
+        await_attempt(cluster, task, 3).await?;
         a2.signal(Signal::STOP)?;
         a1.start(cluster)?;
-        attempt(cluster, task, 4).await?;
+        await_attempt(cluster, task, 4).await?;
         // It is told that its attempt is over, and must not take that for a cancel.
         a2.signal(Signal::CONT)?;
         await_worker(cluster, "a2", "is back", is_connected).await?;
-        kubernetes.end(&pod, 0)?;
-        let done = run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
+        kubernetes.end_pod(&pod, 0)?;
+        let done = await_run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
         ensure!(done["losses"] == 0 && done["stale_reports"] == 0, "{done}");
         ensure!(kubernetes.pods().len() == 1 && kubernetes.jobs().len() == 1, "{done}");
-        let log = cluster.cli(&["logs", &task.to_string()]).await?.done()?;
+        let log = cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
         ensure!(log == format!("runs {task}:1\ndone\n"), "{log:?}");
         Ok(())
     });
@@ -153,20 +153,20 @@ fn an_at_most_once_job_that_is_gone_is_lost_and_not_created_again() {
         let kubernetes = Kubernetes::start().await?;
         let mut worker = worker(cluster, &kubernetes, "a1").await?;
         let task = cluster.enqueue(&["--kubernetes", &template(&["hold"])]).await?;
-        let pod = kubernetes.running().await?;
+        let pod = kubernetes.wait_for_running_pod().await?;
         worker.kill9(cluster).await?;
-        kubernetes.end(&pod, 0)?;
-        kubernetes.forget_jobs();
+        kubernetes.end_pod(&pod, 0)?;
+        kubernetes.delete_all_jobs();
         worker.start(cluster)?;
-        run(cluster, task, "is lost", |run| run["state"] == "LOST").await?;
+        await_run(cluster, task, "is lost", |run| run["state"] == "LOST").await?;
         ensure!(kubernetes.pods().len() == 1, "{:?}", kubernetes.pods());
         // An operator's retry is another try, with a Job of its own.
         cluster
             .cli(&["resolve", &format!("{task}:1"), "--as", "retry"])
             .await?
-            .done()?;
-        kubernetes.end(&kubernetes.running().await?, 0)?;
-        run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
+            .expect_success()?;
+        kubernetes.end_pod(&kubernetes.wait_for_running_pod().await?, 0)?;
+        await_run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
         Ok(())
     });
 }

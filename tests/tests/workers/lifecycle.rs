@@ -1,6 +1,6 @@
 //! Workers follow the leader, leave and return, and can be drained.
 
-use crate::escapees::{Escapee, Witness, ended};
+use crate::escapees::{Escapee, ProcessMonitor, wait_for_exits};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use sched_tests::{Cluster, Plan, Recorder, Worker, eventually, procfs, scenario};
@@ -8,14 +8,14 @@ use serde_json::Value;
 use std::time::{Duration, Instant};
 
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lease, as counted by the leader.
 const LEASE: Duration = Duration::from_secs(10);
 /// Longest time until a run restarts after its worker died.
-const RESTARTED: Duration = Duration::from_secs(15);
+const RUN_RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Plans nodes without slots, so that all runs go to workers.
-pub(super) fn voters() -> Plan {
+pub(super) fn plan_without_slots() -> Plan {
     Plan::nodes(3).with_arg("--slots").with_arg("0")
 }
 
@@ -31,7 +31,7 @@ pub(super) async fn await_worker(
     what: &str,
     fits: impl Fn(&Value) -> bool,
 ) -> Result<Value> {
-    eventually(&format!("{name} {what}"), SOON, async || {
+    eventually(&format!("{name} {what}"), EVENT_TIMEOUT, async || {
         let list = workers(cluster).await?;
         let found = list.iter().find(|worker| worker["name"] == name);
         let found = found.with_context(|| format!("no {name} among {list:?}"))?;
@@ -45,7 +45,7 @@ pub(super) fn is_connected(worker: &Value) -> bool {
     worker["state"] == "CONNECTED"
 }
 
-pub(super) async fn started(cluster: &mut Cluster, name: &str, arguments: &[&str]) -> Result<Worker> {
+pub(super) async fn start_worker(cluster: &mut Cluster, name: &str, arguments: &[&str]) -> Result<Worker> {
     let mut worker = Worker::new(cluster, name, arguments);
     worker.start(cluster)?;
     await_worker(cluster, name, "is there", is_connected).await?;
@@ -59,38 +59,38 @@ async fn enqueue(cluster: &Cluster, argv: &[String]) -> Result<u64> {
 }
 
 /// Starts a run whose processes try to outlive it. Returns the id of its task, the witness, and the processes.
-async fn escapees(cluster: &Cluster, flags: &[&str]) -> Result<(u64, Witness, Vec<Escapee>)> {
-    let mut witness = Witness::at(cluster.file("escapees"))?;
+async fn start_escaping_run(cluster: &Cluster, flags: &[&str]) -> Result<(u64, ProcessMonitor, Vec<Escapee>)> {
+    let mut witness = ProcessMonitor::new(cluster.file("escapees"))?;
     let argv = witness.argv();
     let argv = argv.iter().map(String::as_str);
     let line: Vec<&str> = flags.iter().copied().chain(["--"]).chain(argv).collect();
     let id = cluster.enqueue(&line).await?;
-    let processes = witness.all_there(SOON).await?;
+    let processes = witness.wait_until_all_started(EVENT_TIMEOUT).await?;
     Ok((id, witness, processes))
 }
 
 #[test]
-fn worker_follows_the_leader_and_finishes_runs_that_cannot_survive_it_on_sigterm() {
-    scenario(voters(), Duration::from_secs(180), async |cluster| {
-        let mut worker = started(cluster, "a1", &["--slots", "4", "--labels", "gpu=yes"]).await?;
+fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
+    scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
+        let mut worker = start_worker(cluster, "a1", &["--slots", "4", "--labels", "gpu=yes"]).await?;
         let seen = await_worker(cluster, "a1", "is described", is_connected).await?;
         ensure!(
             seen["slots"] == 4 && seen["labels"]["gpu"] == "yes" && seen["node"].is_null(),
             "{seen}"
         );
-        let recorder = Recorder::at(cluster.file("starts"))?;
-        let argv = recorder.argv_then("long", "exec sleep 8");
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let argv = recorder.argv_with_script("long", "exec sleep 8");
         let line: Vec<&str> = ["--require", "gpu=yes", "--"]
             .into_iter()
             .chain(argv.iter().map(String::as_str))
             .collect();
         let id = cluster.enqueue(&line).await?;
-        recorder.hear("long", 1, SOON).await?;
+        recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
         cluster.leader().await?;
         await_worker(cluster, "a1", "is with the next leader", is_connected).await?;
-        cluster.cli(&["wait", &id.to_string()]).await?.done()?;
+        cluster.cli(&["wait", &id.to_string()]).await?.expect_success()?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(
             runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1,
@@ -98,7 +98,7 @@ fn worker_follows_the_leader_and_finishes_runs_that_cannot_survive_it_on_sigterm
         );
         // On SIGTERM, the worker lets its runs finish and signs off.
         let last = cluster.enqueue(&["--sample", "ok,3000"]).await?;
-        eventually("the sample has started", SOON, async || {
+        eventually("the sample has started", EVENT_TIMEOUT, async || {
             let runs = cluster.json(&["runs", &last.to_string()]).await?;
             ensure!(
                 runs[0]["state"] == "RUNNING" || runs[0]["state"] == "FINISHED",
@@ -108,7 +108,7 @@ fn worker_follows_the_leader_and_finishes_runs_that_cannot_survive_it_on_sigterm
         })
         .await?;
         worker.signal(Signal::TERM)?;
-        let status = worker.ended(cluster, SOON).await?;
+        let status = worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
         ensure!(status.success(), "{status}:\n{}", worker.log());
         let runs = cluster.json(&["runs", &last.to_string()]).await?;
         ensure!(runs[0]["state"] == "FINISHED", "{runs}");
@@ -119,47 +119,47 @@ fn worker_follows_the_leader_and_finishes_runs_that_cannot_survive_it_on_sigterm
 
 #[test]
 fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
-    scenario(voters(), Duration::from_secs(180), async |cluster| {
-        let mut a1 = started(cluster, "a1", &[]).await?;
-        let recorder = Recorder::at(cluster.file("starts"))?;
-        let long = enqueue(cluster, &recorder.argv_then("long", "exec sleep 20")).await?;
-        recorder.hear("long", 1, SOON).await?;
+    scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
+        let mut a1 = start_worker(cluster, "a1", &[]).await?;
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let long = enqueue(cluster, &recorder.argv_with_script("long", "exec sleep 20")).await?;
+        recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         cluster
             .cli(&["workers", "drain", "a1", "--note", "new disk"])
             .await?
-            .done()?;
+            .expect_success()?;
         let waiting = cluster.enqueue(&["--", "true"]).await?;
-        says_drained(cluster, waiting).await?;
+        check_explained_as_drained(cluster, waiting).await?;
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
         cluster.leader().await?;
         let seen = await_worker(cluster, "a1", "is drained under the next leader", is_connected).await?;
         ensure!(seen["drained"] == true && seen["drain_note"] == "new disk", "{seen}");
         let other = cluster.enqueue(&["--", "true"]).await?;
-        says_drained(cluster, other).await?;
-        cluster.cli(&["wait", &long.to_string()]).await?.done()?;
+        check_explained_as_drained(cluster, other).await?;
+        cluster.cli(&["wait", &long.to_string()]).await?.expect_success()?;
         // The drain also holds for a new session.
         a1.signal(Signal::TERM)?;
-        a1.ended(cluster, SOON).await?;
+        a1.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
         await_worker(cluster, "a1", "is remembered", |worker| worker["state"] == "GONE").await?;
         a1.start(cluster)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
-        says_drained(cluster, other).await?;
-        cluster.cli(&["workers", "undrain", "a1"]).await?.done()?;
+        check_explained_as_drained(cluster, other).await?;
+        cluster.cli(&["workers", "undrain", "a1"]).await?.expect_success()?;
         for id in [waiting, other] {
-            cluster.cli(&["wait", &id.to_string()]).await?.done()?;
+            cluster.cli(&["wait", &id.to_string()]).await?.expect_success()?;
         }
         cluster
             .cli(&["workers", "drain", "nobody"])
             .await?
-            .failed(4, &["nobody"])
+            .expect_failure(4, &["nobody"])
     });
 }
 
 /// Checks that a run waits and that `explain` gives the reason.
-async fn says_drained(cluster: &Cluster, id: u64) -> Result<()> {
-    let text = eventually("the run is explained", SOON, async || {
-        let text = cluster.cli(&["explain", &format!("{id}:1")]).await?.done()?;
+async fn check_explained_as_drained(cluster: &Cluster, id: u64) -> Result<()> {
+    let text = eventually("the run is explained", EVENT_TIMEOUT, async || {
+        let text = cluster.cli(&["explain", &format!("{id}:1")]).await?.expect_success()?;
         ensure!(text.contains("drained (a1)"), "{text}");
         Ok(text)
     })
@@ -176,14 +176,17 @@ fn fork_server(worker: &Worker) -> Result<Pid> {
 }
 
 #[test]
-fn runs_survive_the_fork_server_and_a_restarted_worker_can_end_all_their_processes() {
-    scenario(voters(), Duration::from_secs(180), async |cluster| {
-        let mut worker = started(cluster, "a1", &["--slots", "16"]).await?;
-        let (id, mut witness, processes) = escapees(cluster, &[]).await?;
+fn runs_survive_fork_server_kill_and_stay_killable_after_worker_restart() {
+    scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
+        let mut worker = start_worker(cluster, "a1", &["--slots", "16"]).await?;
+        let (id, mut witness, processes) = start_escaping_run(cluster, &[]).await?;
         let server = fork_server(&worker)?;
         kill_process(server, Signal::KILL)?;
         // The next command gets a new fork server.
-        cluster.cli(&["enqueue", "--wait", "--", "true"]).await?.done()?;
+        cluster
+            .cli(&["enqueue", "--wait", "--", "true"])
+            .await?
+            .expect_success()?;
         let next = fork_server(&worker)?;
         ensure!(next != server, "it is the same: {server:?}");
         // Neither a stopped supervisor nor a stopped fork server holds up commands. Without idle supervisors, a command needs the server.
@@ -196,36 +199,49 @@ fn runs_survive_the_fork_server_and_a_restarted_worker_can_end_all_their_process
                 );
             }
             kill_process(next, Signal::STOP)?;
-            cluster.cli(&["enqueue", "--wait", "--", "true"]).await?.done()?;
+            cluster
+                .cli(&["enqueue", "--wait", "--", "true"])
+                .await?
+                .expect_success()?;
         }
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(runs[0]["state"] == "RUNNING" && runs[0]["attempts"] == 1, "{runs}");
         worker.kill9(cluster).await?;
         worker.start(cluster)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
-        ensure!(ended(&processes).await.is_err(), "they have ended with the worker");
-        cluster.cli(&["dequeue", "--kill", &id.to_string()]).await?.done()?;
-        witness.all_gone(SOON).await?;
-        ended(&processes).await
+        ensure!(
+            wait_for_exits(&processes).await.is_err(),
+            "they have ended with the worker"
+        );
+        cluster
+            .cli(&["dequeue", "--kill", &id.to_string()])
+            .await?
+            .expect_success()?;
+        witness.wait_until_all_exited(EVENT_TIMEOUT).await?;
+        wait_for_exits(&processes).await
     });
 }
 
 #[test]
 fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
-    scenario(voters(), Duration::from_secs(180), async |cluster| {
-        let a1 = started(cluster, "a1", &[]).await?;
-        let (id, mut witness, processes) = escapees(cluster, &["--tries", "2", "--lease", "10s"]).await?;
-        let _a2 = started(cluster, "a2", &[]).await?;
+    scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
+        let a1 = start_worker(cluster, "a1", &[]).await?;
+        let (id, mut witness, processes) = start_escaping_run(cluster, &["--tries", "2", "--lease", "10s"]).await?;
+        let _a2 = start_worker(cluster, "a2", &[]).await?;
         a1.signal(Signal::STOP)?;
         let stopped = Instant::now();
-        let gone = witness.all_gone(LEASE).await?;
-        ended(&processes).await?;
+        let gone = witness.wait_until_all_exited(LEASE).await?;
+        wait_for_exits(&processes).await?;
         // Ask the cluster for the second attempt, since it also opens the pipe.
-        let again = eventually("the run starts on the other worker", RESTARTED + SOON, async || {
-            let runs = cluster.json(&["runs", &id.to_string()]).await?;
-            ensure!(runs[0]["worker"] == "a2" && runs[0]["state"] == "RUNNING", "{runs}");
-            Ok(Instant::now())
-        })
+        let again = eventually(
+            "the run starts on the other worker",
+            RUN_RESTART_TIMEOUT + EVENT_TIMEOUT,
+            async || {
+                let runs = cluster.json(&["runs", &id.to_string()]).await?;
+                ensure!(runs[0]["worker"] == "a2" && runs[0]["state"] == "RUNNING", "{runs}");
+                Ok(Instant::now())
+            },
+        )
         .await?;
         let (dead, restarted) = (gone - stopped, again - stopped);
         println!(
@@ -241,7 +257,10 @@ fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
         await_worker(cluster, "a1", "is back", is_connected).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(runs[0]["worker"] == "a2" && runs[0]["state"] == "RUNNING", "{runs}");
-        cluster.cli(&["dequeue", "--kill", &id.to_string()]).await?.done()?;
+        cluster
+            .cli(&["dequeue", "--kill", &id.to_string()])
+            .await?
+            .expect_success()?;
         Ok(())
     });
 }

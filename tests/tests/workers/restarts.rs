@@ -1,7 +1,7 @@
 //! Commands outlive their daemon: one start, and the exit code and every line of output arrive. All tasks have default settings, unless a
 //! test is about a policy.
 
-use crate::lifecycle::{await_worker, is_connected, started, voters};
+use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use sched_tests::{Cluster, Plan, Recorder, eventually, procfs, scenario, tasks};
@@ -10,11 +10,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Timeout for expected events.
-const SOON: Duration = Duration::from_secs(60);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a test.
-const LIMIT: Duration = Duration::from_secs(240);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(240);
 /// Lines in each step of a [`Counter`]: more than the pipes between a command and a dead daemon hold.
-const LINES: usize = 30_000;
+const LINES_PER_STEP: usize = 30_000;
 
 /// A command that prints numbers in steps, each when the test allows it, and then fails with exit code 7.
 struct Counter {
@@ -29,22 +29,22 @@ struct Counter {
 impl Counter {
     /// Enqueues it, and waits until it runs.
     async fn start(cluster: &Cluster, name: &'static str, steps: usize, flags: &[&str]) -> Result<Self> {
-        let (recorder, gate) = (Recorder::at(cluster.file(name))?, cluster.file(&format!("{name}.go")));
+        let (recorder, gate) = (Recorder::new(cluster.file(name))?, cluster.file(&format!("{name}.go")));
         let script = format!(
             "for step in $(seq {steps}); do
                  until [ -e {gate}$step ]; do sleep 0.05; done
-                 seq $(((step - 1) * {LINES} + 1)) $((step * {LINES}))
+                 seq $(((step - 1) * {LINES_PER_STEP} + 1)) $((step * {LINES_PER_STEP}))
                  echo $SCHED_RUN 1 token due step >{pipe}
              done; exit 7",
             gate = gate.display(),
             pipe = recorder.path().display(),
         );
-        let argv = recorder.argv_then("start", &script);
+        let argv = recorder.argv_with_script("start", &script);
         let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
         let id = cluster
             .enqueue(&[flags, &["--name", name, "--"], &argv].concat())
             .await?;
-        recorder.hear("start", 1, SOON).await?;
+        recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
         Ok(Self {
             run: format!("{id}:1"),
             name,
@@ -59,12 +59,15 @@ impl Counter {
     async fn step(&mut self) -> Result<()> {
         self.done += 1;
         std::fs::write(format!("{}{}", self.gate.display(), self.done), "")?;
-        self.recorder.hear("step", self.done, SOON).await.map(drop)
+        self.recorder
+            .wait_for_starts("step", self.done, EVENT_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     /// Waits until the run is in a state, and returns it.
-    async fn reaches(&self, cluster: &Cluster, state: &str) -> Result<Value> {
-        eventually(&format!("{} is {state}", self.name), SOON, async || {
+    async fn wait_for_state(&self, cluster: &Cluster, state: &str) -> Result<Value> {
+        eventually(&format!("{} is {state}", self.name), EVENT_TIMEOUT, async || {
             let runs = cluster.json(&["runs", self.name]).await?;
             ensure!(runs[0]["state"] == state, "{runs}");
             Ok(runs[0].clone())
@@ -73,16 +76,18 @@ impl Counter {
     }
 
     /// Checks that it has started once, and that its result and its whole output have arrived.
-    async fn is_complete(&self, cluster: &Cluster) -> Result<()> {
-        let run = self.reaches(cluster, "FAILED").await?;
+    async fn check_result_and_output(&self, cluster: &Cluster) -> Result<()> {
+        let run = self.wait_for_state(cluster, "FAILED").await?;
         ensure!(run["exit_code"] == 7 && run["attempts"] == 1, "{run}");
         ensure!(
-            self.recorder.by_note()["start"].len() == 1,
+            self.recorder.starts_by_note()["start"].len() == 1,
             "{:?}",
             self.recorder.starts()
         );
-        let output = cluster.cli(&["logs", &self.run]).await?.done()?;
-        let expected: String = (1..=self.steps * LINES).map(|line| format!("{line}\n")).collect();
+        let output = cluster.cli(&["logs", &self.run]).await?.expect_success()?;
+        let expected: String = (1..=self.steps * LINES_PER_STEP)
+            .map(|line| format!("{line}\n"))
+            .collect();
         ensure!(output == expected, "{} of {} bytes", output.len(), expected.len());
         Ok(())
     }
@@ -90,7 +95,7 @@ impl Counter {
 
 async fn stop_node(cluster: &mut Cluster, index: usize, signal: Signal) -> Result<()> {
     cluster.nodes[index].signal(signal)?;
-    let status = cluster.ended(index, SOON).await?;
+    let status = cluster.wait_for_exit(index, EVENT_TIMEOUT).await?;
     ensure!(signal == Signal::KILL || status.success(), "{status}");
     Ok(())
 }
@@ -102,7 +107,7 @@ async fn start_node(cluster: &mut Cluster, index: usize) -> Result<()> {
 
 #[test]
 fn command_continues_through_rolling_restarts_and_kills_of_all_nodes() {
-    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let mut once = Counter::start(cluster, "once", 7, &[]).await?;
         // One try, so that its failure is final.
         let mut again = Counter::start(cluster, "again", 7, &["--delivery", "at-least-once"]).await?;
@@ -116,36 +121,36 @@ fn command_continues_through_rolling_restarts_and_kills_of_all_nodes() {
         }
         for counter in [&mut once, &mut again] {
             counter.step().await?;
-            counter.is_complete(cluster).await?;
+            counter.check_result_and_output(cluster).await?;
         }
         Ok(())
     });
 }
 
 #[test]
-fn command_that_ends_while_its_worker_is_away_is_reported_with_its_own_time() {
+fn command_ending_while_worker_is_down_reports_its_actual_end_time() {
     scenario(
         Plan::nodes(1).with_arg("--slots").with_arg("0"),
-        LIMIT,
+        SCENARIO_TIMEOUT,
         async |cluster| {
-            let mut worker = started(cluster, "a1", &[]).await?;
+            let mut worker = start_worker(cluster, "a1", &[]).await?;
             for (name, signal) in [("stopped", Signal::TERM), ("killed", Signal::KILL)] {
                 let mut counter = Counter::start(cluster, name, 2, &[]).await?;
                 counter.step().await?;
                 worker.signal(signal)?;
-                worker.ended(cluster, SOON).await?;
+                worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
                 counter.step().await?;
-                eventually("its supervisor ends", SOON, async || {
+                eventually("its supervisor ends", EVENT_TIMEOUT, async || {
                     ensure!(procfs::supervisors(&worker.data)?.is_empty());
                     Ok(())
                 })
                 .await?;
                 let marker = cluster.enqueue(&["--sample", "ok"]).await?;
                 worker.start(cluster)?;
-                counter.is_complete(cluster).await?;
-                let run = counter.reaches(cluster, "FAILED").await?;
+                counter.check_result_and_output(cluster).await?;
+                let run = counter.wait_for_state(cluster, "FAILED").await?;
                 let marker = cluster.json(&["runs", &marker.to_string()]).await?;
-                let instant = |value: &Value| tasks::instant_ms(value.as_str().unwrap_or_default());
+                let instant = |value: &Value| tasks::parse_rfc3339_ms(value.as_str().unwrap_or_default());
                 let ended = instant(&run["assigned_at"])? + run["ran_ms"].as_i64().context("no run time")?;
                 ensure!(ended <= instant(&marker[0]["scheduled_at"])?, "{run} {marker}");
             }
@@ -158,7 +163,7 @@ fn command_that_ends_while_its_worker_is_away_is_reported_with_its_own_time() {
             ] {
                 ensure!(log.contains(line), "no {line:?} in {log}");
             }
-            eventually("the attempt files are deleted", SOON, async || {
+            eventually("the attempt files are deleted", EVENT_TIMEOUT, async || {
                 ensure!(std::fs::read_dir(worker.data.join("worker/outside"))?.count() == 0);
                 Ok(())
             })
@@ -169,7 +174,7 @@ fn command_that_ends_while_its_worker_is_away_is_reported_with_its_own_time() {
 
 #[test]
 fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut leased =
             Counter::start(cluster, "leased", 1, &["--delivery", "at-least-once", "--lease", "30s"]).await?;
         let cancelled = Counter::start(cluster, "cancelled", 1, &[]).await?;
@@ -177,15 +182,15 @@ fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
         let limited = Counter::start(cluster, "limited", 1, &["--time-limit", "32s"]).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
         start_node(cluster, 0).await?;
-        cluster.cli(&["cancel", &cancelled.run]).await?.done()?;
-        cancelled.reaches(cluster, "TERMINATED").await?;
-        let run = limited.reaches(cluster, "FAILED").await?;
+        cluster.cli(&["cancel", &cancelled.run]).await?.expect_success()?;
+        cancelled.wait_for_state(cluster, "TERMINATED").await?;
+        let run = limited.wait_for_state(cluster, "FAILED").await?;
         ensure!(
             run["reason"].as_str().is_some_and(|why| why.contains("time limit")),
             "{run}"
         );
         leased.step().await?;
-        leased.is_complete(cluster).await
+        leased.check_result_and_output(cluster).await
     });
 }
 
@@ -193,13 +198,13 @@ fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
 fn lease_of_a_command_is_renewed_while_its_stopping_node_waits_for_other_runs() {
     scenario(
         Plan::nodes(1).with_arg("--drain-ms").with_arg("60000"),
-        LIMIT,
+        SCENARIO_TIMEOUT,
         async |cluster| {
             let flags = ["--delivery", "at-least-once", "--lease", "30s"];
             let mut leased = Counter::start(cluster, "leased", 1, &flags).await?;
             // Longer than the command may run without a renewal.
             cluster.enqueue(&["--name", "other", "--sample", "ok,24000"]).await?;
-            eventually("the sample runs", SOON, async || {
+            eventually("the sample runs", EVENT_TIMEOUT, async || {
                 let runs = cluster.json(&["runs", "other"]).await?;
                 ensure!(runs[0]["state"] == "RUNNING", "{runs}");
                 Ok(())
@@ -208,31 +213,36 @@ fn lease_of_a_command_is_renewed_while_its_stopping_node_waits_for_other_runs() 
             stop_node(cluster, 0, Signal::TERM).await?;
             start_node(cluster, 0).await?;
             leased.step().await?;
-            leased.is_complete(cluster).await
+            leased.check_result_and_output(cluster).await
         },
     );
 }
 
 #[test]
-fn group_of_an_adopted_command_ends_with_its_supervisor() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
-        let recorder = Recorder::at(cluster.file("starts"))?;
-        let argv = recorder.argv_then("start", "sleep 600 & echo $!; wait");
+fn process_group_of_an_adopted_command_ends_with_its_supervisor() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let argv = recorder.argv_with_script("start", "sleep 600 & echo $!; wait");
         let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
         cluster
             .enqueue(&[&["--name", "parent", "--"], &argv[..]].concat())
             .await?;
-        recorder.hear("start", 1, SOON).await?;
+        recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
         let supervisors = procfs::supervisors(&cluster.nodes[0].data)?;
         start_node(cluster, 0).await?;
-        let child: u32 = eventually("the adopted command names its child", SOON, async || {
-            Ok(cluster.cli(&["logs", "parent"]).await?.done()?.trim().parse()?)
+        let child: u32 = eventually("the adopted command names its child", EVENT_TIMEOUT, async || {
+            Ok(cluster
+                .cli(&["logs", "parent"])
+                .await?
+                .expect_success()?
+                .trim()
+                .parse()?)
         })
         .await?;
         let supervisor = Pid::from_raw(supervisors[0].try_into()?).context("a pid is positive")?;
         kill_process(supervisor, Signal::KILL)?;
-        eventually("the child ends", SOON, async || {
+        eventually("the child ends", EVENT_TIMEOUT, async || {
             ensure!(procfs::state(child).unwrap_or('Z') == 'Z');
             Ok(())
         })
@@ -242,29 +252,29 @@ fn group_of_an_adopted_command_ends_with_its_supervisor() {
 
 #[test]
 fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
-    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let secret = "canary-0123456789";
-        let set = cluster.cli_with(&["secret", "set", "key"], Some(secret.as_bytes()));
-        set.await?.done()?;
-        let (recorder, go) = (Recorder::at(cluster.file("starts"))?, cluster.file("go"));
+        let set = cluster.cli_with_input(&["secret", "set", "key"], Some(secret.as_bytes()));
+        set.await?.expect_success()?;
+        let (recorder, go) = (Recorder::new(cluster.file("starts"))?, cluster.file("go"));
         let script = format!(
             "echo $K; until [ -e {} ]; do sleep 0.05; done; wc -c; echo $K",
             go.display()
         );
         let task = serde_json::json!({
             "name": "reader",
-            "action": {"command": recorder.argv_then("start", &script), "stdin": "x".repeat(60_000), "env": {"K": {"secret": "key"}}},
+            "action": {"command": recorder.argv_with_script("start", &script), "stdin": "x".repeat(60_000), "env": {"K": {"secret": "key"}}},
         });
         let enqueue = ["enqueue", "-f", "-"];
         cluster
-            .cli_with(&enqueue, Some(task.to_string().as_bytes()))
+            .cli_with_input(&enqueue, Some(task.to_string().as_bytes()))
             .await?
-            .done()?;
-        recorder.hear("start", 1, SOON).await?;
+            .expect_success()?;
+        recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
         std::fs::write(go, "")?;
         let data = cluster.nodes[0].data.clone();
-        eventually("its supervisor ends", SOON, async || {
+        eventually("its supervisor ends", EVENT_TIMEOUT, async || {
             ensure!(procfs::supervisors(&data)?.is_empty());
             Ok(())
         })
@@ -274,8 +284,8 @@ fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
         let text = String::from_utf8_lossy(&bytes);
         ensure!(text.ends_with("***\n") && !text.contains(secret));
         start_node(cluster, 0).await?;
-        cluster.cli(&["wait", "reader"]).await?.done()?;
-        let output = cluster.cli(&["logs", "reader"]).await?.done()?;
+        cluster.cli(&["wait", "reader"]).await?.expect_success()?;
+        let output = cluster.cli(&["logs", "reader"]).await?.expect_success()?;
         ensure!(output == "***\n60000\n***\n", "{output}");
         Ok(())
     });
@@ -283,8 +293,8 @@ fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
 
 #[test]
 fn worker_that_returns_without_its_processes_reports_them_at_once() {
-    scenario(voters(), LIMIT, async |cluster| {
-        let mut worker = started(cluster, "a1", &[]).await?;
+    scenario(plan_without_slots(), SCENARIO_TIMEOUT, async |cluster| {
+        let mut worker = start_worker(cluster, "a1", &[]).await?;
         let mut once = Counter::start(cluster, "once", 2, &[]).await?;
         let again = Counter::start(cluster, "again", 1, &["--tries", "2"]).await?;
         once.step().await?;
@@ -292,20 +302,20 @@ fn worker_that_returns_without_its_processes_reports_them_at_once() {
         worker.start(cluster)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
         // Long before the lease of five minutes is over.
-        once.reaches(cluster, "LOST").await?;
-        again.recorder.hear("start", 2, SOON).await?;
-        ensure!(once.recorder.by_note()["start"].len() == 1);
-        let output = cluster.cli(&["logs", &once.run]).await?.done()?;
+        once.wait_for_state(cluster, "LOST").await?;
+        again.recorder.wait_for_starts("start", 2, EVENT_TIMEOUT).await?;
+        ensure!(once.recorder.starts_by_note()["start"].len() == 1);
+        let output = cluster.cli(&["logs", &once.run]).await?.expect_success()?;
         ensure!(output.starts_with("1\n2\n"), "{} bytes", output.len());
         Ok(())
     });
 }
 
 #[test]
-fn main_process_of_a_container_waits_for_its_commands_and_then_ends_them() {
+fn node_running_as_pid_1_drains_commands_then_kills_them_on_sigterm() {
     scenario(
         Plan::nodes(1).with_arg("--drain-ms").with_arg("8000"),
-        LIMIT,
+        SCENARIO_TIMEOUT,
         async |cluster| {
             stop_node(cluster, 0, Signal::TERM).await?;
             let mut prefix = vec!["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
@@ -321,16 +331,16 @@ fn main_process_of_a_container_waits_for_its_commands_and_then_ends_them() {
                 Pid::from_raw(node.try_into()?).context("a pid is positive")?,
                 Signal::TERM,
             )?;
-            eventually("the node waits", SOON, async || {
+            eventually("the node waits", EVENT_TIMEOUT, async || {
                 ensure!(cluster.nodes[0].log()?.contains("runs cannot survive"));
                 Ok(())
             })
             .await?;
             short.step().await?;
-            ensure!(cluster.ended(0, SOON).await?.success());
+            ensure!(cluster.wait_for_exit(0, EVENT_TIMEOUT).await?.success());
             start_node(cluster, 0).await?;
-            short.is_complete(cluster).await?;
-            let run = long.reaches(cluster, "FAILED").await?;
+            short.check_result_and_output(cluster).await?;
+            let run = long.wait_for_state(cluster, "FAILED").await?;
             ensure!(run["reason"] == "killed: the worker is stopping", "{run}");
             Ok(())
         },

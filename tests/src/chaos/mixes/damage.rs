@@ -4,7 +4,7 @@
 //! replaced by a new node, as its log advises.
 
 use super::members;
-use crate::chaos::net::output;
+use crate::chaos::net::run_tool;
 use crate::chaos::world::World;
 use crate::chaos::{read, watch};
 use crate::checker::{EvidenceKind, FaultKind};
@@ -15,43 +15,43 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Longest time for a node with a damaged folder to stop or serve.
-const DECIDED: Duration = Duration::from_secs(20);
+const REACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The node must log one of these words as advice on how to replace it.
-const ADVICE: [&str; 5] = ["empty", "new member", "rejoin", "restore", "remove this group's"];
+const ADVICE_KEYWORDS: [&str; 5] = ["empty", "new member", "rejoin", "restore", "remove this group's"];
 /// Log text of a node that serves its peers.
-const SPOKE: &str = "  peers    ";
+const SERVING_PEERS_LOG_TEXT: &str = "  peers    ";
 /// Number of damages to a node in a row, because restoring the node takes most of the time.
-const IN_A_ROW: usize = 4;
+const DAMAGES_PER_KILL: usize = 4;
 
 /// Kills a follower and starts it several times, each time with other damage.
-pub(super) async fn one(world: &mut World) -> Result<()> {
+pub(super) async fn damage_follower(world: &mut World) -> Result<()> {
     let node = world.cluster.follower().await?;
     let leader = world.cluster.leader().await?;
-    let id = members::id(world, node).await?;
+    let id = members::member_id(world, node).await?;
     let (kill, _) = world.kill(&[node], leader).await?;
     let data = world.cluster.nodes[node].data.clone();
     let kept = data.with_extension("kept");
     copy(&data, &kept)?;
     let mut spoke = false;
-    for _ in 0..IN_A_ROW {
+    for _ in 0..DAMAGES_PER_KILL {
         let log_from = world.cluster.nodes[node].log()?.len();
-        let fault = world.begin(FaultKind::Damage, world.names(&[node]));
-        let (path, what) = damage(world, &data)?;
+        let fault = world.begin_fault(FaultKind::Damage, world.node_names(&[node]));
+        let (path, what) = damage_random_file(world, &data)?;
         let detail = format!("{}: {what}", path.strip_prefix(&data)?.display());
-        world.seen(fault, EvidenceKind::BytesChanged, detail.clone());
-        match decided(world, node, log_from).await {
+        world.record_evidence(fault, EvidenceKind::BytesChanged, detail.clone());
+        match start_and_check_reaction(world, node, log_from).await {
             Ok(end) => *world.measured.damages.entry(end).or_default() += 1,
             Err(error) => {
                 *world.measured.damages.entry("WRONG").or_default() += 1;
                 world.measured.wrongs.push(format!("{detail}: {error:#}"));
             }
         }
-        if world.cluster.nodes[node].runs() {
+        if world.cluster.nodes[node].is_running() {
             world.cluster.kill9(node).await?;
         }
         world.kill_survivors(node)?;
-        world.healed(fault);
-        spoke = world.cluster.nodes[node].log()?[log_from..].contains(SPOKE);
+        world.record_heal(fault);
+        spoke = world.cluster.nodes[node].log()?[log_from..].contains(SERVING_PEERS_LOG_TEXT);
         if spoke {
             break;
         }
@@ -63,21 +63,21 @@ pub(super) async fn one(world: &mut World) -> Result<()> {
         return world.restart(kill, &[node]).await;
     }
     let all: Vec<usize> = (0..world.cluster.nodes.len()).collect();
-    members::empty(world, node, &all)?;
+    members::wipe_node(world, node, &all)?;
     members::replace(world, id, node).await?;
     world.cluster.wait_until_ready().await?;
-    world.healed(kill);
+    world.record_heal(kill);
     Ok(())
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
     let mut copy = Command::new("cp");
     copy.arg("-a").arg(from).arg(to);
-    output(copy).map(drop)
+    run_tool(copy).map(drop)
 }
 
 /// Damages a file; returns its path and a description.
-fn damage(world: &mut World, data: &Path) -> Result<(PathBuf, String)> {
+fn damage_random_file(world: &mut World, data: &Path) -> Result<(PathBuf, String)> {
     let mut files = Vec::new();
     walk(data, &mut files)?;
     // Skip the output of tasks and RocksDB's own log, which the node does not read, and the keys, which tests/tests/security damages.
@@ -93,14 +93,14 @@ fn damage(world: &mut World, data: &Path) -> Result<(PathBuf, String)> {
     });
     files.sort();
     ensure!(!files.is_empty(), "no files in {}", data.display());
-    let (path, size) = files[usize::try_from(world.draw(files.len() as u64))?].clone();
+    let (path, size) = files[usize::try_from(world.random_below(files.len() as u64))?].clone();
     let mut bytes = std::fs::read(&path)?;
-    let what = if world.draw(3) == 0 {
-        let left = world.draw(size);
+    let what = if world.random_below(3) == 0 {
+        let left = world.random_below(size);
         bytes.truncate(usize::try_from(left)?);
         format!("cut to {left} of {size} bytes")
     } else {
-        let (at, bit) = (world.draw(size), world.draw(8));
+        let (at, bit) = (world.random_below(size), world.random_below(8));
         bytes[usize::try_from(at)?] ^= 1 << bit;
         format!("bit {bit} of byte {at} of {size} turned over")
     };
@@ -123,36 +123,36 @@ fn walk(folder: &Path, found: &mut Vec<(PathBuf, u64)>) -> Result<()> {
 }
 
 /// Starts the node and returns its reaction: it must stop with advice, or serve the same data as the others.
-async fn decided(world: &mut World, node: usize, log_from: usize) -> Result<&'static str> {
+async fn start_and_check_reaction(world: &mut World, node: usize, log_from: usize) -> Result<&'static str> {
     world.cluster.start(node)?;
-    let served = eventually("the node stops or serves", DECIDED, async || {
-        if world.cluster.nodes[node].still_runs().is_err() {
+    let served = eventually("the node stops or serves", REACTION_TIMEOUT, async || {
+        if world.cluster.nodes[node].check_alive().is_err() {
             return Ok(false);
         }
         let leader = world.cluster.leader().await?;
-        let (goal, own) = (applied(world, leader).await?, applied(world, node).await?);
+        let (goal, own) = (applied_index(world, leader).await?, applied_index(world, node).await?);
         // Allow for entries added between the two reads.
         ensure!(own + 2000.0 > goal && own > 0.0, "applied {own} of {goal}");
-        watch::own_status(&mut world.cluster.nodes[node].api_as_member()?).await?;
+        watch::local_status(&mut world.cluster.nodes[node].api_as_member()?).await?;
         Ok(true)
     })
     .await?;
     if !served {
-        world.stops_itself(node, log_from, &ADVICE).await?;
+        world.expect_exit_with_message(node, log_from, &ADVICE_KEYWORDS).await?;
         return Ok("stopped with advice");
     }
-    same_answers(world, node).await?;
+    check_data_matches_leader(world, node).await?;
     let log = world.cluster.nodes[node].log()?;
     ensure!(!log[log_from..].contains("panicked at"), "it panicked and goes on");
     Ok("served what the others have")
 }
 
-async fn applied(world: &World, node: usize) -> Result<f64> {
+async fn applied_index(world: &World, node: usize) -> Result<f64> {
     world.cluster.nodes[node].metric("sched_log_applied_index").await
 }
 
 /// Compares tasks and finished runs with the leader's. Neither changes any more.
-async fn same_answers(world: &World, node: usize) -> Result<()> {
+async fn check_data_matches_leader(world: &World, node: usize) -> Result<()> {
     let leader = world.cluster.leader().await?;
     let other = read::replica(&world.cluster.nodes[leader], &world.clock).await?;
     let own = read::replica(&world.cluster.nodes[node], &world.clock).await?;

@@ -11,35 +11,35 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Free space on a low disk: below the reserve, but enough for a restarted node, which writes a hundred MiB at once to catch up.
-const LOW_LEFT_BYTES: u64 = 256 << 20;
+const LOW_DISK_FREE_BYTES: u64 = 256 << 20;
 /// Longest time for the leader to notice a change.
-const NOTICED: Duration = Duration::from_secs(15);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Longest time for a full disk to stop its node: the log files have up to 100 MiB of preallocated space.
 const FILL_LIMIT: Duration = Duration::from_secs(120);
 
 /// Injects each of the three faults in turn.
-pub(super) async fn trouble(world: &mut World) -> Result<()> {
-    match world.turn() % 3 {
-        0 => low(world).await,
-        1 => sync_fails(world).await,
-        _ => full(world).await,
+pub(super) async fn inject_disk_fault(world: &mut World) -> Result<()> {
+    match world.fault_count() % 3 {
+        0 => inject_low_space(world).await,
+        1 => inject_sync_error(world).await,
+        _ => inject_full_disk(world).await,
     }
 }
 
 /// Low disk space on a majority: new work is rejected, due tasks run, and work is accepted again once there is space.
-async fn low(world: &mut World) -> Result<()> {
-    let fault = world.begin(FaultKind::DiskFull, "low on n1,n2");
+async fn inject_low_space(world: &mut World) -> Result<()> {
+    let fault = world.begin_fault(FaultKind::DiskFull, "low on n1,n2");
     let free = world.disks[0].free_bytes()? >> 20;
     let options = Options {
         deadline: Duration::from_millis(1200),
         ..Options::default()
     };
     let client = client(world, options)?;
-    let said = eventually("new work is refused", NOTICED, async || {
+    let said = eventually("new work is refused", DETECTION_TIMEOUT, async || {
         // Fill the disks on each attempt, because nodes free space by deleting log files.
         for disk in &world.disks[..2] {
-            disk.fill(LOW_LEFT_BYTES)?;
+            disk.fill(LOW_DISK_FREE_BYTES)?;
         }
         let mut task = tasks::task(
             tasks::schedule_at(tasks::now_ms() + 24 * 3600 * 1000),
@@ -56,9 +56,9 @@ async fn low(world: &mut World) -> Result<()> {
     .await
     .with_context(|| format!("{free} MiB were free before"))?;
     world.measured.refused_for_room += 1;
-    world.seen(fault, EvidenceKind::WriteRefused, said);
+    world.record_evidence(fault, EvidenceKind::WriteRefused, said);
     for disk in &world.disks[..2] {
-        disk.fill(LOW_LEFT_BYTES)?;
+        disk.fill(LOW_DISK_FREE_BYTES)?;
     }
     let status = world.cluster.nodes[world.cluster.leader().await?].status().await?;
     let low = status.nodes.iter().filter(|node| node.disk_low).count();
@@ -69,39 +69,39 @@ async fn low(world: &mut World) -> Result<()> {
         status.refuses_work
     );
     // Due tasks still run, using the reserve.
-    world.works().await?;
+    world.wait_for_progress().await?;
     for disk in &world.disks[..2] {
-        disk.empty()?;
+        disk.remove_filler()?;
     }
-    eventually("new work is taken again", NOTICED, async || {
+    eventually("new work is taken again", DETECTION_TIMEOUT, async || {
         let status = world.cluster.nodes[world.cluster.leader().await?].status().await?;
         ensure!(!status.refuses_work, "it is still refused");
         Ok(())
     })
     .await?;
-    world.healed(fault);
+    world.record_heal(fault);
     Ok(())
 }
 
 /// A full disk: its node stops with a message, and the others continue.
-async fn full(world: &mut World) -> Result<()> {
-    let node = usize::try_from(world.draw(3))?;
+async fn inject_full_disk(world: &mut World) -> Result<()> {
+    let node = usize::try_from(world.random_below(3))?;
     let log_from = world.cluster.nodes[node].log()?.len();
-    let fault = world.begin(FaultKind::DiskFull, world.names(&[node]));
+    let fault = world.begin_fault(FaultKind::DiskFull, world.node_names(&[node]));
     world.disks[node].fill(0)?;
     // Log files are preallocated, and the node first writes to the space left in them.
-    write_until_it_ends(world, node).await?;
+    write_until_node_exits(world, node).await?;
     let (status, said) = world
-        .stops_itself(node, log_from, &["No space left on device", "os error 28"])
+        .expect_exit_with_message(node, log_from, &["No space left on device", "os error 28"])
         .await?;
     let line = said
         .lines()
         .find(|line| line.contains("space"))
         .unwrap_or_default()
         .to_owned();
-    world.seen(fault, EvidenceKind::WriteRefused, format!("{status}: {line}"));
-    world.works().await?;
-    world.disks[node].empty()?;
+    world.record_evidence(fault, EvidenceKind::WriteRefused, format!("{status}: {line}"));
+    world.wait_for_progress().await?;
+    world.disks[node].remove_filler()?;
     world.restart(fault, &[node]).await
 }
 
@@ -113,11 +113,11 @@ fn client(world: &World, options: Options) -> Result<Client> {
 }
 
 /// Submits large tasks until a node has ended. Their prefix keeps them out of the history.
-async fn write_until_it_ends(world: &mut World, node: usize) -> Result<()> {
+async fn write_until_node_exits(world: &mut World, node: usize) -> Result<()> {
     let client = client(world, Options::default())?;
     let start = Instant::now();
     for batch in 0.. {
-        if world.cluster.nodes[node].still_runs().is_err() {
+        if world.cluster.nodes[node].check_alive().is_err() {
             return Ok(());
         }
         ensure!(
@@ -141,25 +141,25 @@ async fn write_until_it_ends(world: &mut World, node: usize) -> Result<()> {
 }
 
 /// A failed sync: the node must stop, because no later sync can be trusted.
-async fn sync_fails(world: &mut World) -> Result<()> {
-    let node = usize::try_from(world.draw(3))?;
+async fn inject_sync_error(world: &mut World) -> Result<()> {
+    let node = usize::try_from(world.random_below(3))?;
     let log_from = world.cluster.nodes[node].log()?.len();
     let before = world.shims[node].failed_syncs()?;
-    let fault = world.begin(FaultKind::SyncError, world.names(&[node]));
+    let fault = world.begin_fault(FaultKind::SyncError, world.node_names(&[node]));
     world.shims[node].fail_syncs(true)?;
     let (status, _) = world
-        .stops_itself(node, log_from, &["Input/output error", "os error 5", "IO error"])
+        .expect_exit_with_message(node, log_from, &["Input/output error", "os error 5", "IO error"])
         .await?;
     let failed = world.shims[node].failed_syncs()? - before;
     if failed > 0 {
-        world.seen(
+        world.record_evidence(
             fault,
             EvidenceKind::WriteRefused,
             format!("{failed} syncs failed; {status}"),
         );
     }
     world.shims[node].fail_syncs(false)?;
-    world.works().await?;
+    world.wait_for_progress().await?;
     world.restart(fault, &[node]).await?;
     world.cluster.wait_until_ready().await
 }

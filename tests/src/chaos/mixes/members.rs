@@ -11,26 +11,26 @@ use std::time::Duration;
 const CHANGE_LIMIT: Duration = Duration::from_secs(40);
 
 /// Starts the spare node, replaces a member with it, and wipes that member.
-pub(super) async fn change(world: &mut World) -> Result<()> {
+pub(super) async fn replace_random_member(world: &mut World) -> Result<()> {
     let (out, within): (Vec<usize>, Vec<usize>) =
-        (0..world.cluster.nodes.len()).partition(|node| !world.cluster.nodes[*node].runs());
+        (0..world.cluster.nodes.len()).partition(|node| !world.cluster.nodes[*node].is_running());
     let new = *out.first().context("one node is no member")?;
-    let old = within[usize::try_from(world.draw(within.len() as u64))?];
-    let names = format!("{} for {}", world.names(&[new]), world.names(&[old]));
-    let fault = world.begin(FaultKind::Membership, names);
-    let old_id = id(world, old).await?;
+    let old = within[usize::try_from(world.random_below(within.len() as u64))?];
+    let names = format!("{} for {}", world.node_names(&[new]), world.node_names(&[old]));
+    let fault = world.begin_fault(FaultKind::Membership, names);
+    let old_id = member_id(world, old).await?;
     let nodes = replace(world, old_id, new).await?;
-    world.seen(fault, EvidenceKind::MembersChanged, nodes.to_string());
+    world.record_evidence(fault, EvidenceKind::MembersChanged, nodes.to_string());
     world.cluster.kill9(old).await?;
     world.kill_survivors(old)?;
-    empty(world, old, &[within.as_slice(), &[new]].concat())?;
+    wipe_node(world, old, &[within.as_slice(), &[new]].concat())?;
     world.cluster.wait_until_ready().await?;
-    world.healed(fault);
+    world.record_heal(fault);
     Ok(())
 }
 
 /// Reads the id of a node. It is a string, because most JSON readers lose digits of large numbers.
-fn number(node: &Value) -> Option<u64> {
+fn parse_node_id(node: &Value) -> Option<u64> {
     node["id"].as_str()?.parse().ok()
 }
 
@@ -38,9 +38,9 @@ fn number(node: &Value) -> Option<u64> {
 ///
 /// # Errors
 /// The node is not a member.
-pub(super) async fn id(world: &World, index: usize) -> Result<u64> {
+pub(super) async fn member_id(world: &World, index: usize) -> Result<u64> {
     eventually("the number of a member", CHANGE_LIMIT, async || {
-        number(&member(world, index).await?.0).context("no id")
+        parse_node_id(&member(world, index).await?.0).context("no id")
     })
     .await
 }
@@ -55,11 +55,12 @@ pub(super) async fn replace(world: &mut World, old_id: u64, new: usize) -> Resul
     let new_id = eventually("the newcomer is taken in", CHANGE_LIMIT, async || {
         let nodes = world.cluster.json(&["nodes"]).await?;
         let rows = nodes.as_array().context("no list of nodes")?;
-        let at =
-            |row: &&Value| row["client_address"] == *world.cluster.nodes[new].client && number(row) != Some(old_id);
+        let at = |row: &&Value| {
+            row["client_address"] == *world.cluster.nodes[new].client && parse_node_id(row) != Some(old_id)
+        };
         rows.iter()
             .find(at)
-            .and_then(number)
+            .and_then(parse_node_id)
             .with_context(|| format!("not yet: {nodes}"))
     })
     .await?;
@@ -79,7 +80,7 @@ pub(super) async fn replace(world: &mut World, old_id: u64, new: usize) -> Resul
 ///
 /// # Errors
 /// The folder cannot be removed.
-pub(super) fn empty(world: &mut World, node: usize, members: &[usize]) -> Result<()> {
+pub(super) fn wipe_node(world: &mut World, node: usize, members: &[usize]) -> Result<()> {
     let data = world.cluster.nodes[node].data.clone();
     std::fs::remove_dir_all(&data).with_context(|| data.display().to_string())?;
     let others = members.iter().filter(|member| **member != node);

@@ -8,15 +8,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Longest time for the last processes that use a disk to end.
-const UNUSED_LIMIT: Duration = Duration::from_secs(20);
+const DISK_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Cuts the power under load and waits until the cluster serves again.
-pub(super) async fn cut(world: &mut World) -> Result<()> {
+pub(super) async fn inject_power_cut(world: &mut World) -> Result<()> {
     let nodes = [0, 1, 2];
     let leader = world.cluster.leader().await?;
-    let before = world.accepted();
-    world.pause(500, 2500).await;
-    let fault = world.begin(FaultKind::PowerCut, world.names(&nodes));
+    let before = world.accepted_count();
+    world.sleep_random(500, 2500).await;
+    let fault = world.begin_fault(FaultKind::PowerCut, world.node_names(&nodes));
     // Stop the programs first. A program that outlives its disk's power could report to the other nodes, whose disks still work, that it
     // cannot start its runs.
     for node in nodes {
@@ -38,33 +38,39 @@ pub(super) async fn cut(world: &mut World) -> Result<()> {
         "{down} of {} file systems are down",
         world.disks.len()
     );
-    world.seen(
+    world.record_evidence(
         fault,
         EvidenceKind::FilesystemDown,
         format!("{down} file systems answer no more"),
     );
     for node in nodes {
         world.cluster.nodes[node].signal(rustix::process::Signal::KILL)?;
-        world.cluster.ended(node, UNUSED_LIMIT).await?;
+        world.cluster.wait_for_exit(node, DISK_RELEASE_TIMEOUT).await?;
         world.kill_survivors(node)?;
     }
     for disk in &world.disks {
-        eventually("the file system is free", UNUSED_LIMIT, async || disk.power_on()).await?;
+        eventually("the file system is free", DISK_RELEASE_TIMEOUT, async || {
+            disk.power_on()
+        })
+        .await?;
     }
     let on = Instant::now();
     for node in nodes {
         world.cluster.start(node)?;
     }
-    serves(world, leader).await?;
+    wait_until_serving(world, leader).await?;
     world.measured.serving_ms.push(u64::try_from(on.elapsed().as_millis())?);
     world.cluster.wait_until_ready().await?;
-    world.healed(fault);
-    ensure!(world.accepted() > before, "nothing was accepted since the last cut");
+    world.record_heal(fault);
+    ensure!(
+        world.accepted_count() > before,
+        "nothing was accepted since the last cut"
+    );
     Ok(())
 }
 
 /// Waits until a node answers a read confirmed by a quorum.
-async fn serves(world: &World, node: usize) -> Result<()> {
+async fn wait_until_serving(world: &World, node: usize) -> Result<()> {
     eventually("a call is answered", Duration::from_secs(60), async || {
         let status = world.cluster.nodes[node].status().await?;
         ensure!(status.confirmed && status.leader.is_some(), "no leader is confirmed");

@@ -115,7 +115,7 @@ impl Engine {
 }
 
 /// Sends a request, `METHOD PATH`, and returns the body of the answer. HTTP/1.0 has no chunks.
-async fn ask(socket: &Path, request: &str, body: &[u8]) -> Result<Vec<u8>> {
+async fn send_request(socket: &Path, request: &str, body: &[u8]) -> Result<Vec<u8>> {
     let mut stream = UnixStream::connect(socket).await?;
     let length = body.len();
     let head = format!(

@@ -14,9 +14,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 /// How much later an answer arrives: after the end of a short job.
-const LATE: Duration = Duration::from_secs(4);
+const RESPONSE_DELAY: Duration = Duration::from_secs(4);
 /// Time for an expected request.
-const SOON: Duration = Duration::from_secs(60);
+const REQUEST_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// More than a worker sends.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
@@ -66,12 +66,12 @@ impl Proxy {
     }
 
     /// Spoils the next exchange whose first line contains `part`.
-    pub(crate) fn spoil(&self, part: &'static str, fault: Fault) {
+    pub(crate) fn inject_fault(&self, part: &'static str, fault: Fault) {
         *self.plan.next.lock() = Some((part, fault));
     }
 
     /// Waits until a request is held.
-    pub(crate) async fn holds(&self) -> Result<()> {
+    pub(crate) async fn wait_for_held_request(&self) -> Result<()> {
         timeout(SOON, self.plan.arrived.notified())
             .await
             .context("no request to hold")
@@ -90,7 +90,7 @@ impl Drop for Proxy {
 }
 
 impl Plan {
-    fn fault_of(&self, line: &str) -> Option<Fault> {
+    fn take_fault(&self, line: &str) -> Option<Fault> {
         let mut next = self.next.lock();
         let (_, fault) = next.take_if(|(part, _)| line.contains(*part))?;
         Some(fault)

@@ -12,7 +12,7 @@ use crate::support::{has, run};
 
 /// Name of the test's image, different from the one that users have.
 pub(crate) const IMAGE: &str = "sched-test:latest";
-const BASE: &str = "sched-test-base:latest";
+const BASE_IMAGE: &str = "sched-test-base:latest";
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ pub(crate) struct Engine {
 }
 
 /// An engine started by this test.
-struct Own {
+struct SandboxedEngine {
     sandbox: Sandbox,
     host: String,
     /// Removed after the engine has ended, because fields are dropped in this order.
