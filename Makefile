@@ -48,12 +48,12 @@ golden: build ## rewrite the expected output of golden tests; review the diff
 	cargo test --locked -p sched-core -p sched-engine --test golden --test encoding
 	cargo test --locked -p sched-import --test files
 	cargo test --locked -p sched-web openapi
-	cargo test --locked -p schednode --lib -- the_page_about_settings
+	cargo test --locked -p schednode --lib -- settings_doc_page
 	cargo test --locked -p schedcli
 	git --no-pager diff --stat
 
 sim: build ## run the simulation: SEEDS=N seeds, beginning with SEED=S; LOG=1 prints the events
-	@SIM_SEED=$${SEED:-1} SIM_SEEDS=$${SEEDS:-1} $${LOG:+env SIM_LOG=1} cargo test --locked --profile prove --workspace --test simulation -- --exact seeds_hold --nocapture
+	@SIM_SEED=$${SEED:-1} SIM_SEEDS=$${SEEDS:-1} $${LOG:+env SIM_LOG=1} cargo test --locked --profile prove --workspace --test simulation -- --exact invariants_hold_for_all_seeds --nocapture
 
 fuzz: build ## fuzz one parser: TARGET=rule SECONDS=60
 	@scripts/fuzz.sh "$(TARGET)" "$(or $(SECONDS),60)"

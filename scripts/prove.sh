@@ -52,7 +52,7 @@ TARGET_DIR=target/prove prove systemd tests/systemd/run.sh
 TARGET_DIR=target/prove prove kubernetes tests/kubernetes/run.sh
 TARGET_DIR=target/prove prove neighbours tests/neighbours/run.sh
 # With a thousand runs. `make test` runs the other tests in a browser, `make bench` has a million tasks.
-prove browser alone --test browser actions_on_thousands_happen_once
+prove browser alone --test browser bulk_actions_on_thousands_of_runs_apply_once
 prove mixed scripts/mixed.sh
 TARGET_DIR=target/prove prove api tests/api.sh --max-time "$(share 5)"
 # The number of revoked tokens depends on the time: each costs a leader, in about 8 s. The other attacks have a fixed length.

@@ -89,7 +89,7 @@ async fn the_schema_needs_no_cluster() {
     assert_eq!(schema["definitions"]["task"]["required"][0], "action");
 }
 
-/// The parts of a file of [`data_has_the_shape_it_had`], each under its command line.
+/// The parts of a file of [`output_formats_match_golden_files`], each under its command line.
 fn golden_sections(file: &str) -> Vec<(String, String)> {
     let text = read_golden(file);
     let parts = text.split("==== ").skip(1);
@@ -145,7 +145,7 @@ fn key_structure(value: &Value) -> Value {
     }
 }
 
-/// What [`data_has_the_shape_it_had`] holds down keeps to the rules: keys, instants, durations; and YAML has the keys that JSON has.
+/// What [`output_formats_match_golden_files`] holds down keeps to the rules: keys, instants, durations; and YAML has the keys that JSON has.
 #[test]
 fn output_follows_key_instant_and_duration_conventions() {
     let (json, yaml) = (golden_sections("data.json.txt"), golden_sections("data.yaml.txt"));

@@ -153,6 +153,6 @@ async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &
     let log = std::fs::read_to_string(cluster.file("worker.log"))?;
     let names_it = |line: &str| line.contains("10.77.1.") && line.contains("no connection within");
     ensure!(log.lines().any(names_it), "no address that failed:\n{log}");
-    ensure!(times.iter().all(|time| *time <= BACK_WITHIN), "{times:.2?}");
+    ensure!(times.iter().all(|time| *time <= RECONNECT_TIME_MAX), "{times:.2?}");
     Ok(())
 }
