@@ -346,6 +346,22 @@ impl Cluster {
         self.cli_with_input(arguments, None).await
     }
 
+    /// Like [`Cluster::cli`], for a command that must succeed. Returns its standard output.
+    ///
+    /// # Errors
+    /// As [`Cluster::cli`] and [`CliOutput::expect_success`].
+    pub async fn cli_ok(&self, arguments: &[&str]) -> Result<String> {
+        self.cli(arguments).await?.expect_success()
+    }
+
+    /// Like [`Cluster::cli`], for a command that must fail with this code and a message that contains all `parts`.
+    ///
+    /// # Errors
+    /// As [`Cluster::cli`] and [`CliOutput::expect_failure`].
+    pub async fn cli_fails(&self, arguments: &[&str], code: i32, parts: &[&str]) -> Result<()> {
+        self.cli(arguments).await?.expect_failure(code, parts)
+    }
+
     /// Like [`Cluster::cli`], with standard input.
     ///
     /// # Errors
@@ -363,6 +379,14 @@ impl Cluster {
     /// As [`Cluster::cli`].
     pub async fn cli_at(&self, index: usize, arguments: &[&str]) -> Result<CliOutput> {
         cli::run(self.command_at(index, arguments)?, None).await
+    }
+
+    /// Like [`Cluster::cli_ok`], against one node.
+    ///
+    /// # Errors
+    /// As [`Cluster::cli_ok`].
+    pub async fn cli_ok_at(&self, index: usize, arguments: &[&str]) -> Result<String> {
+        self.cli_at(index, arguments).await?.expect_success()
     }
 
     /// Returns a command of `schedcli` against one node without starting it, for tests that watch it run.
@@ -393,6 +417,32 @@ impl Cluster {
     /// As [`Cluster::cli`], or the command failed or printed no JSON.
     pub async fn json(&self, arguments: &[&str]) -> Result<Value> {
         self.cli(&[&["--output", "json"], arguments].concat()).await?.json()
+    }
+
+    /// Like [`Cluster::json`], against one node.
+    ///
+    /// # Errors
+    /// As [`Cluster::json`].
+    pub async fn json_at(&self, index: usize, arguments: &[&str]) -> Result<Value> {
+        let line = [&["--output", "json"], arguments].concat();
+        self.cli_at(index, &line).await?.json()
+    }
+
+    /// Returns the number of rows that a command lists.
+    ///
+    /// # Errors
+    /// As [`Cluster::json`], or the command printed no list.
+    pub async fn count(&self, arguments: &[&str]) -> Result<usize> {
+        let list = self.json(arguments).await?;
+        Ok(list.as_array().with_context(|| format!("not a list: {list}"))?.len())
+    }
+
+    /// Enqueues a sample task and waits for its end.
+    ///
+    /// # Errors
+    /// The task was rejected or has failed.
+    pub async fn run_sample_task(&self) -> Result<()> {
+        self.cli_ok(&["enqueue", "--sample", "ok", "--wait"]).await.map(drop)
     }
 
     /// Enqueues a task with these arguments and returns its id.

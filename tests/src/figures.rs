@@ -153,7 +153,7 @@ pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
             std::fs::remove_file(&file)?;
         }
         let start = Instant::now();
-        cluster.cli(&["cluster", "backup", path]).await?.expect_success()?;
+        cluster.cli_ok(&["cluster", "backup", path]).await?;
         backup_seconds = backup_seconds.max(start.elapsed().as_secs_f64());
     }
     stop.cancel();

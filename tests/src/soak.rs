@@ -113,10 +113,7 @@ impl SoakResult {
 /// A node ended or failed, or the cluster did not do its work.
 pub async fn soak(length: Duration) -> Result<SoakResult> {
     let mut cluster = Cluster::new(Plan::nodes(3).with_arg("--snapshot-entries").with_arg(SNAPSHOT_ENTRIES)).await?;
-    cluster
-        .cli(&["config", "set", RETENTION_SETTING])
-        .await?
-        .expect_success()?;
+    cluster.cli_ok(&["config", "set", RETENTION_SETTING]).await?;
     submit_recurring_tasks(&cluster).await?;
     let load = Load::start(&cluster)?;
     let mut soaked = SoakResult::default();

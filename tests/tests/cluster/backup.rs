@@ -78,15 +78,13 @@ fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
         let file = cluster.file("backup");
         let (leader, made) = (cluster.leader().await?, cluster.file("made"));
         let reply = cluster
-            .cli_at(leader, &["--output", "json", "cluster", "backup", path_to_str(&file)?])
+            .json_at(leader, &["cluster", "backup", path_to_str(&file)?])
             .await?;
-        let reply = reply.json()?;
         ensure!(reply["bytes"] == fs::metadata(&file)?.len(), "{reply}");
         let follower = cluster.follower().await?;
         cluster
-            .cli_at(follower, &["cluster", "backup", path_to_str(&made)?])
-            .await?
-            .expect_success()?;
+            .cli_ok_at(follower, &["cluster", "backup", path_to_str(&made)?])
+            .await?;
 
         // Both clusters live, and only the old one does anything.
         let new = start_restored_cluster(cluster, &file).await?;
@@ -100,7 +98,7 @@ fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
         for node in 0..3 {
             cluster.kill9(node).await?;
         }
-        new.cli(&["start"]).await?.expect_success()?;
+        new.cli_ok(&["start"]).await?;
         let starts = recorder
             .wait_for_starts("at-least-once", 2, RUN_RESTART_TIMEOUT)
             .await?;
@@ -110,12 +108,8 @@ fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
             "{:?}",
             recorder.starts()
         );
-        new.cli(&["resolve", "at-most-once:1", "--as", "finished"])
-            .await?
-            .expect_success()?;
-        new.cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+        new.cli_ok(&["resolve", "at-most-once:1", "--as", "finished"]).await?;
+        new.cli_ok(&["enqueue", "--sample", "ok", "--wait"]).await?;
         Ok(())
     });
 }
@@ -124,13 +118,10 @@ fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
 fn incomplete_and_existing_files_are_refused() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (file, new) = (cluster.file("backup"), cluster.file("new"));
-        cluster
-            .cli(&["cluster", "backup", path_to_str(&file)?])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["cluster", "backup", path_to_str(&file)?]).await?;
         let again = cluster.cli(&["cluster", "backup", path_to_str(&file)?]).await?;
         again.expect_failure(USAGE, &["exists already"])?;
-        let printed = cluster.cli(&["cluster", "backup", "-"]).await?.expect_success()?;
+        let printed = cluster.cli_ok(&["cluster", "backup", "-"]).await?;
         ensure!(printed.starts_with("sched backup 1\n"), "{printed:.100}");
 
         let (success, said) = restore(&file, &cluster.nodes[0].data).await?;
@@ -156,13 +147,12 @@ fn last_surviving_node_can_make_a_restorable_backup() {
         }
         let file = cluster.file("backup");
         cluster
-            .cli_at(last, &["cluster", "backup", path_to_str(&file)?])
-            .await?
-            .expect_success()?;
+            .cli_ok_at(last, &["cluster", "backup", path_to_str(&file)?])
+            .await?;
         cluster.kill9(last).await?;
         let new = start_restored_cluster(cluster, &file).await?;
-        new.cli(&["start"]).await?.expect_success()?;
-        new.cli(&["get", "later"]).await?.expect_success().map(drop)
+        new.cli_ok(&["start"]).await?;
+        new.cli_ok(&["get", "later"]).await.map(drop)
     });
 }
 
@@ -182,14 +172,14 @@ fn the_cluster_makes_backups_and_keeps_the_newest() {
         ];
         cluster.enqueue(&line).await?;
         for _ in 0..3 {
-            cluster.cli(&["run", "nightly", "--wait"]).await?.expect_success()?;
+            cluster.cli_ok(&["run", "nightly", "--wait"]).await?;
         }
         let mut files: Vec<_> = fs::read_dir(&folder)?
             .map(|entry| Ok(entry?.path()))
             .collect::<Result<_>>()?;
         files.sort();
         ensure!(files.len() == 2, "{files:?}");
-        let said = cluster.cli(&["logs", "nightly"]).await?.expect_success()?;
+        let said = cluster.cli_ok(&["logs", "nightly"]).await?;
         ensure!(said.contains("deleted"), "{said}");
         let new = start_restored_cluster(cluster, &files[1]).await?;
         let tasks = new.json(&["list"]).await?;

@@ -78,7 +78,7 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
         }
         cluster.wait_until_ready().await?;
         let alarms = format!("alarms={}", hook.url);
-        cluster.cli(&["config", "set", &alarms]).await?.expect_success()?;
+        cluster.cli_ok(&["config", "set", &alarms]).await?;
 
         // An address that cannot be read is not stored.
         let import = ["calendar", "import", "holidays", "--url", &page.url, "--tz", "UTC"];
@@ -95,11 +95,10 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
             refused.expect_failure(REFUSED, &[problem])?;
         }
         cluster
-            .cli(&["calendar", "get", "holidays"])
-            .await?
-            .expect_failure(NOT_FOUND, &["does not exist"])?;
+            .cli_fails(&["calendar", "get", "holidays"], NOT_FOUND, &["does not exist"])
+            .await?;
         page.serve("2090-01-01");
-        cluster.cli(&import).await?.expect_success()?;
+        cluster.cli_ok(&import).await?;
         wait_for_calendar(cluster, "2090-01-01", 0).await?;
 
         page.serve("2090-01-02");

@@ -142,7 +142,7 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         })
         .await?;
         wait_for_leader(cluster, right).await?;
-        let status = cluster.cli(&["status"]).await?.expect_success()?;
+        let status = cluster.cli_ok(&["status"]).await?;
         ensure!(status.contains("nothing that waits for a time is started"), "{status}");
         // A relative time would be computed from a clock that may be wrong, permanently.
         let refused = cluster.cli(&["enqueue", "--in", "1s", "--sample", "ok"]).await?;
@@ -151,10 +151,7 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
             "{refused}"
         );
         // A task without a due time needs no clock.
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.run_sample_task().await?;
         check_leadership_stable(cluster, right).await?;
         tokio::time::sleep_until(due + Duration::from_secs(1)).await;
         ensure!(
@@ -165,7 +162,7 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         cluster.start(dead)?;
         cluster.wait_until_ready().await?;
         recorder.wait_for_starts("late", 1, CLOCK_CHECK_TIMEOUT).await?;
-        cluster.cli(&["wait", &id]).await?.expect_success()?;
+        cluster.cli_ok(&["wait", &id]).await?;
         for (note, starts) in recorder.starts_by_note() {
             ensure!(starts.len() == 1, "{note} started {} times", starts.len());
         }
@@ -237,7 +234,7 @@ async fn check_leadership_stable(cluster: &Cluster, right: usize) -> Result<()> 
 /// Checks that the wrong clock is reported by status, check, metrics and log.
 async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<()> {
     eventually("the clock is reported", EVENT_TIMEOUT, async || {
-        let status = cluster.cli(&["status"]).await?.expect_success()?;
+        let status = cluster.cli_ok(&["status"]).await?;
         let said = format!("the clock of node {id} is 1095 days {way}");
         ensure!(status.contains("ALARM") && status.contains(&said), "{status}");
         let leader = &cluster.nodes[cluster.leader().await?];
@@ -268,19 +265,10 @@ async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<(
 async fn check_task_runs_on_time(cluster: &Cluster, recorder: &Recorder, through: usize) -> Result<()> {
     let note = format!("through-{through}");
     let argv = recorder.argv(&note);
-    let line = [
-        "--output",
-        "json",
-        "enqueue",
-        "--in",
-        "2s",
-        "--require",
-        "clock=off",
-        "--",
-    ];
+    let line = ["enqueue", "--in", "2s", "--require", "clock=off", "--"];
     let line: Vec<&str> = line.into_iter().chain(argv.iter().map(String::as_str)).collect();
     let asked = tokio::time::Instant::now();
-    let reply = cluster.cli_at(through, &line).await?.json()?;
+    let reply = cluster.json_at(through, &line).await?;
     let heard = recorder
         .wait_for_starts(&note, 1, Duration::from_secs(2) + EVENT_TIMEOUT)
         .await?;
@@ -289,7 +277,7 @@ async fn check_task_runs_on_time(cluster: &Cluster, recorder: &Recorder, through
         "started early: {heard:?}"
     );
     let id = reply["id"].as_u64().context("an id")?.to_string();
-    cluster.cli(&["wait", &id]).await?.expect_success()?;
+    cluster.cli_ok(&["wait", &id]).await?;
     let runs = cluster.json(&["runs", &id]).await?;
     ensure!(runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1, "{runs}");
     Ok(())
@@ -309,7 +297,7 @@ async fn check_backup_timestamp(cluster: &Cluster) -> Result<()> {
         "--payload",
         &order,
     ];
-    cluster.cli(&line).await?.expect_success()?;
+    cluster.cli_ok(&line).await?;
     let file = std::fs::read_dir(&folder)?.next().context("no backup")??.file_name();
     let name = file.to_string_lossy();
     let at_ms = name.trim_end_matches(".backup").rsplit('-').next().unwrap_or_default();

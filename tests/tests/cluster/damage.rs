@@ -45,11 +45,7 @@ fn damaged_log_stops_only_its_node() {
             "ended with {status}: {said}"
         );
         ensure!(said.contains(&name), "the message must name {name}: {said}");
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()
-            .map(drop)
+        cluster.run_sample_task().await
     });
 }
 
@@ -117,10 +113,7 @@ fn damaged_journal_stops_only_the_worker() {
             .await?;
             // The node's vote is needed for a quorum.
             cluster.kill9(1).await?;
-            cluster
-                .cli(&["enqueue", "--sample", "ok", "--wait"])
-                .await?
-                .expect_success()?;
+            cluster.run_sample_task().await?;
             cluster.start(1)?;
 
             // Follow the advice: move the file away and restart.
@@ -136,11 +129,8 @@ fn damaged_journal_stops_only_the_worker() {
             })
             .await?;
             let line = ["enqueue", "--require", "journal=damaged", "--sample", "ok", "--wait"];
-            cluster.cli(&line).await?.expect_success()?;
-            cluster
-                .cli(&["resolve", &once, "--as", "failed"])
-                .await?
-                .expect_success()?;
+            cluster.cli_ok(&line).await?;
+            cluster.cli_ok(&["resolve", &once, "--as", "failed"]).await?;
             let run = cluster.json(&["get", &once]).await?;
             ensure!(run["state"] == "FAILED", "{run}");
             ensure!(recorder.starts().len() == 1, "started again: {:?}", recorder.starts());

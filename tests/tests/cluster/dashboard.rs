@@ -27,13 +27,13 @@ fn starts_missed_during_a_pause_appear_on_the_home_page() {
         let line = ["--name", "sync-stock", "--every", "1s", "--sample", "ok"];
         let id = cluster.enqueue(&line).await?;
         let pause = ["pause", "sync-stock", "--note", "stock-taking"];
-        cluster.cli(&pause).await?.expect_success()?;
+        cluster.cli_ok(&pause).await?;
         let resume = format!("\"resume {id}\"");
         wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &resume]).await?;
         // The pause is intended, so its missed starts need no attention.
         let (_, page) = cluster.nodes[0].get("/ui/now").await?;
         ensure!(page.contains("No task needs attention."), "{page}");
-        cluster.cli(&["resume", "sync-stock"]).await?.expect_success()?;
+        cluster.cli_ok(&["resume", "sync-stock"]).await?;
         let repair = format!("\"backfill {id} ");
         wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &repair]).await
     });

@@ -23,12 +23,11 @@ fn settings_are_replicated_and_do_not_change_existing_tasks() {
             .await?;
         let follower = cluster.follower().await?;
         cluster
-            .cli_at(
+            .cli_ok_at(
                 follower,
                 &["config", "set", "tries=3", "retry_delay=1s", "overlap=queue-one"],
             )
-            .await?
-            .expect_success()?;
+            .await?;
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
         for index in (0..3).filter(|index| *index != leader) {
@@ -52,9 +51,12 @@ fn settings_are_replicated_and_do_not_change_existing_tasks() {
         ensure!(new["tries"] == "3" && new["overlap"] == "queue-one", "{new}");
         ensure!(own.get("tries").is_none() && own["retry_delay"] == "1s", "{own}");
         cluster
-            .cli(&["config", "set", "task_max_tries=3"])
-            .await?
-            .expect_failure(USAGE, &["task_max_tries", "retry_delay"])?;
+            .cli_fails(
+                &["config", "set", "task_max_tries=3"],
+                USAGE,
+                &["task_max_tries", "retry_delay"],
+            )
+            .await?;
         cluster.start(leader)?;
         cluster.wait_until_ready().await
     });
@@ -74,7 +76,7 @@ fn changed_definition_applies_from_the_next_run() {
         cluster
             .enqueue(&enqueue.iter().map(String::as_str).collect::<Vec<_>>())
             .await?;
-        cluster.cli(&["run", "x", "--wait"]).await?.expect_success()?;
+        cluster.cli_ok(&["run", "x", "--wait"]).await?;
         recorder.wait_for_starts("before", 1, EVENT_TIMEOUT).await?;
         let follower = cluster.follower().await?;
         let update = [
@@ -89,25 +91,27 @@ fn changed_definition_applies_from_the_next_run() {
         ]
         .concat();
         let update: Vec<&str> = update.iter().map(String::as_str).collect();
-        cluster.cli_at(follower, &update).await?.expect_success()?;
-        cluster.cli(&["run", "x", "--wait"]).await?.expect_success()?;
+        cluster.cli_ok_at(follower, &update).await?;
+        cluster.cli_ok(&["run", "x", "--wait"]).await?;
         recorder.wait_for_starts("after", 1, EVENT_TIMEOUT).await?;
 
         // A change is one generation, also while the scheduler is shut down.
-        cluster.cli(&["shutdown"]).await?.expect_success()?;
+        cluster.cli_ok(&["shutdown"]).await?;
         let task = cluster.json(&["get", "x"]).await?;
         let generation = task["generation"].to_string();
         cluster
-            .cli(&["update", "x", "--generation", &generation, "--owner", "ann"])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["update", "x", "--generation", &generation, "--owner", "ann"])
+            .await?;
         cluster
-            .cli(&["update", "x", "--generation", &generation, "--owner", "bob"])
-            .await?
-            .expect_failure(REFUSED, &["generation"])?;
+            .cli_fails(
+                &["update", "x", "--generation", &generation, "--owner", "bob"],
+                REFUSED,
+                &["generation"],
+            )
+            .await?;
         let changed = cluster.json(&["get", "x"]).await?;
         ensure!(changed["owner"] == "ann", "{changed}");
-        cluster.cli(&["start"]).await?.expect_success()?;
+        cluster.cli_ok(&["start"]).await?;
         let started = cluster.json(&["get", "x"]).await?;
         ensure!(
             started["generation"] == changed["generation"],
@@ -121,9 +125,8 @@ fn changed_definition_applies_from_the_next_run() {
             "nothing is left"
         );
         cluster
-            .cli(&["update", "nobody", "--tries", "2"])
-            .await?
-            .expect_failure(NOT_FOUND, &["nobody"])?;
+            .cli_fails(&["update", "nobody", "--tries", "2"], NOT_FOUND, &["nobody"])
+            .await?;
         Ok(())
     });
 }

@@ -35,17 +35,14 @@ fn task_file_can_be_applied_again() {
                 .map(|rows| rows.iter().map(|row| row["id"].clone()).collect::<Vec<_>>())
         };
         ensure!(ids(&first) == ids(&again), "{first} and {again}");
-        ensure!(rows(&cluster.json(&["list"]).await?)?.len() == 3, "nothing was added");
+        ensure!(cluster.count(&["list"]).await? == 3, "nothing was added");
 
         let json = br#"[{"name": "four", "schedule": {"manual": true}, "action": {"sample": "ok"}}]"#;
         cluster
             .cli_with_input(&["enqueue", "-f", "-"], Some(json))
             .await?
             .expect_success()?;
-        ensure!(
-            rows(&cluster.json(&["list"]).await?)?.len() == 4,
-            "one more, from standard input"
-        );
+        ensure!(cluster.count(&["list"]).await? == 4, "one more, from standard input");
         Ok(())
     });
 }
@@ -78,10 +75,7 @@ fn task_file_supports_dry_run_and_prune() {
             apply_file(cluster, &[&first, "--dry-run"]).await? == expected,
             "tried on an empty cluster"
         );
-        ensure!(
-            rows(&cluster.json(&["list"]).await?)?.is_empty(),
-            "a trial changes nothing"
-        );
+        ensure!(cluster.count(&["list"]).await? == 0, "a trial changes nothing");
         apply_file(cluster, &[&first]).await?;
         // An ended `after_each` task stays ended when the file is applied again.
         let text = "- {name: a, schedule: {every: 100ms, count: 1}, action: {sample: ok}}\n- {name: b, schedule: {after_each: a}, action: {sample: ok}}\n";
@@ -89,10 +83,7 @@ fn task_file_supports_dry_run_and_prune() {
         cluster.json(&["enqueue", "-f", &chain, "--wait"]).await?;
         let expected = results(&[("a", "unchanged"), ("b", "unchanged")]);
         ensure!(apply_file(cluster, &[&chain]).await? == expected, "nothing runs again");
-        ensure!(
-            rows(&cluster.json(&["runs", "b"]).await?)?.len() == 1,
-            "one run was to follow"
-        );
+        ensure!(cluster.count(&["runs", "b"]).await? == 1, "one run was to follow");
         cluster
             .enqueue(&[
                 "--name",
@@ -174,15 +165,11 @@ fn invalid_task_file_is_rejected_with_its_location() {
             ("empty.yaml", String::new(), &["empty.yaml"]),
         ] {
             let path = write(cluster, name, &text)?;
-            cluster
-                .cli(&["enqueue", "-f", &path])
-                .await?
-                .expect_failure(USAGE, parts)?;
+            cluster.cli_fails(&["enqueue", "-f", &path], USAGE, parts).await?;
         }
         cluster
-            .cli(&["enqueue", "-f", "/no/such/file.yaml"])
-            .await?
-            .expect_failure(USAGE, &["/no/such/file.yaml"])?;
+            .cli_fails(&["enqueue", "-f", "/no/such/file.yaml"], USAGE, &["/no/such/file.yaml"])
+            .await?;
         let list = cluster.json(&["list"]).await?;
         ensure!(rows(&list)?.is_empty(), "something was stored: {list}");
         Ok(())
@@ -266,7 +253,7 @@ fn second_import_updates_and_does_not_duplicate() {
         ]);
         ensure!(import(second, &["--prune"]).await? == expected, "pruned");
         ensure!(
-            rows(&cluster.json(&["list", "--state", "QUEUED"]).await?)?.len() == 1,
+            cluster.count(&["list", "--state", "QUEUED"]).await? == 1,
             "one task is left"
         );
         Ok(())

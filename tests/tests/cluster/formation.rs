@@ -61,7 +61,7 @@ fn initial_members_are_ignored_with_existing_data() {
             check_nodes_agree(cluster).await? == before,
             "another cluster was formed"
         );
-        cluster.cli(&["get", &id]).await?.expect_success().map(drop)
+        cluster.cli_ok(&["get", &id]).await.map(drop)
     });
 }
 
@@ -103,9 +103,8 @@ fn wiped_node_forms_no_second_cluster() {
             );
         }
         cluster
-            .cli(&["enqueue", "--in", "1h", "--sample", "ok"])
-            .await?
-            .expect_success()
+            .cli_ok(&["enqueue", "--in", "1h", "--sample", "ok"])
+            .await
             .map(drop)
     });
 }
@@ -136,9 +135,8 @@ fn data_folder_in_use_or_with_foreign_files_is_rejected() {
 fn single_node_forms_a_cluster() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster
-            .cli(&["enqueue", "--in", "100ms", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["enqueue", "--in", "100ms", "--sample", "ok", "--wait"])
+            .await?;
         cluster.kill9(0).await?;
         cluster.start(0)?;
         cluster.wait_until_ready().await?;

@@ -23,7 +23,7 @@ fn http_responses_match_cli_json_output() {
             "action": { "sample": "ok" }, "policy": { "tries": 3 },
         });
         let id = submit(&cluster.nodes[follower], &document).await?.to_string();
-        cluster.cli(&["run", "report", "--wait"]).await?.expect_success()?;
+        cluster.cli_ok(&["run", "report", "--wait"]).await?;
         let run = format!("{id}:1");
         for (path, arguments, list) in [
             ("/v1/tasks/report", &["get", "report"][..], None),

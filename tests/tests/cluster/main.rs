@@ -48,7 +48,7 @@ fn text<'a>(document: &'a Value, key: &str) -> Result<&'a str> {
 /// Waits until the output of `explain` contains a text.
 async fn wait_for_explanation(cluster: &Cluster, what: &str, expected: &str) -> Result<()> {
     eventually(expected, EVENT_TIMEOUT, async || {
-        let said = cluster.cli(&["explain", what]).await?.expect_success()?;
+        let said = cluster.cli_ok(&["explain", what]).await?;
         ensure!(said.contains(expected), "{said}");
         Ok(())
     })

@@ -47,7 +47,7 @@ fn dead_node_is_replaced() {
         let follower = cluster.follower().await?;
         cluster.kill9(follower).await?;
         cluster.enqueue(&["--in", "1h", "--sample", "ok"]).await?;
-        cluster.cli_at(new, &["get", &task]).await?.expect_success().map(drop)
+        cluster.cli_ok_at(new, &["get", &task]).await.map(drop)
     });
 }
 
@@ -127,7 +127,7 @@ fn removed_member_exits_with_advice() {
         let script = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
         let drained = rows(&workers)?.iter().filter_map(|worker| worker["name"].as_str());
         for other in drained.filter(|name| **name != mark) {
-            cluster.cli(&["workers", "drain", other]).await?.expect_success()?;
+            cluster.cli_ok(&["workers", "drain", other]).await?;
         }
         let task = cluster.enqueue(&["--", "/bin/sh", "-c", &script]).await?.to_string();
         eventually("it runs there", away, async || {
@@ -148,7 +148,7 @@ fn removed_member_exits_with_advice() {
         .await?;
         cluster.nodes[leaves].check_alive()?;
         std::fs::write(&go, "")?;
-        cluster.cli(&["wait", &task]).await?.expect_success()?;
+        cluster.cli_ok(&["wait", &task]).await?;
         let status = cluster.wait_for_exit(leaves, away).await?;
         ensure!(status.code() == Some(78), "{status}");
         Ok(())
@@ -191,7 +191,7 @@ fn leadership_is_transferred_and_the_leader_can_be_removed() {
 fn membership_change_that_loses_the_quorum_is_rejected() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let upgrade = ["--deadline", "30s", "cluster", "upgrade"];
-        cluster.cli(&upgrade).await?.expect_success()?;
+        cluster.cli_ok(&upgrade).await?;
         let down = cluster.follower().await?;
         cluster.kill9(down).await?;
         let up = cluster.follower().await?;

@@ -53,9 +53,8 @@ fn node_with_folder_of_another_cluster_is_rejected() {
         })
         .await?;
         cluster
-            .cli_at(leader, &["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+            .cli_ok_at(leader, &["enqueue", "--sample", "ok", "--wait"])
+            .await?;
         let tasks = cluster.json(&["list", "--limit", "0"]).await?;
         ensure!(crate::rows(&tasks)?.len() == 1, "tasks of another cluster: {tasks}");
         ensure!(cluster.nodes[leader].status().await?.cluster == before.cluster);

@@ -32,16 +32,10 @@ fn group_limits_concurrent_runs() {
             );
         }
         wait_for_explanation(cluster, text(&rows(&waiting)?[0], "run")?, "limit 2").await?;
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.run_sample_task().await?;
         std::fs::write(&gate, "")?;
         for id in ids {
-            cluster
-                .cli(&["wait", &id.to_string(), "--timeout", "10s"])
-                .await?
-                .expect_success()?;
+            cluster.cli_ok(&["wait", &id.to_string(), "--timeout", "10s"]).await?;
         }
         let starts = recorder.wait_for_starts("g", 4, EVENT_TIMEOUT).await?;
         ensure!(starts.len() == 4, "{starts:?}");
@@ -68,10 +62,7 @@ fn runs_go_to_workers_with_the_required_labels() {
             .await?;
             let pending = cluster.json(&["runs", "1"]).await?;
             ensure!(text(&rows(&pending)?[0], "reason")?.contains("gpu=yes"), "{pending}");
-            cluster
-                .cli(&["enqueue", "--sample", "ok", "--wait"])
-                .await?
-                .expect_success()?;
+            cluster.run_sample_task().await?;
 
             let with_gpu = cluster.follower().await?;
             cluster.sigterm(with_gpu).await?;
@@ -81,9 +72,8 @@ fn runs_go_to_workers_with_the_required_labels() {
             cluster.start(with_gpu)?;
             for id in 1..=20 {
                 cluster
-                    .cli(&["wait", &format!("{id}:1"), "--timeout", "20s"])
-                    .await?
-                    .expect_success()?;
+                    .cli_ok(&["wait", &format!("{id}:1"), "--timeout", "20s"])
+                    .await?;
             }
             let runs = cluster.json(&["runs", "1"]).await?;
             let worker = text(&rows(&runs)?[0], "worker")?.to_owned();
@@ -113,24 +103,21 @@ fn dependent_tasks_wait_and_fail_when_their_condition_cannot_be_met() {
             .await?
             .to_string();
         wait_for_explanation(cluster, &both, "It waits for tasks 1, 2 to end (on any)").await?;
-        cluster.cli(&["run", "a", "--wait"]).await?.expect_success()?;
+        cluster.cli_ok(&["run", "a", "--wait"]).await?;
         wait_for_explanation(cluster, &both, "It waits for task 2 to end (on any)").await?;
         cluster.cli(&["run", "b", "--wait"]).await?;
-        cluster
-            .cli(&["wait", &both, "--timeout", "10s"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["wait", &both, "--timeout", "10s"]).await?;
         let failed = cluster.cli(&["wait", &vain, "--timeout", "10s"]).await?;
         ensure!(failed.code == REFUSED, "{failed}");
         wait_for_explanation(cluster, &vain, "task 2 ended FAILED, expected success").await?;
+        cluster.cli_ok(&["wait", &last, "--timeout", "10s"]).await?;
         cluster
-            .cli(&["wait", &last, "--timeout", "10s"])
-            .await?
-            .expect_success()?;
-        cluster
-            .cli(&["--namespace", "shop", "enqueue", "--after", "nobody", "--sample", "ok"])
-            .await?
-            .expect_failure(REFUSED, &["--after: there is no task nobody in namespace \"shop\""])
+            .cli_fails(
+                &["--namespace", "shop", "enqueue", "--after", "nobody", "--sample", "ok"],
+                REFUSED,
+                &["--after: there is no task nobody in namespace \"shop\""],
+            )
+            .await
     });
 }
 
@@ -150,10 +137,7 @@ fn bounds_end_a_schedule_and_backfill_runs_past_occurrences() {
             "ok",
         ];
         let id = cluster.enqueue(&flags).await?.to_string();
-        cluster
-            .cli(&["wait", &id, "--timeout", "10s"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["wait", &id, "--timeout", "10s"]).await?;
         let runs = cluster.json(&["runs", &id]).await?;
         ensure!(rows(&runs)?.len() == 3, "{runs}");
         wait_for_explanation(cluster, &id, "is FINISHED").await?;
@@ -196,15 +180,18 @@ fn bounds_end_a_schedule_and_backfill_runs_past_occurrences() {
         })
         .await?;
         cluster
-            .cli(&[
-                "backfill",
-                "daily",
-                "--from",
-                "2026-01-01T00:00Z",
-                "--to",
-                "2999-01-01T00:00Z",
-            ])
-            .await?
-            .expect_failure(REFUSED, &["to", "after now"])
+            .cli_fails(
+                &[
+                    "backfill",
+                    "daily",
+                    "--from",
+                    "2026-01-01T00:00Z",
+                    "--to",
+                    "2999-01-01T00:00Z",
+                ],
+                REFUSED,
+                &["to", "after now"],
+            )
+            .await
     });
 }

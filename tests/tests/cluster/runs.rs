@@ -29,29 +29,17 @@ fn failed_runs_are_shown_and_retried() {
         let run = &rows(&runs)?[0];
         ensure!(run["exit_code"] == 3 && run["state"] == "FAILED", "{run}");
         let name = text(run, "run")?.to_owned();
-        let output = cluster.cli(&["logs", &name]).await?.expect_success()?;
+        let output = cluster.cli_ok(&["logs", &name]).await?;
         ensure!(output == "looking\nbroken\n", "{output:?}");
-        cluster
-            .cli(&["wait", &name])
-            .await
-            .map(|ran| ensure_code(ran, REFUSED))??;
+        ensure_code(cluster.cli(&["wait", &name]).await?, REFUSED)?;
 
         std::fs::write(&flag, "")?;
-        cluster.cli(&["retry", &name]).await?.expect_success()?;
-        cluster
-            .cli(&["wait", &name, "--timeout", "10s"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["retry", &name]).await?;
+        cluster.cli_ok(&["wait", &name, "--timeout", "10s"]).await?;
         let task = cluster.json(&["get", "fragile"]).await?;
         ensure!(task["state"] == "FINISHED", "{task}");
-        cluster
-            .cli(&["retry", &name])
-            .await?
-            .expect_failure(REFUSED, &["FINISHED"])?;
-        cluster
-            .cli(&["retry", "1:99"])
-            .await?
-            .expect_failure(NOT_FOUND, &["1:99"])
+        cluster.cli_fails(&["retry", &name], REFUSED, &["FINISHED"]).await?;
+        cluster.cli_fails(&["retry", "1:99"], NOT_FOUND, &["1:99"]).await
     });
 }
 
@@ -119,7 +107,7 @@ fn running_run_can_be_cancelled_and_killed() {
             } else {
                 vec!["dequeue", &id, "--kill"]
             };
-            cluster.cli(&arguments).await?.expect_success()?;
+            cluster.cli_ok(&arguments).await?;
             eventually("the run is terminated", EVENT_TIMEOUT, async || {
                 let shown = cluster.json(&["get", &run]).await?;
                 ensure!(shown["state"] == "TERMINATED", "{shown}");
@@ -140,7 +128,7 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
         flags.extend(argv.iter().map(String::as_str));
         let id = cluster.enqueue(&flags).await?;
         for _ in 0..3 {
-            cluster.cli(&["run", "a"]).await?.expect_success()?;
+            cluster.cli_ok(&["run", "a"]).await?;
         }
         recorder.wait_for_starts("a", 1, EVENT_TIMEOUT).await?;
         let cancelled = cluster.json(&["cancel", "--all", "a"]).await?;
@@ -158,7 +146,7 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
         )
         .await?;
         ensure!(cluster.json(&["cancel", "--all", "a"]).await? == json!([]));
-        cluster.cli(&["run", "a"]).await?.expect_success()?;
+        cluster.cli_ok(&["run", "a"]).await?;
         let follower = &cluster.nodes[cluster.follower().await?];
         let reply = follower.http(("POST", "/v1/tasks/a/cancel"), &[], "").await?.json()?;
         ensure!(reply["runs"][0]["run"] == format!("{id}:4"), "{reply}");
@@ -243,11 +231,11 @@ fn output_is_followed_through_any_node() {
         }
         // The output remains available, in full and in part.
         ensure!(
-            cluster.cli(&["logs", "talk"]).await?.expect_success()? == "first\nsecond word\n",
+            cluster.cli_ok(&["logs", "talk"]).await? == "first\nsecond word\n",
             "the whole output"
         );
         ensure!(
-            cluster.cli(&["logs", "talk", "--tail", "5"]).await?.expect_success()? == "word\n",
+            cluster.cli_ok(&["logs", "talk", "--tail", "5"]).await? == "word\n",
             "the end of it"
         );
         Ok(())
@@ -262,10 +250,7 @@ fn http_sample_and_command_results_are_reported() {
             .enqueue(&["--http", &format!("POST {}/fine", server.url), "--body", "hello"])
             .await?
             .to_string();
-        cluster
-            .cli(&["wait", &well, "--timeout", "10s"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["wait", &well, "--timeout", "10s"]).await?;
         let run = cluster.json(&["runs", &well]).await?[0].clone();
         ensure!(run["exit_code"] == 200, "the status is the exit code: {run}");
         let asked = server.requests()[0].to_ascii_lowercase();

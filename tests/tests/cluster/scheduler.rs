@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 fn status_nodes_and_check_describe_a_healthy_cluster() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         for index in 0..3 {
-            let status = cluster.cli_at(index, &["--output", "json", "status"]).await?.json()?;
+            let status = cluster.json_at(index, &["status"]).await?;
             ensure!(
                 status["state"] == "RUNNING" && status["leader"].is_string() && status["term"].is_u64(),
                 "{status}"
@@ -19,7 +19,7 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
             for key in ["spooled", "waiting", "ready", "running", "failed", "finished"] {
                 ensure!(status[key] == 0, "{key} in {status}");
             }
-            let nodes = cluster.cli_at(index, &["--output", "json", "nodes"]).await?.json()?;
+            let nodes = cluster.json_at(index, &["nodes"]).await?;
             ensure!(rows(&nodes)?.len() == 3, "{nodes}");
             for node in rows(&nodes)? {
                 text(node, "client_address")?;
@@ -32,15 +32,12 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
             let leaders = rows(&nodes)?.iter().filter(|node| node["role"] == "LEADER").count();
             ensure!(leaders == 1, "{nodes}");
             ensure!(
-                !cluster.cli_at(index, &["status"]).await?.expect_success()?.is_empty(),
+                !cluster.cli_ok_at(index, &["status"]).await?.is_empty(),
                 "status prints a table"
             );
         }
-        eventually("no findings", EVENT_TIMEOUT, async || {
-            cluster.cli(&["check"]).await?.expect_success()
-        })
-        .await?;
-        let yaml = cluster.cli(&["--output", "yaml", "status"]).await?.expect_success()?;
+        eventually("no findings", EVENT_TIMEOUT, async || cluster.cli_ok(&["check"]).await).await?;
+        let yaml = cluster.cli_ok(&["--output", "yaml", "status"]).await?;
         let yaml: serde_json::Value = serde_saphyr::from_str(&yaml)?;
         ensure!(yaml["state"] == "RUNNING", "{yaml}");
         Ok(())
@@ -53,11 +50,7 @@ fn expired_calendar_is_reported() {
         cluster
             .json(&["calendar", "set", "holidays", "--day", "2020-01-01"])
             .await?;
-        cluster
-            .cli(&["check"])
-            .await?
-            .expect_success()
-            .context("nothing uses it yet")?;
+        cluster.cli_ok(&["check"]).await.context("nothing uses it yet")?;
         let task = [
             "--cron",
             "0 9 * * *",
@@ -74,7 +67,7 @@ fn expired_calendar_is_reported() {
             found.contains("calendar \"holidays\" in namespace \"default\" has had no closed days since 2020-01-02"),
             "{found}"
         );
-        let why = cluster.cli(&["explain", "report"]).await?.expect_success()?;
+        let why = cluster.cli_ok(&["explain", "report"]).await?;
         ensure!(why.contains("closes nothing after Thu 2020-01-02"), "{why}");
         Ok(())
     });
@@ -87,10 +80,7 @@ fn operations_stay_spooled_until_start() {
         let argv = recorder.argv("spooled");
         let command: Vec<&str> = argv.iter().map(String::as_str).collect();
 
-        cluster
-            .cli(&["shutdown", "--message", "moving house"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["shutdown", "--message", "moving house"]).await?;
         let status = cluster.json(&["status"]).await?;
         ensure!(
             status["state"] == "SHUTDOWN" && status.to_string().contains("moving house"),
@@ -115,20 +105,14 @@ fn operations_stay_spooled_until_start() {
         cluster.kill9(leader).await?;
         cluster.start(leader)?;
         cluster.wait_until_ready().await?;
-        ensure!(
-            rows(&cluster.json(&["show", "spool"]).await?)?.len() == 1,
-            "the spool has survived"
-        );
+        ensure!(cluster.count(&["show", "spool"]).await? == 1, "the spool has survived");
         let taken = cluster.cli(&["enqueue", "--name", "kept", "--sample", "ok"]).await?;
         taken.expect_failure(sched_tests::cli::REFUSED, &["kept"])?;
         ensure!(recorder.starts().is_empty(), "something was started while shut down");
 
-        cluster.cli(&["start"]).await?.expect_success()?;
+        cluster.cli_ok(&["start"]).await?;
         recorder.wait_for_starts("spooled", 1, EVENT_TIMEOUT).await?;
-        ensure!(
-            rows(&cluster.json(&["show", "spool"]).await?)?.is_empty(),
-            "the spool is worked off"
-        );
+        ensure!(cluster.count(&["show", "spool"]).await? == 0, "the spool is worked off");
         Ok(())
     });
 }
@@ -136,27 +120,18 @@ fn operations_stay_spooled_until_start() {
 #[test]
 fn clear_spool_reports_the_number_removed() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        cluster.cli(&["shutdown"]).await?.expect_success()?;
+        cluster.cli_ok(&["shutdown"]).await?;
         for _ in 0..3 {
-            cluster
-                .cli(&["enqueue", "--in", "1h", "--sample", "ok"])
-                .await?
-                .expect_success()?;
+            cluster.cli_ok(&["enqueue", "--in", "1h", "--sample", "ok"]).await?;
         }
         // Without a terminal to ask for confirmation, it needs `--yes`.
         let asked = cluster.cli(&["clear-spool"]).await?;
         ensure!(asked.code != 0 && asked.stderr.contains("--yes"), "{asked}");
-        ensure!(
-            rows(&cluster.json(&["show", "spool"]).await?)?.len() == 3,
-            "nothing was removed"
-        );
-        let cleared = cluster.cli(&["clear-spool", "--yes"]).await?.expect_success()?;
+        ensure!(cluster.count(&["show", "spool"]).await? == 3, "nothing was removed");
+        let cleared = cluster.cli_ok(&["clear-spool", "--yes"]).await?;
         ensure!(cleared.contains('3'), "{cleared}");
-        ensure!(
-            rows(&cluster.json(&["show", "spool"]).await?)?.is_empty(),
-            "the spool is empty"
-        );
-        cluster.cli(&["start"]).await?.expect_success()?;
+        ensure!(cluster.count(&["show", "spool"]).await? == 0, "the spool is empty");
+        cluster.cli_ok(&["start"]).await?;
         ensure!(
             cluster.json(&["status"]).await?["waiting"] == 0,
             "cleared tasks do not come back"
@@ -179,10 +154,7 @@ fn clean_stop_of_all_nodes_loses_nothing() {
             cluster.start(index)?;
         }
         cluster.wait_until_ready().await?;
-        ensure!(
-            rows(&cluster.json(&["list"]).await?)?.len() == 20,
-            "twenty tasks were acknowledged"
-        );
+        ensure!(cluster.count(&["list"]).await? == 20, "twenty tasks were acknowledged");
         Ok(())
     });
 }

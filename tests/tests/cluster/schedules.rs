@@ -11,10 +11,7 @@ use serde_json::Value;
 fn delayed_and_recurring_examples_work() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let id = cluster.enqueue(&["--in", "1s", "--sample", "ok"]).await?.to_string();
-        cluster
-            .cli(&["wait", &id, "--timeout", "15s"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["wait", &id, "--timeout", "15s"]).await?;
         let run = &cluster.json(&["runs", &id]).await?[0];
         ensure!(run["state"] == "FINISHED", "{run}");
         ensure!(
@@ -34,7 +31,7 @@ fn delayed_and_recurring_examples_work() {
         );
         // Trigger the run instead of waiting a minute.
         let id = reply["id"].as_u64().context("no id")?.to_string();
-        cluster.cli(&["run", &id, "--wait"]).await?.expect_success()?;
+        cluster.cli_ok(&["run", &id, "--wait"]).await?;
         let written = find(cluster.folder(), "out.txt").context("out.txt is nowhere")?;
         ensure!(
             std::fs::read_to_string(&written)?.lines().count() == 1,
@@ -68,7 +65,7 @@ fn every_schedule_kind_starts_on_time() {
             let argv = recorder.argv(note);
             let command: Vec<&str> = argv.iter().map(String::as_str).collect();
             let line = [&["enqueue", "--name", note], schedule, &["--"], &command].concat();
-            cluster.cli(&line).await?.expect_success()
+            cluster.cli_ok(&line).await
         };
         // The first four must arrive before their instant, so they wait neither for each other nor for the rest.
         for together in schedules.chunks(4) {
@@ -115,10 +112,7 @@ fn time_zones_and_manual_tasks_work() {
         ensure!(task["next_run"].is_null(), "{task}");
         let run = cluster.json(&["run", &manual, "--param", "DAY=monday"]).await?;
         let run = text(&run, "run")?.to_owned();
-        cluster
-            .cli(&["wait", &run, "--timeout", "10s"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["wait", &run, "--timeout", "10s"]).await?;
         ensure!(
             cluster
                 .json(&["runs", &manual])
@@ -241,10 +235,7 @@ fn every_occurrence_has_one_ledger_line() {
             .await?;
         }
         let until = rfc3339(now_ms() + 2_000);
-        cluster
-            .cli(&["pause", "often", "--until", &until])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["pause", "often", "--until", &until]).await?;
         eventually("the pause leaves a line", EVENT_TIMEOUT, async || {
             check_ledger_has_fact(&read_frequent_task_ledger(cluster).await?, "missed")
         })
@@ -272,7 +263,7 @@ fn every_occurrence_has_one_ledger_line() {
             ran["state"] == "FINISHED" && ran["late_ms"].is_number() && text(ran, "run")?.contains(':'),
             "{ran}"
         );
-        let table = cluster.cli(&["ledger", "often"]).await?.expect_success()?;
+        let table = cluster.cli_ok(&["ledger", "often"]).await?;
         ensure!(table.starts_with("SCHEDULED") && table.contains("skipped"), "{table}");
         Ok(())
     });
@@ -290,16 +281,16 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             "--sample",
             "ok",
         ];
-        cluster.cli(&unknown).await?.expect_failure(
-            REFUSED,
-            &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"],
-        )?;
+        cluster
+            .cli_fails(
+                &unknown,
+                REFUSED,
+                &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"],
+            )
+            .await?;
         let day = |ms: i64| rfc3339(now_ms() + ms)[..10].to_owned();
         let days = format!("{}..{}", day(-86_400_000), day(86_400_000));
-        cluster
-            .cli(&["calendar", "set", "holidays", "--day", &days])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["calendar", "set", "holidays", "--day", &days]).await?;
         // The calendar is closed from the first occurrence on.
         let often = [
             "enqueue",
@@ -312,15 +303,15 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             "--calendar",
             "holidays",
         ];
-        cluster
-            .cli(&[&often[..], &["--sample", "ok"]].concat())
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&[&often[..], &["--sample", "ok"]].concat()).await?;
         let soon = rfc3339(now_ms() + 60_000);
         cluster
-            .cli(&["enqueue", "--at", &soon, "--calendar", "holidays", "--sample", "ok"])
-            .await?
-            .expect_failure(REFUSED, &["--at", "closed by calendar \"holidays\""])?;
+            .cli_fails(
+                &["enqueue", "--at", &soon, "--calendar", "holidays", "--sample", "ok"],
+                REFUSED,
+                &["--at", "closed by calendar \"holidays\""],
+            )
+            .await?;
         eventually("several occurrences in one line", EVENT_TIMEOUT, async || {
             let lines = ledger(cluster, "often").await?;
             ensure!(lines.len() == 1, "{lines:?}");
@@ -332,7 +323,7 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             Ok(())
         })
         .await?;
-        let said = cluster.cli(&["explain", "often"]).await?.expect_success()?;
+        let said = cluster.cli_ok(&["explain", "often"]).await?;
         ensure!(
             said.contains("closes that time until") && said.contains("the next open one"),
             "{said}"
@@ -340,11 +331,10 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
         let runs = cluster.json(&["runs", "often"]).await?;
         ensure!(rows(&runs)?.is_empty(), "{runs}");
         cluster
-            .cli(&["calendar", "delete", "holidays"])
-            .await?
-            .expect_failure(REFUSED, &["in use by task 1"])?;
+            .cli_fails(&["calendar", "delete", "holidays"], REFUSED, &["in use by task 1"])
+            .await?;
         // After the calendar opens, the next occurrence runs, whatever was planned before. This also holds after a change of leader.
-        cluster.cli(&["calendar", "set", "holidays"]).await?.expect_success()?;
+        cluster.cli_ok(&["calendar", "set", "holidays"]).await?;
         eventually("a run", EVENT_TIMEOUT, async || {
             let runs = cluster.json(&["runs", "often"]).await?;
             ensure!(!rows(&runs)?.is_empty(), "{runs}");
@@ -358,15 +348,11 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
         })
         .await?;
         ensure!(shown["used_by"] == serde_json::json!([1]), "{shown}");
-        cluster.cli(&["dequeue", "often"]).await?.expect_success()?;
+        cluster.cli_ok(&["dequeue", "often"]).await?;
+        cluster.cli_ok(&["calendar", "delete", "holidays"]).await?;
         cluster
-            .cli(&["calendar", "delete", "holidays"])
-            .await?
-            .expect_success()?;
-        cluster
-            .cli(&["calendar", "get", "holidays"])
-            .await?
-            .expect_failure(NOT_FOUND, &["does not exist"])?;
+            .cli_fails(&["calendar", "get", "holidays"], NOT_FOUND, &["does not exist"])
+            .await?;
         Ok(())
     });
 }

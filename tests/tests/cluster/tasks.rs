@@ -10,43 +10,26 @@ fn any_node_accepts_and_shows_any_task() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let follower = cluster.follower().await?;
         let reply = cluster
-            .cli_at(
+            .json_at(
                 follower,
                 &[
-                    "--output", "json", "enqueue", "--in", "1h", "--name", "report", "--label", "team=a", "--sample",
-                    "ok",
+                    "enqueue", "--in", "1h", "--name", "report", "--label", "team=a", "--sample", "ok",
                 ],
             )
-            .await?
-            .json()?;
+            .await?;
         ensure!(reply["state"] == "QUEUED" && reply["name"] == "report", "{reply}");
         let id = reply["id"].as_u64().context("no id")?.to_string();
         tasks::parse_rfc3339_ms(text(&reply, "next_run")?)?;
-        cluster
-            .cli_at(follower, &["run", &id, "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok_at(follower, &["run", &id, "--wait"]).await?;
         for index in 0..3 {
-            let by_id = cluster.cli_at(index, &["--output", "json", "get", &id]).await?.json()?;
-            let by_name = cluster
-                .cli_at(index, &["--output", "json", "get", "report"])
-                .await?
-                .json()?;
+            let by_id = cluster.json_at(index, &["get", &id]).await?;
+            let by_name = cluster.json_at(index, &["get", "report"]).await?;
             ensure!(by_id == by_name && by_id["state"] == "QUEUED", "{by_id} and {by_name}");
-            let list = cluster
-                .cli_at(index, &["--output", "json", "list", "--label", "team=a"])
-                .await?
-                .json()?;
+            let list = cluster.json_at(index, &["list", "--label", "team=a"]).await?;
             ensure!(rows(&list)?.len() == 1, "{list}");
-            let list = cluster
-                .cli_at(index, &["--output", "json", "list", "--label", "team=b"])
-                .await?
-                .json()?;
+            let list = cluster.json_at(index, &["list", "--label", "team=b"]).await?;
             ensure!(rows(&list)?.is_empty(), "{list}");
-            let runs = cluster
-                .cli_at(index, &["--output", "json", "runs", "report"])
-                .await?
-                .json()?;
+            let runs = cluster.json_at(index, &["runs", "report"]).await?;
             let run = &rows(&runs)?[0];
             ensure!(run["run"] == format!("{id}:1") && run["state"] == "FINISHED", "{run}");
             for key in [
@@ -61,7 +44,7 @@ fn any_node_accepts_and_shows_any_task() {
             ] {
                 ensure!(run.get(key).is_some(), "no {key} in {run}");
             }
-            let table = cluster.cli_at(index, &["list"]).await?.expect_success()?;
+            let table = cluster.cli_ok_at(index, &["list"]).await?;
             ensure!(table.contains("report"), "{table}");
         }
         Ok(())
@@ -80,16 +63,12 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
             .enqueue(&[&["--in", "24h", "--"], &command[..]].concat())
             .await?
             .to_string();
-        cluster.cli(&["move", &id, "--in", "200ms"]).await?.expect_success()?;
+        cluster.cli_ok(&["move", &id, "--in", "200ms"]).await?;
         recorder.wait_for_starts("moved", 1, EVENT_TIMEOUT).await?;
+        cluster.cli_ok(&["wait", &id, "--timeout", "10s"]).await?;
         cluster
-            .cli(&["wait", &id, "--timeout", "10s"])
-            .await?
-            .expect_success()?;
-        cluster
-            .cli(&["move", &id, "--in", "1h"])
-            .await?
-            .expect_failure(REFUSED, &["FINISHED"])?;
+            .cli_fails(&["move", &id, "--in", "1h"], REFUSED, &["FINISHED"])
+            .await?;
 
         // A paused task does not start, and shows its note.
         let argv = recorder.argv("beat");
@@ -98,10 +77,7 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
             .enqueue(&[&["--every", "1s", "--name", "beat", "--"], &command[..]].concat())
             .await?;
         recorder.wait_for_starts("beat", 2, EVENT_TIMEOUT).await?;
-        cluster
-            .cli(&["pause", "beat", "--note", "month end"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["pause", "beat", "--note", "month end"]).await?;
         let task = cluster.json(&["get", "beat"]).await?;
         ensure!(task.to_string().contains("month end"), "the note is not shown: {task}");
         let paused = recorder.starts_by_note()["beat"].len();
@@ -116,26 +92,20 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
             recorder.starts_by_note()["beat"].len() <= paused + 1,
             "a paused task was started"
         );
-        cluster.cli(&["resume", "beat"]).await?.expect_success()?;
+        cluster.cli_ok(&["resume", "beat"]).await?;
         let seen = recorder.starts_by_note()["beat"].len();
         recorder.wait_for_starts("beat", seen + 2, EVENT_TIMEOUT).await?;
 
         // A task paused until a given time resumes by itself.
         let until = tasks::rfc3339(tasks::now_ms() + 2000);
-        cluster
-            .cli(&["pause", "beat", "--until", &until])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["pause", "beat", "--until", &until]).await?;
         let seen = recorder.starts_by_note()["beat"].len();
         recorder.wait_for_starts("beat", seen + 2, EVENT_TIMEOUT).await?;
 
-        cluster.cli(&["dequeue", "beat"]).await?.expect_success()?;
+        cluster.cli_ok(&["dequeue", "beat"]).await?;
         let task = cluster.json(&["list", "--state", "QUEUED"]).await?;
         ensure!(rows(&task)?.is_empty(), "a dequeued task is queued: {task}");
-        cluster
-            .cli(&["dequeue", "4711"])
-            .await?
-            .expect_failure(NOT_FOUND, &["4711"])
+        cluster.cli_fails(&["dequeue", "4711"], NOT_FOUND, &["4711"]).await
     });
 }
 
@@ -151,7 +121,7 @@ fn names_and_request_ids_prevent_duplicates() {
         taken.expect_failure(REFUSED, &["one", &first.to_string()])?;
         // Names are unique only within a namespace.
         cluster
-            .cli(&[
+            .cli_ok(&[
                 "--namespace",
                 "other",
                 "enqueue",
@@ -162,22 +132,15 @@ fn names_and_request_ids_prevent_duplicates() {
                 "--sample",
                 "ok",
             ])
-            .await?
-            .expect_success()?;
+            .await?;
 
         let request = ["--in", "1h", "--request-id", "order-66", "--sample", "ok"];
         let id = cluster.enqueue(&request).await?;
         for node in 0..3 {
-            let again = cluster
-                .cli_at(node, &[&["--output", "json", "enqueue"], &request[..]].concat())
-                .await?
-                .json()?;
+            let again = cluster.json_at(node, &[&["enqueue"], &request[..]].concat()).await?;
             ensure!(again["id"] == id, "a repeated request made a new task: {again}");
         }
-        ensure!(
-            rows(&cluster.json(&["list"]).await?)?.len() == 3,
-            "three tasks were accepted"
-        );
+        ensure!(cluster.count(&["list"]).await? == 3, "three tasks were accepted");
         Ok(())
     });
 }
@@ -187,9 +150,8 @@ fn runs_of_one_namespace_are_listed() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for namespace in ["north", "south"] {
             cluster
-                .cli(&["--namespace", namespace, "enqueue", "--sample", "ok", "--wait"])
-                .await?
-                .expect_success()?;
+                .cli_ok(&["--namespace", namespace, "enqueue", "--sample", "ok", "--wait"])
+                .await?;
         }
         for (words, expected) in [(&["runs"][..], 2), (&["runs", "--namespace", "north"], 1)] {
             let runs = cluster.json(words).await?;
@@ -210,15 +172,9 @@ fn lists_respect_their_limit() {
         }
         std::fs::write(cluster.file("tasks.yaml"), file)?;
         let path = cluster.file("tasks.yaml").display().to_string();
-        cluster.cli(&["enqueue", "-f", &path]).await?.expect_success()?;
-        ensure!(
-            rows(&cluster.json(&["list", "--limit", "0"]).await?)?.len() == 250,
-            "0 means all"
-        );
-        ensure!(
-            rows(&cluster.json(&["list", "--limit", "7"]).await?)?.len() == 7,
-            "7 means 7"
-        );
+        cluster.cli_ok(&["enqueue", "-f", &path]).await?;
+        ensure!(cluster.count(&["list", "--limit", "0"]).await? == 250, "0 means all");
+        ensure!(cluster.count(&["list", "--limit", "7"]).await? == 7, "7 means 7");
         eventually("status counts them", EVENT_TIMEOUT, async || {
             let status = cluster.json(&["status"]).await?;
             ensure!(status["waiting"] == 250, "{status}");

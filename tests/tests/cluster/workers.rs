@@ -147,11 +147,11 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
             })
             .await?;
         }
-        let listed = cluster.cli(&["runs", &id.to_string()]).await?.expect_success()?;
+        let listed = cluster.cli_ok(&["runs", &id.to_string()]).await?;
         ensure!(listed.contains("40 % waiting"), "{listed}");
-        let logs = cluster.cli(&["logs", &run]).await?.expect_success()?;
+        let logs = cluster.cli_ok(&["logs", &run]).await?;
         ensure!(logs == "40 % waiting\n", "{logs:?}");
-        cluster.cli(&["cancel", &run]).await?.expect_success()?;
+        cluster.cli_ok(&["cancel", &run]).await?;
         let shown = wait_for_run_state(cluster, &run, "TERMINATED", EVENT_TIMEOUT).await?;
         ensure!(
             text(&shown, "output_tail")? == "40 % waiting\nstopped: cancelled\n",

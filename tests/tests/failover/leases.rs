@@ -113,15 +113,9 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
         let _other = worker(cluster, "a2")?;
         let died = Instant::now();
         dead.kill_machine(cluster).await?;
-        cluster
-            .cli(&["enqueue", "--wait", "--", "true"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["enqueue", "--wait", "--", "true"]).await?;
         await_run(cluster, &resolved, EVENT_TIMEOUT, has_no_contact).await?;
-        cluster
-            .cli(&["resolve", &resolved, "--as", "finished"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["resolve", &resolved, "--as", "finished"]).await?;
         // The next leader continues the count.
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
@@ -149,10 +143,7 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
         );
         println!("lease of {lease:?}: started elsewhere after {:?}", second.heard - died);
         std::fs::write(cluster.file("go"), "")?;
-        cluster
-            .cli(&["workers", "drain", "a2", "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["workers", "drain", "a2", "--wait"]).await?;
         let run = cluster.json(&["get", &again]).await?;
         ensure!(run["state"] == "FINISHED" && run["worker"] == "a2", "{run}");
         ensure!(
@@ -185,10 +176,7 @@ fn recurring_task_misses_at_most_one_occurrence_after_machine_death() {
         let apart = due(1).context("a time")?.millis_since(due(0).context("a time")?);
         ensure!(u128::try_from(apart)? <= 2 * period.as_millis(), "{starts:?}");
         await_run(cluster, &starts[0].run, EVENT_TIMEOUT, |run| run["state"] == "LOST").await?;
-        cluster
-            .cli(&["dequeue", "--kill", &task.to_string()])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["dequeue", "--kill", &task.to_string()]).await?;
         Ok(())
     });
 }
@@ -228,14 +216,14 @@ fn worker_returning_within_its_lease_keeps_runs_and_receives_cancels() {
         let back = Instant::now() + outage();
         worker.signal(Signal::STOP)?;
         await_run(cluster, &runs[0], EVENT_TIMEOUT, has_no_contact).await?;
-        let listed = cluster.cli(&["runs", "--state", "running"]).await?.expect_success()?;
+        let listed = cluster.cli_ok(&["runs", "--state", "running"]).await?;
         ensure!(listed.contains("no contact with worker a1"), "{listed}");
         let workers = cluster.json(&["workers"]).await?;
         ensure!(
             workers[0]["state"] == "DISCONNECTED" && workers[0]["running"] == 3,
             "{workers}"
         );
-        cluster.cli(&["cancel", &cancelled]).await?.expect_success()?;
+        cluster.cli_ok(&["cancel", &cancelled]).await?;
         tokio::time::sleep_until(back).await;
         worker.signal(Signal::CONT)?;
         await_run(cluster, &cancelled, EVENT_TIMEOUT, |run| run["state"] == "TERMINATED").await?;

@@ -33,7 +33,7 @@ fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
             &["shutdown"],
         ] {
             let start = Instant::now();
-            cluster.cli(arguments).await?.expect_failure(UNREACHABLE, &parts)?;
+            cluster.cli_fails(arguments, UNREACHABLE, &parts).await?;
             ensure!(
                 start.elapsed() < ANSWER_LIMIT,
                 "{arguments:?} took {:?}",
@@ -65,10 +65,7 @@ fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
         ensure!(recorder.starts().is_empty(), "something was started without a quorum");
         cluster.start(others[0])?;
         recorder.wait_for_starts("due", 1, Duration::from_secs(30)).await?;
-        cluster
-            .cli(&["enqueue", "--in", "1s", "--sample", "ok"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["enqueue", "--in", "1s", "--sample", "ok"]).await?;
         Ok(())
     });
 }

@@ -54,9 +54,8 @@ fn quorum_loss_raises_an_alarm_that_clears_on_recovery() {
     scenario(Plan::nodes(3), Duration::from_secs(240), async |cluster| {
         let hook = Hook::start().await?;
         cluster
-            .cli(&["config", "set", &format!("alarms={}", hook.url)])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["config", "set", &format!("alarms={}", hook.url)])
+            .await?;
         let survivor = cluster.follower().await?;
         let others: Vec<usize> = (0..3).filter(|index| *index != survivor).collect();
         for other in &others {

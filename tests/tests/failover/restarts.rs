@@ -89,14 +89,8 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
         // An operator resolves each lost run, which is recorded.
         for run in lost {
             let id = format!("{}:{}", run.task, run.number);
-            cluster
-                .cli(&["resolve", &id, "--as", "failed"])
-                .await?
-                .expect_success()?;
-            let said = cluster
-                .cli(&["explain", &run.task.to_string()])
-                .await?
-                .expect_success()?;
+            cluster.cli_ok(&["resolve", &id, "--as", "failed"]).await?;
+            let said = cluster.cli_ok(&["explain", &run.task.to_string()]).await?;
             ensure!(
                 said.contains(&format!("Lost run {id} was resolved as failed")),
                 "{said}"

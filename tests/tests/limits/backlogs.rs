@@ -36,7 +36,7 @@ fn runs_without_a_worker_delay_no_other_run() {
             // Each namespace has a part of the ready list, at a place that depends on its name.
             for namespace in ["b", "c", "d", "e"] {
                 let enqueue = ["enqueue", "--namespace", namespace, "--sample", "ok", "--wait"];
-                cluster.cli(&enqueue).await?.expect_success()?;
+                cluster.cli_ok(&enqueue).await?;
             }
             // More runs than a round takes from one part, and none ends to wake the dispatcher.
             let long = |_| json!({ "namespace": "b", "action": { "sample": "ok,3600000" } });
@@ -70,7 +70,7 @@ fn retention_continues_while_cached_replies_expire() {
         cluster.nodes[0].api().submit_many(request).await?;
         wait_for_status_count(cluster, "waiting", 900).await?;
         let enqueue = ["enqueue", "--sample", "ok", "--keep-for", "10s", "--wait"];
-        cluster.cli(&enqueue).await?.expect_success()?;
+        cluster.cli_ok(&enqueue).await?;
         wait_for_status_count(cluster, "finished", 4000).await
     });
 }
@@ -123,10 +123,7 @@ fn run_needs_two_log_entries_alone_and_one_in_a_backlog() {
 #[test]
 fn each_namespace_at_its_request_key_limit_raises_an_alarm() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        cluster
-            .cli(&["config", "set", "request_keys_max=1"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["config", "set", "request_keys_max=1"]).await?;
         let task = json!({"action": {"sample": "ok"}}).to_string();
         for namespace in ["a", "b"] {
             let path = format!("/v1/tasks?namespace={namespace}");

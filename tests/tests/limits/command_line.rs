@@ -170,14 +170,13 @@ fn oversized_arguments_are_rejected_with_the_limit() {
             (&["enqueue", "--http", "POST http://x/", "--body", &file], &["65536"]),
             (&["shutdown", "--message", &text], &["4097", "4096"]),
         ] {
-            cluster.cli(arguments).await?.expect_failure(USAGE, parts)?;
+            cluster.cli_fails(arguments, USAGE, parts).await?;
         }
         // The largest valid values are accepted.
         let (name, payload) = ("n".repeat(256), "p".repeat(63 * 1024));
         cluster
-            .cli(&["enqueue", "--name", &name, "--manual", "--", "/bin/echo", &payload])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["enqueue", "--name", &name, "--manual", "--", "/bin/echo", &payload])
+            .await?;
         check_task_count_and_health(cluster, 1).await
     });
 }
@@ -202,10 +201,7 @@ fn missing_objects_and_impossible_changes_are_reported() {
             &["wait", "4711"],
             &["wait", "4711:1"],
         ] {
-            cluster
-                .cli(arguments)
-                .await?
-                .expect_failure(NOT_FOUND, &[arguments[1]])?;
+            cluster.cli_fails(arguments, NOT_FOUND, &[arguments[1]]).await?;
         }
         for (arguments, parts) in [
             (&["get", "18446744073709551616"][..], &["18446744073709551616"][..]),
@@ -227,9 +223,8 @@ fn missing_objects_and_impossible_changes_are_reported() {
             .await?;
         past.expect_failure(REFUSED, &["2001-01-01", "past", "late"])?;
         cluster
-            .cli(&["list", "--cursor", "nonsense"])
-            .await?
-            .expect_failure(REFUSED, &["cursor"])?;
+            .cli_fails(&["list", "--cursor", "nonsense"], REFUSED, &["cursor"])
+            .await?;
 
         let id = cluster.enqueue(&["--sample", "ok", "--wait"]).await?.to_string();
         for arguments in [
@@ -237,11 +232,11 @@ fn missing_objects_and_impossible_changes_are_reported() {
             &["pause", &id],
             &["cancel", &format!("{id}:1")],
         ] {
-            cluster.cli(arguments).await?.expect_failure(REFUSED, &["FINISHED"])?;
+            cluster.cli_fails(arguments, REFUSED, &["FINISHED"]).await?;
         }
         // Allowed to be late: runs at once.
         cluster
-            .cli(&[
+            .cli_ok(&[
                 "enqueue",
                 "--at",
                 "2001-01-01T00:00:00Z",
@@ -250,8 +245,7 @@ fn missing_objects_and_impossible_changes_are_reported() {
                 "ok",
                 "--wait",
             ])
-            .await?
-            .expect_success()?;
+            .await?;
         check_task_count_and_health(cluster, 2).await
     });
 }
@@ -273,10 +267,10 @@ fn arguments_are_passed_unchanged_and_escaped_in_tables() {
             .await?
             .to_string();
         // A pipe gets the unchanged output.
-        let output = cluster.cli(&["logs", &id]).await?.expect_success()?;
+        let output = cluster.cli_ok(&["logs", &id]).await?;
         ensure!(output == hostile, "{output:?}");
         // A table is escaped for the terminal.
-        let shown = cluster.cli(&["get", &id]).await?.expect_success()?;
+        let shown = cluster.cli_ok(&["get", &id]).await?;
         ensure!(
             !shown.contains('\u{1b}') && !shown.contains('\u{7}'),
             "control characters in a table: {shown:?}"
@@ -286,7 +280,7 @@ fn arguments_are_passed_unchanged_and_escaped_in_tables() {
             .await;
         // Unusual but possible: either rejected, or passed on unchanged.
         if let Ok(id) = environment {
-            let output = cluster.cli(&["logs", &id.to_string()]).await?.expect_success()?;
+            let output = cluster.cli_ok(&["logs", &id.to_string()]).await?;
             ensure!(output.contains("A B=c"), "{output:?}");
         }
         let list = cluster.json(&["list", "--label", "kind=hostile"]).await?;

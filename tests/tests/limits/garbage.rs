@@ -131,7 +131,7 @@ fn idle_connections_are_closed_and_harmless() {
             }
         }
         // Other clients are still served.
-        cluster.cli(&["status"]).await?.expect_success()?;
+        cluster.cli_ok(&["status"]).await?;
         let ends = join_all(idle.into_iter().map(|stream| send_and_wait_for_close(stream, &[])));
         ends.await.into_iter().collect::<Result<Vec<()>>>()?;
         check_task_count_and_health(cluster, 0).await

@@ -27,7 +27,7 @@ fn control_characters_in_user_text_are_escaped() {
             "--",
             &program,
         ];
-        cluster.cli(&enqueue).await?.expect_success()?;
+        cluster.cli_ok(&enqueue).await?;
         let ran = cluster.cli(&["run", "job", "--wait"]).await?;
         ensure!(
             ran.code == 1 && ran.stderr.contains("owned"),
@@ -38,13 +38,11 @@ fn control_characters_in_user_text_are_escaped() {
             "{ran:?}"
         );
         cluster
-            .cli(&["pause", "job", "--note", TERMINAL_INJECTION_TEXT])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["pause", "job", "--note", TERMINAL_INJECTION_TEXT])
+            .await?;
         cluster
-            .cli(&["workers", "drain", "n1", "--note", TERMINAL_INJECTION_TEXT])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["workers", "drain", "n1", "--note", TERMINAL_INJECTION_TEXT])
+            .await?;
         let mut shown = 0;
         for verb in [
             &["list"][..],
@@ -99,7 +97,7 @@ fn node_files_are_private_whatever_the_umask() {
             "-c",
             "echo out; umask; touch made",
         ];
-        cluster.cli(&line).await?.expect_success()?;
+        cluster.cli_ok(&line).await?;
         let data = cluster.nodes[0].data.clone();
         let files = check_files_private(&data, &data.join("worker/work"))?;
         ensure!(files > 10, "only {files} files");
@@ -109,7 +107,7 @@ fn node_files_are_private_whatever_the_umask() {
 
 /// Commands run with the umask with which the node was started, or with their own as another user.
 async fn check_task_umask(cluster: &Cluster) -> Result<()> {
-    let output = cluster.cli(&["logs", "1"]).await?.expect_success()?;
+    let output = cluster.cli_ok(&["logs", "1"]).await?;
     let expected = if rustix::process::geteuid().is_root() {
         "out\n0077"
     } else {

@@ -44,11 +44,7 @@ async fn check_task_count_and_health(cluster: &mut Cluster, tasks: usize) -> Res
             node.log_tail()
         );
     }
-    cluster
-        .cli(&["enqueue", "--sample", "ok", "--wait"])
-        .await?
-        .expect_success()
-        .map(drop)
+    cluster.run_sample_task().await
 }
 
 /// Returns the details of an error status.

@@ -77,7 +77,7 @@ fn late_report_is_recorded_as_stale() {
         let run = format!("{id}:1");
         let shown = cluster.json(&["get", &run]).await?;
         ensure!(shown["stale_reports"] == 1, "{shown}");
-        let said = cluster.cli(&["explain", &id.to_string()]).await?.expect_success()?;
+        let said = cluster.cli_ok(&["explain", &id.to_string()]).await?;
         ensure!(said.contains("after the attempt had been given up"), "{said}");
         ensure!(read_counter(cluster, "sched_reports_stale_total").await? == 1);
         Ok(())
@@ -185,10 +185,7 @@ fn worker_of_another_cluster_is_rejected() {
 #[test]
 fn copied_worker_folder_gets_a_new_worker() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.run_sample_task().await?;
         let status = cluster.sigterm(0).await?;
         ensure!(status.success(), "stopped with {status}");
         let folder = cluster.nodes[0].data.join("worker");
@@ -197,10 +194,7 @@ fn copied_worker_folder_gets_a_new_worker() {
         std::fs::rename(&copy, &journal)?;
         cluster.start(0)?;
         cluster.wait_until_ready().await?;
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.run_sample_task().await?;
         ensure!(folder.join("journal.refused").exists());
         ensure!(cluster.nodes[0].log()?.contains("was copied or restored"));
         // A damaged journal keeps the worker away, and the log gives advice.

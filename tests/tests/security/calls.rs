@@ -174,7 +174,7 @@ fn tasks_of_other_namespaces_look_like_missing_ones() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let line = ["--name", "hidden", "--sample", "ok"];
         let hidden = cluster.enqueue(&line).await?;
-        cluster.cli(&["wait", &hidden.to_string()]).await?.expect_success()?;
+        cluster.cli_ok(&["wait", &hidden.to_string()]).await?;
         let token = token(cluster, "operator", |request| {
             request.namespaces = allow_list(&["shop"])
         })

@@ -102,7 +102,7 @@ async fn start(cluster: &mut Cluster, off_ms: i64) -> Result<Vec<Shim>> {
 async fn check_task_runs(cluster: &Cluster) -> Result<()> {
     let id = rand::random::<u64>().to_string();
     let line = ["enqueue", "--sample", "ok", "--wait", "--request-id", &id];
-    cluster.cli(&line).await?.expect_success().map(drop)
+    cluster.cli_ok(&line).await.map(drop)
 }
 
 async fn is_valid(cluster: &Cluster, token: &Token) -> Result<bool> {

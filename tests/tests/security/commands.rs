@@ -114,6 +114,6 @@ async fn start(cluster: &mut Cluster) -> Result<()> {
 async fn run(cluster: &Cluster, namespace: &str, script: &str) -> Result<String> {
     let line = ["--namespace", namespace, "--", "/bin/sh", "-c", script];
     let id = cluster.enqueue(&line).await?.to_string();
-    cluster.cli(&["wait", &id]).await?.expect_success()?;
-    cluster.cli(&["logs", &id]).await?.expect_success()
+    cluster.cli_ok(&["wait", &id]).await?;
+    cluster.cli_ok(&["logs", &id]).await
 }

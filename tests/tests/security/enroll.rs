@@ -34,11 +34,7 @@ fn a_join_token_admits_one_node() {
         let none = ClusterKey::read(&paths::cluster_key(&cluster.nodes[refused].data))?;
         ensure!(none.is_none(), "the refused node got the cluster key");
         ensure!(member_count(cluster).await? == 4, "both joined");
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()
-            .map(drop)
+        cluster.run_sample_task().await
     });
 }
 

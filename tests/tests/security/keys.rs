@@ -64,9 +64,8 @@ fn a_node_without_its_cluster_key_gets_it_from_the_leader() {
         let key = ClusterKey::read(&file)?.context("the node has no cluster key")?;
         ensure!(key.fingerprint() == cluster.keys.admin().cluster, "it has another key");
         cluster
-            .cli_at(node, &["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()
+            .cli_ok_at(node, &["enqueue", "--sample", "ok", "--wait"])
+            .await
             .map(drop)
     });
 }

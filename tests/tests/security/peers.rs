@@ -77,11 +77,7 @@ fn peer_messages_from_non_members_are_rejected() {
         let (now, same) = term_and_members(cluster).await?;
         ensure!(now <= term + ELECTIONS_MAX, "term {term} before, {now} now");
         ensure!(members == same, "{members:?} before, {same:?} now");
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()
-            .map(drop)
+        cluster.run_sample_task().await
     });
 }
 

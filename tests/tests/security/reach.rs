@@ -156,7 +156,7 @@ fn forbidden_addresses_are_blocked_in_every_notation() {
         for (action, notify) in [(get(&url), None), (tasks::sample(0, 0), Some(url.as_str()))] {
             let id = submit(cluster, action, notify).await?;
             let id = id.with_context(|| format!("{url} was refused"))?;
-            cluster.cli(&["wait", &id.to_string()]).await?.expect_success()?;
+            cluster.cli_ok(&["wait", &id.to_string()]).await?;
         }
         eventually("the allowed address is reached", EVENT_TIMEOUT, async || {
             ensure!(!trap.reached_addresses().is_empty());

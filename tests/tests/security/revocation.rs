@@ -166,7 +166,7 @@ fn streams_close_soon_after_token_revocation() {
             .await?;
         let run = Some(v1::RunId { task: long, number: 1 });
         eventually("the run has output", EVENT_TIMEOUT, async || {
-            let output = cluster.cli(&["logs", &long.to_string()]).await?.expect_success()?;
+            let output = cluster.cli_ok(&["logs", &long.to_string()]).await?;
             ensure!(output == "begun\n", "{output:?}");
             Ok(())
         })
@@ -186,10 +186,7 @@ fn streams_close_soon_after_token_revocation() {
             refused.map_or_else(|error| format!("{error:#}"), |(reason, _)| reason)
         });
         // All of them are open: the cluster answers others meanwhile, and none ends.
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.run_sample_task().await?;
         ensure!(streams.try_join_next().is_none(), "a stream ended by itself");
         for token in [&user, &worker] {
             revoke(cluster, token).await?;

@@ -11,7 +11,7 @@ const JOB: &str = r#"{"spec": {"template": {"spec": {"containers": [{"image": "g
 
 async fn expect_enqueue_refused(cluster: &Cluster, task: &[&str], reason: &str) -> Result<()> {
     let line = [&["enqueue"], task].concat();
-    cluster.cli(&line).await?.expect_failure(REFUSED, &[reason])
+    cluster.cli_fails(&line, REFUSED, &[reason]).await
 }
 
 #[test]
@@ -48,8 +48,8 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
             }
         }
         let old = ["enqueue", "--manual", "--name", "old", "--", "/bin/true"];
-        cluster.cli(&old).await?.expect_success()?;
-        cluster.cli(&["run", "old", "--wait"]).await?.expect_success()?;
+        cluster.cli_ok(&old).await?;
+        cluster.cli_ok(&["run", "old", "--wait"]).await?;
         let images = NamespaceRules {
             images: allow_list(&["ghcr.io/acme/"]),
             ..NamespaceRules::default()
@@ -82,9 +82,8 @@ fn worker_refuses_actions_outside_its_allow_list() {
         let there = ["enqueue", "--require", "owner=careful", "--wait"];
         eventually("the worker is connected", EVENT_TIMEOUT, async || {
             cluster
-                .cli(&[&there[..], &["--sample", "ok"]].concat())
-                .await?
-                .expect_success()
+                .cli_ok(&[&there[..], &["--sample", "ok"]].concat())
+                .await
                 .map(drop)
         })
         .await?;

@@ -45,7 +45,7 @@ fn a_secret_appears_nowhere_but_in_its_task() {
             ];
             cluster.enqueue(&line).await?;
             cluster.cli(&["wait", "prints"]).await?;
-            let output = cluster.cli(&["logs", "prints"]).await?.expect_success()?;
+            let output = cluster.cli_ok(&["logs", "prints"]).await?;
             let sum: String = Sha256::digest(&canary)
                 .iter()
                 .map(|byte| format!("{byte:02x}"))
@@ -61,7 +61,7 @@ fn a_secret_appears_nowhere_but_in_its_task() {
                 "Authorization=canary",
                 "--wait",
             ];
-            cluster.cli(&line).await?.expect_success()?;
+            cluster.cli_ok(&line).await?;
             let line = [
                 "--name",
                 "lasts",
@@ -78,7 +78,7 @@ fn a_secret_appears_nowhere_but_in_its_task() {
                 EVENT_TIMEOUT,
                 async || {
                     ensure!(server.requests().iter().any(|request| request.contains("/hook")));
-                    ensure!(cluster.cli(&["logs", "lasts"]).await?.expect_success()? == "begun\n");
+                    ensure!(cluster.cli_ok(&["logs", "lasts"]).await? == "begun\n");
                     Ok(())
                 },
             )

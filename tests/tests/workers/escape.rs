@@ -133,7 +133,7 @@ async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duratio
             let line: Vec<&str> = std::iter::once("cancel")
                 .chain(runs.iter().map(String::as_str))
                 .collect();
-            cluster.cli(&line).await?.expect_success()?;
+            cluster.cli_ok(&line).await?;
             GRACE
         }
         EndCause::WorkerKilled => {
@@ -177,7 +177,7 @@ async fn check_result_and_clean_up(cluster: &Cluster, id: u64, way: EndCause) ->
             cluster.cli(&["wait", &id]).await?;
         }
         EndCause::WorkerKilled | EndCause::WorkerStopped => {
-            cluster.cli(&["dequeue", "--kill", &id]).await?.expect_success()?;
+            cluster.cli_ok(&["dequeue", "--kill", &id]).await?;
         }
     }
     let runs = cluster.json(&["runs", &id]).await?;

@@ -41,7 +41,7 @@ impl LongRun {
             "{run}"
         );
         std::fs::write(&self.go, "")?;
-        cluster.cli(&["wait", &self.run]).await?.expect_success()?;
+        cluster.cli_ok(&["wait", &self.run]).await?;
         let run = cluster.json(&["get", &self.run]).await?;
         ensure!(run["state"] == "FINISHED" && run["stale_reports"] == 0, "{run}");
         let starts = recorder.starts_by_note().remove("long").unwrap_or_default();
@@ -115,9 +115,8 @@ fn copied_worker_folder_needs_its_own_name() {
         a2.start(cluster)?;
         await_worker(cluster, "a2", "is there", is_connected).await?;
         cluster
-            .cli(&["enqueue", "--require", "which=copy", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["enqueue", "--require", "which=copy", "--sample", "ok", "--wait"])
+            .await?;
         long.check_and_finish(cluster, &recorder, "a1").await
     });
 }
@@ -160,10 +159,7 @@ fn restored_journal_makes_a_new_worker() {
         let journal = a1.data.join("worker/journal");
         let old = std::fs::read(&journal)?;
         for _ in 0..3 {
-            cluster
-                .cli(&["enqueue", "--sample", "ok", "--wait"])
-                .await?
-                .expect_success()?;
+            cluster.run_sample_task().await?;
         }
         a1.kill9(cluster).await?;
         // Write in place, as on a restored disk: the worker itself would detect a new file.
@@ -181,10 +177,7 @@ fn restored_journal_makes_a_new_worker() {
         })
         .await?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.run_sample_task().await?;
         ensure!(a1.data.join("worker/journal.refused").exists(), "it is not set aside");
         Ok(())
     });
@@ -194,10 +187,7 @@ fn restored_journal_makes_a_new_worker() {
 fn worker_with_damaged_journal_exits_with_advice() {
     scenario(plan_without_slots(), SCENARIO_TIMEOUT, async |cluster| {
         let mut a1 = start_worker(cluster, "a1", &[]).await?;
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()?;
+        cluster.run_sample_task().await?;
         a1.kill9(cluster).await?;
         let journal = a1.data.join("worker/journal");
         let byte = std::fs::read(&journal)?
@@ -213,10 +203,6 @@ fn worker_with_damaged_journal_exits_with_advice() {
         std::fs::rename(&journal, cluster.file("journal.damaged"))?;
         a1.start(cluster)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
-        cluster
-            .cli(&["enqueue", "--sample", "ok", "--wait"])
-            .await?
-            .expect_success()
-            .map(drop)
+        cluster.run_sample_task().await
     });
 }

@@ -50,8 +50,8 @@ fn a_job_that_its_node_evicts_is_tried_again() {
         let _worker = worker(cluster, &kubernetes, "a1").await?;
 
         let task = cluster.enqueue(&["--kubernetes", &template(&["exit", "0"])]).await?;
-        cluster.cli(&["wait", &task.to_string()]).await?.expect_success()?;
-        let log = cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
+        cluster.cli_ok(&["wait", &task.to_string()]).await?;
+        let log = cluster.cli_ok(&["logs", &task.to_string()]).await?;
         ensure!(log == format!("runs {task}:1\ndone\n"), "{log:?}");
 
         // A node evicts the pod. The next try is a new Job.
@@ -141,7 +141,7 @@ fn an_at_most_once_job_outlives_workers_that_are_killed_stopped_and_frozen() {
         let done = await_run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
         ensure!(done["losses"] == 0 && done["stale_reports"] == 0, "{done}");
         ensure!(kubernetes.pods().len() == 1 && kubernetes.jobs().len() == 1, "{done}");
-        let log = cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
+        let log = cluster.cli_ok(&["logs", &task.to_string()]).await?;
         ensure!(log == format!("runs {task}:1\ndone\n"), "{log:?}");
         Ok(())
     });
@@ -162,9 +162,8 @@ fn an_at_most_once_job_that_is_gone_is_lost_and_not_created_again() {
         ensure!(kubernetes.pods().len() == 1, "{:?}", kubernetes.pods());
         // An operator's retry is another try, with a Job of its own.
         cluster
-            .cli(&["resolve", &format!("{task}:1"), "--as", "retry"])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["resolve", &format!("{task}:1"), "--as", "retry"])
+            .await?;
         kubernetes.end_pod(&kubernetes.wait_for_running_pod().await?, 0)?;
         await_run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
         Ok(())

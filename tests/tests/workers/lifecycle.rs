@@ -90,7 +90,7 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         cluster.kill9(leader).await?;
         cluster.leader().await?;
         await_worker(cluster, "a1", "is with the next leader", is_connected).await?;
-        cluster.cli(&["wait", &id.to_string()]).await?.expect_success()?;
+        cluster.cli_ok(&["wait", &id.to_string()]).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(
             runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1,
@@ -125,9 +125,8 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
         let long = enqueue(cluster, &recorder.argv_with_script("long", "exec sleep 20")).await?;
         recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         cluster
-            .cli(&["workers", "drain", "a1", "--note", "new disk"])
-            .await?
-            .expect_success()?;
+            .cli_ok(&["workers", "drain", "a1", "--note", "new disk"])
+            .await?;
         let waiting = cluster.enqueue(&["--", "true"]).await?;
         check_explained_as_drained(cluster, waiting).await?;
         let leader = cluster.leader().await?;
@@ -137,7 +136,7 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
         ensure!(seen["drained"] == true && seen["drain_note"] == "new disk", "{seen}");
         let other = cluster.enqueue(&["--", "true"]).await?;
         check_explained_as_drained(cluster, other).await?;
-        cluster.cli(&["wait", &long.to_string()]).await?.expect_success()?;
+        cluster.cli_ok(&["wait", &long.to_string()]).await?;
         // The drain also holds for a new session.
         a1.signal(Signal::TERM)?;
         a1.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
@@ -145,21 +144,18 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
         a1.start(cluster)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
         check_explained_as_drained(cluster, other).await?;
-        cluster.cli(&["workers", "undrain", "a1"]).await?.expect_success()?;
+        cluster.cli_ok(&["workers", "undrain", "a1"]).await?;
         for id in [waiting, other] {
-            cluster.cli(&["wait", &id.to_string()]).await?.expect_success()?;
+            cluster.cli_ok(&["wait", &id.to_string()]).await?;
         }
-        cluster
-            .cli(&["workers", "drain", "nobody"])
-            .await?
-            .expect_failure(4, &["nobody"])
+        cluster.cli_fails(&["workers", "drain", "nobody"], 4, &["nobody"]).await
     });
 }
 
 /// Checks that a run waits and that `explain` gives the reason.
 async fn check_explained_as_drained(cluster: &Cluster, id: u64) -> Result<()> {
     let text = eventually("the run is explained", EVENT_TIMEOUT, async || {
-        let text = cluster.cli(&["explain", &format!("{id}:1")]).await?.expect_success()?;
+        let text = cluster.cli_ok(&["explain", &format!("{id}:1")]).await?;
         ensure!(text.contains("drained (a1)"), "{text}");
         Ok(text)
     })
@@ -183,10 +179,7 @@ fn runs_survive_fork_server_kill_and_stay_killable_after_worker_restart() {
         let server = fork_server(&worker)?;
         kill_process(server, Signal::KILL)?;
         // The next command gets a new fork server.
-        cluster
-            .cli(&["enqueue", "--wait", "--", "true"])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["enqueue", "--wait", "--", "true"]).await?;
         let next = fork_server(&worker)?;
         ensure!(next != server, "it is the same: {server:?}");
         // Neither a stopped supervisor nor a stopped fork server holds up commands. Without idle supervisors, a command needs the server.
@@ -199,10 +192,7 @@ fn runs_survive_fork_server_kill_and_stay_killable_after_worker_restart() {
                 );
             }
             kill_process(next, Signal::STOP)?;
-            cluster
-                .cli(&["enqueue", "--wait", "--", "true"])
-                .await?
-                .expect_success()?;
+            cluster.cli_ok(&["enqueue", "--wait", "--", "true"]).await?;
         }
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(runs[0]["state"] == "RUNNING" && runs[0]["attempts"] == 1, "{runs}");
@@ -213,10 +203,7 @@ fn runs_survive_fork_server_kill_and_stay_killable_after_worker_restart() {
             wait_for_exits(&processes).await.is_err(),
             "they have ended with the worker"
         );
-        cluster
-            .cli(&["dequeue", "--kill", &id.to_string()])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["dequeue", "--kill", &id.to_string()]).await?;
         witness.wait_until_all_exited(EVENT_TIMEOUT).await?;
         wait_for_exits(&processes).await
     });
@@ -257,10 +244,7 @@ fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
         await_worker(cluster, "a1", "is back", is_connected).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(runs[0]["worker"] == "a2" && runs[0]["state"] == "RUNNING", "{runs}");
-        cluster
-            .cli(&["dequeue", "--kill", &id.to_string()])
-            .await?
-            .expect_success()?;
+        cluster.cli_ok(&["dequeue", "--kill", &id.to_string()]).await?;
         Ok(())
     });
 }

@@ -84,7 +84,7 @@ impl Counter {
             "{:?}",
             self.recorder.starts()
         );
-        let output = cluster.cli(&["logs", &self.run]).await?.expect_success()?;
+        let output = cluster.cli_ok(&["logs", &self.run]).await?;
         let expected: String = (1..=self.steps * LINES_PER_STEP)
             .map(|line| format!("{line}\n"))
             .collect();
@@ -182,7 +182,7 @@ fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
         let limited = Counter::start(cluster, "limited", 1, &["--time-limit", "32s"]).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
         start_node(cluster, 0).await?;
-        cluster.cli(&["cancel", &cancelled.run]).await?.expect_success()?;
+        cluster.cli_ok(&["cancel", &cancelled.run]).await?;
         cancelled.wait_for_state(cluster, "TERMINATED").await?;
         let run = limited.wait_for_state(cluster, "FAILED").await?;
         ensure!(
@@ -232,12 +232,7 @@ fn process_group_of_an_adopted_command_ends_with_its_supervisor() {
         let supervisors = procfs::supervisors(&cluster.nodes[0].data)?;
         start_node(cluster, 0).await?;
         let child: u32 = eventually("the adopted command names its child", EVENT_TIMEOUT, async || {
-            Ok(cluster
-                .cli(&["logs", "parent"])
-                .await?
-                .expect_success()?
-                .trim()
-                .parse()?)
+            Ok(cluster.cli_ok(&["logs", "parent"]).await?.trim().parse()?)
         })
         .await?;
         let supervisor = Pid::from_raw(supervisors[0].try_into()?).context("a pid is positive")?;
@@ -284,8 +279,8 @@ fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
         let text = String::from_utf8_lossy(&bytes);
         ensure!(text.ends_with("***\n") && !text.contains(secret));
         start_node(cluster, 0).await?;
-        cluster.cli(&["wait", "reader"]).await?.expect_success()?;
-        let output = cluster.cli(&["logs", "reader"]).await?.expect_success()?;
+        cluster.cli_ok(&["wait", "reader"]).await?;
+        let output = cluster.cli_ok(&["logs", "reader"]).await?;
         ensure!(output == "***\n60000\n***\n", "{output}");
         Ok(())
     });
@@ -305,7 +300,7 @@ fn worker_that_returns_without_its_processes_reports_them_at_once() {
         once.wait_for_state(cluster, "LOST").await?;
         again.recorder.wait_for_starts("start", 2, EVENT_TIMEOUT).await?;
         ensure!(once.recorder.starts_by_note()["start"].len() == 1);
-        let output = cluster.cli(&["logs", &once.run]).await?.expect_success()?;
+        let output = cluster.cli_ok(&["logs", &once.run]).await?;
         ensure!(output.starts_with("1\n2\n"), "{} bytes", output.len());
         Ok(())
     });
