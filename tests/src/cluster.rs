@@ -454,6 +454,15 @@ impl Cluster {
         reply["id"].as_u64().with_context(|| format!("no id in {reply}"))
     }
 
+    /// Like [`Cluster::enqueue`], for a task that starts a process.
+    ///
+    /// # Errors
+    /// As [`Cluster::enqueue`].
+    pub async fn enqueue_command(&self, flags: &[&str], argv: &[String]) -> Result<u64> {
+        let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
+        self.enqueue(&[flags, &["--"], &argv].concat()).await
+    }
+
     /// Returns a path in the cluster's folder.
     pub fn file(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)

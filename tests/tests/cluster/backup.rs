@@ -67,9 +67,9 @@ fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
         let deliveries = ["at-most-once", "at-least-once"];
         for delivery in deliveries {
             let script = recorder.argv_with_script(delivery, "exec sleep 300");
-            let mut line = vec!["--name", delivery, "--delivery", delivery, "--"];
-            line.extend(script.iter().map(String::as_str));
-            cluster.enqueue(&line).await?;
+            cluster
+                .enqueue_command(&["--name", delivery, "--delivery", delivery], &script)
+                .await?;
             recorder.wait_for_starts(delivery, 1, RUN_RESTART_TIMEOUT).await?;
         }
         cluster

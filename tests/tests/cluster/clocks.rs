@@ -64,10 +64,8 @@ fn run_clock_correction_scenario(nodes: usize) {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let every = recorder.argv("every");
         // The request ids of a client with a correct clock have expired by the cluster's time. An id set by the user does not expire.
-        let line = ["--every", "1s", "--request-id", "first", "--"]
-            .into_iter()
-            .chain(every.iter().map(String::as_str));
-        cluster.enqueue(&line.collect::<Vec<_>>()).await?;
+        let flags = ["--every", "1s", "--request-id", "first"];
+        cluster.enqueue_command(&flags, &every).await?;
         recorder.wait_for_starts("every", 2, EVENT_TIMEOUT).await?;
 
         shim.set_clock(0)?;
@@ -116,11 +114,7 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         check_backup_timestamp(cluster).await?;
 
         let late = recorder.argv("late");
-        let line: Vec<&str> = ["--in", "10s", "--"]
-            .into_iter()
-            .chain(late.iter().map(String::as_str))
-            .collect();
-        let id = cluster.enqueue(&line).await?.to_string();
+        let id = cluster.enqueue_command(&["--in", "10s"], &late).await?.to_string();
         let due = tokio::time::Instant::now() + Duration::from_secs(10);
 
         // Kill one of the two nodes with the right time. The remaining two clocks contradict each other.

@@ -65,9 +65,8 @@ fn damaged_journal_stops_only_the_worker() {
             cluster.wait_until_ready().await?;
             let recorder = Recorder::new(cluster.file("starts"))?;
             let once = recorder.argv_with_script("once", "exec sleep 600");
-            let line = ["--lease", "10s", "--require", "journal=damaged", "--"];
-            let line: Vec<&str> = line.into_iter().chain(once.iter().map(String::as_str)).collect();
-            let once = format!("{}:1", cluster.enqueue(&line).await?);
+            let flags = ["--lease", "10s", "--require", "journal=damaged"];
+            let once = format!("{}:1", cluster.enqueue_command(&flags, &once).await?);
             recorder.wait_for_starts("once", 1, EXIT_TIMEOUT).await?;
             cluster.kill9(0).await?;
             let journal = cluster.nodes[0].data.join("worker/journal");

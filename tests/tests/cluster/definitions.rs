@@ -66,31 +66,14 @@ fn settings_are_replicated_and_do_not_change_existing_tasks() {
 fn changed_definition_applies_from_the_next_run() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
-        let shell = |note: &str| recorder.argv(note);
-        let words = |argv: &[String]| argv.iter().map(String::as_str).map(str::to_owned).collect::<Vec<_>>();
-        let enqueue = [
-            vec!["--manual".to_owned(), "--name".into(), "x".into(), "--".into()],
-            words(&shell("before")),
-        ]
-        .concat();
-        cluster
-            .enqueue(&enqueue.iter().map(String::as_str).collect::<Vec<_>>())
-            .await?;
+        let before = recorder.argv("before");
+        cluster.enqueue_command(&["--manual", "--name", "x"], &before).await?;
         cluster.cli_ok(&["run", "x", "--wait"]).await?;
         recorder.wait_for_starts("before", 1, EVENT_TIMEOUT).await?;
         let follower = cluster.follower().await?;
-        let update = [
-            vec![
-                "update".to_owned(),
-                "x".into(),
-                "--label".into(),
-                "a=b".into(),
-                "--".into(),
-            ],
-            words(&shell("after")),
-        ]
-        .concat();
-        let update: Vec<&str> = update.iter().map(String::as_str).collect();
+        let after = recorder.argv("after");
+        let mut update = vec!["update", "x", "--label", "a=b", "--"];
+        update.extend(after.iter().map(String::as_str));
         cluster.cli_ok_at(follower, &update).await?;
         cluster.cli_ok(&["run", "x", "--wait"]).await?;
         recorder.wait_for_starts("after", 1, EVENT_TIMEOUT).await?;

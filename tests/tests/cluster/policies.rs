@@ -14,12 +14,7 @@ fn group_limits_concurrent_runs() {
         let mut ids = Vec::new();
         for _ in 0..4 {
             let argv = recorder.argv_with_script("g", &wait);
-            let command: Vec<&str> = argv.iter().map(String::as_str).collect();
-            ids.push(
-                cluster
-                    .enqueue(&[&["--group", "g:2", "--"], &command[..]].concat())
-                    .await?,
-            );
+            ids.push(cluster.enqueue_command(&["--group", "g:2"], &argv).await?);
         }
         recorder.wait_for_starts("g", 2, EVENT_TIMEOUT).await?;
         // Two run. The others report the reason for waiting, and a task outside the group is not delayed.

@@ -48,9 +48,8 @@ fn retries_snoozes_and_time_limits_apply() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("tries", "exit 1");
-        let command: Vec<&str> = argv.iter().map(String::as_str).collect();
         let id = cluster
-            .enqueue(&[&["--tries", "3", "--retry-delay", "200ms", "--"], &command[..]].concat())
+            .enqueue_command(&["--tries", "3", "--retry-delay", "200ms"], &argv)
             .await?
             .to_string();
         let starts = recorder.wait_for_starts("tries", 3, EVENT_TIMEOUT).await?;
@@ -62,8 +61,7 @@ fn retries_snoozes_and_time_limits_apply() {
 
         // Exit code 75 snoozes the run without using up a try.
         let argv = recorder.argv_with_script("delay", "exit 75");
-        let command: Vec<&str> = argv.iter().map(String::as_str).collect();
-        cluster.enqueue(&[&["--"], &command[..]].concat()).await?;
+        cluster.enqueue_command(&[], &argv).await?;
         let run = recorder.wait_for_starts("delay", 1, EVENT_TIMEOUT).await?.remove(0).run;
         eventually("the run is delayed", EVENT_TIMEOUT, async || {
             let shown = cluster.json(&["get", &run]).await?;
@@ -80,9 +78,8 @@ fn retries_snoozes_and_time_limits_apply() {
             "limit",
             &format!("( exec sleep 600 ) & sleep 600; : >'{}'", recorder.path().display()),
         );
-        let command: Vec<&str> = argv.iter().map(String::as_str).collect();
         let id = cluster
-            .enqueue(&[&["--time-limit", "500ms", "--"], &command[..]].concat())
+            .enqueue_command(&["--time-limit", "500ms"], &argv)
             .await?
             .to_string();
         let ended = cluster.cli(&["wait", &id, "--timeout", "20s"]).await?;
@@ -99,8 +96,7 @@ fn running_run_can_be_cancelled_and_killed() {
         let recorder = Recorder::new(cluster.file("starts"))?;
         for (note, verb) in [("cancel", "cancel"), ("kill", "dequeue")] {
             let argv = recorder.argv_with_script(note, "exec sleep 600");
-            let command: Vec<&str> = argv.iter().map(String::as_str).collect();
-            let id = cluster.enqueue(&[&["--"], &command[..]].concat()).await?.to_string();
+            let id = cluster.enqueue_command(&[], &argv).await?.to_string();
             let run = recorder.wait_for_starts(note, 1, EVENT_TIMEOUT).await?.remove(0).run;
             let arguments = if verb == "cancel" {
                 vec!["cancel", &run]
@@ -124,9 +120,9 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("a", "exec sleep 600");
-        let mut flags = vec!["--manual", "--name", "a", "--overlap", "queue-all", "--"];
-        flags.extend(argv.iter().map(String::as_str));
-        let id = cluster.enqueue(&flags).await?;
+        let id = cluster
+            .enqueue_command(&["--manual", "--name", "a", "--overlap", "queue-all"], &argv)
+            .await?;
         for _ in 0..3 {
             cluster.cli_ok(&["run", "a"]).await?;
         }
@@ -194,10 +190,7 @@ fn output_is_followed_through_any_node() {
         // Prints a line, waits for input, and prints another.
         let more = format!("echo first; read -r word <'{}'; echo \"second $word\"", go.display());
         let argv = recorder.argv_with_script("talk", &more);
-        let command: Vec<&str> = argv.iter().map(String::as_str).collect();
-        cluster
-            .enqueue(&[&["--name", "talk", "--"], &command[..]].concat())
-            .await?;
+        cluster.enqueue_command(&["--name", "talk"], &argv).await?;
         let run = recorder.wait_for_starts("talk", 1, EVENT_TIMEOUT).await?.remove(0).run;
 
         let mut followers = Vec::new();

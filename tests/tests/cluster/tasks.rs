@@ -56,13 +56,9 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv("moved");
-        let command: Vec<&str> = argv.iter().map(String::as_str).collect();
 
         // Move a task from tomorrow to now.
-        let id = cluster
-            .enqueue(&[&["--in", "24h", "--"], &command[..]].concat())
-            .await?
-            .to_string();
+        let id = cluster.enqueue_command(&["--in", "24h"], &argv).await?.to_string();
         cluster.cli_ok(&["move", &id, "--in", "200ms"]).await?;
         recorder.wait_for_starts("moved", 1, EVENT_TIMEOUT).await?;
         cluster.cli_ok(&["wait", &id, "--timeout", "10s"]).await?;
@@ -72,9 +68,8 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
 
         // A paused task does not start, and shows its note.
         let argv = recorder.argv("beat");
-        let command: Vec<&str> = argv.iter().map(String::as_str).collect();
         cluster
-            .enqueue(&[&["--every", "1s", "--name", "beat", "--"], &command[..]].concat())
+            .enqueue_command(&["--every", "1s", "--name", "beat"], &argv)
             .await?;
         recorder.wait_for_starts("beat", 2, EVENT_TIMEOUT).await?;
         cluster.cli_ok(&["pause", "beat", "--note", "month end"]).await?;
@@ -83,10 +78,7 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
         let paused = recorder.starts_by_note()["beat"].len();
         // A marker task shows that two intervals have passed.
         let argv = recorder.argv("marker");
-        let marker: Vec<&str> = argv.iter().map(String::as_str).collect();
-        cluster
-            .enqueue(&[&["--in", "2500ms", "--"], &marker[..]].concat())
-            .await?;
+        cluster.enqueue_command(&["--in", "2500ms"], &argv).await?;
         recorder.wait_for_starts("marker", 1, EVENT_TIMEOUT).await?;
         ensure!(
             recorder.starts_by_note()["beat"].len() <= paused + 1,

@@ -49,9 +49,7 @@ impl Commands {
             line.extend(["--lease", lease]);
         }
         line.extend(flags);
-        line.push("--");
-        line.extend(argv.iter().map(String::as_str));
-        cluster.enqueue(&line).await?;
+        cluster.enqueue_command(&line, &argv).await?;
         Ok(self
             .recorder
             .wait_for_starts(name, 1, 3 * EVENT_TIMEOUT)
@@ -165,9 +163,7 @@ fn recurring_task_misses_at_most_one_occurrence_after_machine_death() {
             format!("{}s", period.as_secs()),
             recorder.argv_with_script("due", "exec sleep 100"),
         );
-        let mut line = vec!["--every", &every, "--"];
-        line.extend(argv.iter().map(String::as_str));
-        let task = cluster.enqueue(&line).await?;
+        let task = cluster.enqueue_command(&["--every", &every], &argv).await?;
         recorder.wait_for_starts("due", 1, period + EVENT_TIMEOUT).await?;
         dead.kill_machine(cluster).await?;
         let _other = worker(cluster, "a2")?;

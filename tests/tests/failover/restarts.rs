@@ -105,17 +105,11 @@ fn clean_restart_loses_no_run() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
         let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         // These runs outlast the test, and the time that a stopping node waits for runs.
-        let ids = [
-            cluster
-                .enqueue(&["--delivery", "at-least-once", "--", "/bin/sleep", "600"])
-                .await?,
-            cluster
-                .enqueue(&["--delivery", "at-least-once", "--", "/bin/sleep", "600"])
-                .await?,
-            cluster
-                .enqueue(&["--delivery", "at-least-once", "--", "/bin/sleep", "600"])
-                .await?,
-        ];
+        let long = ["--delivery", "at-least-once", "--", "/bin/sleep", "600"];
+        let mut ids = Vec::new();
+        for _ in 0..3 {
+            ids.push(cluster.enqueue(&long).await?);
+        }
         let feed = Feed::start(cluster, &recorder, "")?;
         recorder.wait_for_starts("10", 1, EVENT_TIMEOUT).await?;
         let follower = cluster.follower().await?;

@@ -116,9 +116,7 @@ async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duratio
         if way == EndCause::TimeLimit {
             line.extend(["--time-limit", "3s"]);
         }
-        line.push("--");
-        line.extend(argv.iter().map(String::as_str));
-        ids.push(cluster.enqueue(&line).await?);
+        ids.push(cluster.enqueue_command(&line, &argv).await?);
         witnesses.push(witness);
     }
     let mut processes = Vec::new();
@@ -196,11 +194,7 @@ async fn check_result_and_clean_up(cluster: &Cluster, id: u64, way: EndCause) ->
 async fn check_fork_chain_is_killed(cluster: &Cluster) -> Result<()> {
     let mut witness = ProcessMonitor::new(cluster.file("chain"))?;
     let argv = witness.fork_chain_argv();
-    let line: Vec<&str> = ["--time-limit", "1s", "--"]
-        .into_iter()
-        .chain(argv.iter().map(String::as_str))
-        .collect();
-    let id = cluster.enqueue(&line).await?;
+    let id = cluster.enqueue_command(&["--time-limit", "1s"], &argv).await?;
     witness.wait_for_first_pid(EVENT_TIMEOUT).await?;
     let since = Instant::now();
     let gone = witness

@@ -24,11 +24,7 @@ impl LongRun {
         let go = cluster.file("go");
         let more = format!("until [ -e '{}' ]; do sleep 0.1; done", go.display());
         let argv = recorder.argv_with_script("long", &more);
-        let line: Vec<&str> = ["--require", label, "--"]
-            .into_iter()
-            .chain(argv.iter().map(String::as_str))
-            .collect();
-        let run = format!("{}:1", cluster.enqueue(&line).await?);
+        let run = format!("{}:1", cluster.enqueue_command(&["--require", label], &argv).await?);
         recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         Ok(Self { run, go })
     }

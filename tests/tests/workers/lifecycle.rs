@@ -52,19 +52,10 @@ pub(super) async fn start_worker(cluster: &mut Cluster, name: &str, arguments: &
     Ok(worker)
 }
 
-/// Enqueues a command, and returns the id of its task.
-async fn enqueue(cluster: &Cluster, argv: &[String]) -> Result<u64> {
-    let line: Vec<&str> = std::iter::once("--").chain(argv.iter().map(String::as_str)).collect();
-    cluster.enqueue(&line).await
-}
-
 /// Starts a run whose processes try to outlive it. Returns the id of its task, the witness, and the processes.
 async fn start_escaping_run(cluster: &Cluster, flags: &[&str]) -> Result<(u64, ProcessMonitor, Vec<Escapee>)> {
     let mut witness = ProcessMonitor::new(cluster.file("escapees"))?;
-    let argv = witness.argv();
-    let argv = argv.iter().map(String::as_str);
-    let line: Vec<&str> = flags.iter().copied().chain(["--"]).chain(argv).collect();
-    let id = cluster.enqueue(&line).await?;
+    let id = cluster.enqueue_command(flags, &witness.argv()).await?;
     let processes = witness.wait_until_all_started(EVENT_TIMEOUT).await?;
     Ok((id, witness, processes))
 }
@@ -80,11 +71,7 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         );
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("long", "exec sleep 8");
-        let line: Vec<&str> = ["--require", "gpu=yes", "--"]
-            .into_iter()
-            .chain(argv.iter().map(String::as_str))
-            .collect();
-        let id = cluster.enqueue(&line).await?;
+        let id = cluster.enqueue_command(&["--require", "gpu=yes"], &argv).await?;
         recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
@@ -122,7 +109,8 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
     scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
         let mut a1 = start_worker(cluster, "a1", &[]).await?;
         let recorder = Recorder::new(cluster.file("starts"))?;
-        let long = enqueue(cluster, &recorder.argv_with_script("long", "exec sleep 20")).await?;
+        let argv = recorder.argv_with_script("long", "exec sleep 20");
+        let long = cluster.enqueue_command(&[], &argv).await?;
         recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
         cluster
             .cli_ok(&["workers", "drain", "a1", "--note", "new disk"])

@@ -40,10 +40,8 @@ impl Counter {
             pipe = recorder.path().display(),
         );
         let argv = recorder.argv_with_script("start", &script);
-        let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
-        let id = cluster
-            .enqueue(&[flags, &["--name", name, "--"], &argv].concat())
-            .await?;
+        let flags = [flags, &["--name", name]].concat();
+        let id = cluster.enqueue_command(&flags, &argv).await?;
         recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
         Ok(Self {
             run: format!("{id}:1"),
@@ -223,10 +221,7 @@ fn process_group_of_an_adopted_command_ends_with_its_supervisor() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("start", "sleep 600 & echo $!; wait");
-        let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
-        cluster
-            .enqueue(&[&["--name", "parent", "--"], &argv[..]].concat())
-            .await?;
+        cluster.enqueue_command(&["--name", "parent"], &argv).await?;
         recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
         let supervisors = procfs::supervisors(&cluster.nodes[0].data)?;
