@@ -72,7 +72,7 @@ fn row(what: &str, report: Report, mut figures: Vec<Figure>) -> Row {
 
 /// Measures the full cycle of `sample` tasks on a new cluster, with `under_way` tasks at a time.
 pub(super) async fn measure_sample_tasks(settings: &Settings, under_way: u64) -> Result<Report> {
-    let plan = Plan::nodes(3).with_arg("--slots").with_arg(SLOTS);
+    let plan = Plan::nodes(3).with_option("--slots", SLOTS);
     measure_on_new_cluster(settings, plan, || tasks::sample(0, PAYLOAD_BYTES), under_way).await
 }
 

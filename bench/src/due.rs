@@ -25,7 +25,7 @@ const SAMPLED_RUNS_MAX: u64 = 50_000;
 pub(super) async fn lateness_rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for rate in [200.0, 5_000.0] {
-        let cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg(SLOTS)).await?;
+        let cluster = Cluster::new(Plan::nodes(3).with_option("--slots", SLOTS)).await?;
         let leader = cluster.leader().await?;
         let load = Lateness {
             rate,
@@ -47,7 +47,7 @@ pub(super) async fn lateness_rows(settings: &Settings) -> Result<Vec<Row>> {
 }
 
 pub(super) async fn recurring_rows(settings: &Settings) -> Result<Vec<Row>> {
-    let cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg(SLOTS)).await?;
+    let cluster = Cluster::new(Plan::nodes(3).with_option("--slots", SLOTS)).await?;
     submit_recurring_tasks(&cluster, RECURRING_TASKS, RECURRING_INTERVAL).await?;
     // Skip two intervals: the first overlaps with submitting the tasks.
     sleep_until(Instant::now() + RECURRING_INTERVAL * 2).await;

@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(12);
 
 pub(super) async fn rows() -> Result<Vec<Row>> {
-    let mut cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg("0")).await?;
+    let mut cluster = Cluster::new(Plan::nodes(3).with_option("--slots", "0")).await?;
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;

@@ -31,8 +31,7 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
         cluster.kill9(leader).await?;
         sleep_until(tokio::time::Instant::now() + RECOVERY_PAUSE).await;
         gaps.record(load.longest_gap_since(killed));
-        cluster.start(leader)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(leader).await?;
     }
     let (acknowledged, failed) = load.finish().await?;
     let summary = gaps.summary();

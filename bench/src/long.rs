@@ -55,7 +55,7 @@ impl LongQueue {
 
 impl FilledCluster {
     async fn new(count: usize) -> Result<Self> {
-        let cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg(cycle::SLOTS)).await?;
+        let cluster = Cluster::new(Plan::nodes(3).with_option("--slots", cycle::SLOTS)).await?;
         let empty = queue::disk_bytes(&cluster.nodes[0].data)?;
         let begin = Instant::now();
         let last = figures::fill_queue(&cluster, count).await?;

@@ -38,8 +38,7 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
     for node in 0..cluster.nodes.len() {
         let status = cluster.sigterm(node).await?;
         ensure!(status.success(), "{} stopped with {status}", cluster.nodes[node].name);
-        cluster.start(node)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(node).await?;
     }
     let seconds = begin.elapsed().as_secs_f64();
     ensure!(

@@ -57,6 +57,12 @@ impl Plan {
         self
     }
 
+    /// Adds a flag and its value to each node.
+    #[must_use]
+    pub fn with_option(self, flag: &str, value: &str) -> Self {
+        self.with_arg(flag).with_arg(value)
+    }
+
     /// Runs the nodes at these sites.
     #[must_use]
     pub fn with_sites(mut self, sites: Vec<Site>) -> Self {
@@ -105,10 +111,7 @@ impl Cluster {
         let start = plan.start;
         cluster.add_initial_nodes(plan)?;
         if start {
-            for index in 0..cluster.nodes.len() {
-                cluster.start(index)?;
-            }
-            cluster.wait_until_ready().await?;
+            cluster.start_all().await?;
         }
         Ok(cluster)
     }
@@ -145,6 +148,45 @@ impl Cluster {
     pub fn start(&mut self, index: usize) -> Result<()> {
         self.nodes[index].start()?;
         self.guard.add(self.nodes[index].pid()?)
+    }
+
+    /// Starts a stopped node and waits until the cluster is ready.
+    ///
+    /// # Errors
+    /// As [`Cluster::start`] and [`Cluster::wait_until_ready`].
+    pub async fn start_and_wait(&mut self, index: usize) -> Result<()> {
+        self.start(index)?;
+        self.wait_until_ready().await
+    }
+
+    /// Like [`Cluster::start_and_wait`], for all nodes.
+    ///
+    /// # Errors
+    /// As [`Cluster::start_and_wait`].
+    pub async fn start_all(&mut self) -> Result<()> {
+        (0..self.nodes.len()).try_for_each(|index| self.start(index))?;
+        self.wait_until_ready().await
+    }
+
+    /// Starts a node that must exit with an error that contains all `parts`.
+    ///
+    /// # Errors
+    /// The node does something else.
+    pub async fn expect_start_failure(&mut self, index: usize, parts: &[&str]) -> Result<()> {
+        let seen = self.nodes[index].log().map_or(0, |log| log.len());
+        self.start(index)?;
+        let status = self.wait_for_exit(index, Duration::from_secs(20)).await?;
+        let log = self.nodes[index].log()?;
+        let said = log.get(seen..).context("a log only grows")?;
+        ensure!(
+            !status.success() && status.code().is_some(),
+            "expected a failure, ended with {status}: {said}"
+        );
+        ensure!(!said.contains("panicked"), "panicked: {said}");
+        for part in parts {
+            ensure!(said.contains(part), "expected {part:?} in: {said}");
+        }
+        Ok(())
     }
 
     /// Adds a node without starting it. It will join through all others. Returns its index.
@@ -201,6 +243,16 @@ impl Cluster {
         let group = self.nodes[index].pid()?;
         self.nodes[index].kill9().await?;
         self.guard.remove(group)
+    }
+
+    /// Like [`Cluster::kill9`], for the leader. Returns its index.
+    ///
+    /// # Errors
+    /// No leader is confirmed in time.
+    pub async fn kill_leader(&mut self) -> Result<usize> {
+        let leader = self.leader().await?;
+        self.kill9(leader).await?;
+        Ok(leader)
     }
 
     /// Kills a node, and its supervisors and commands.
@@ -489,7 +541,10 @@ impl Cluster {
 }
 
 /// Returns sites on free loopback ports.
-fn loopback_sites(nodes: usize) -> Result<Vec<Site>> {
+///
+/// # Errors
+/// There are no free ports.
+pub fn loopback_sites(nodes: usize) -> Result<Vec<Site>> {
     let ports = ports::free(2 * nodes)?;
     let (clients, peers) = ports.split_at(nodes);
     let site = |(client, peer)| Site::new(format!("127.0.0.1:{client}"), format!("127.0.0.1:{peer}"));

@@ -112,7 +112,7 @@ impl SoakResult {
 /// # Errors
 /// A node ended or failed, or the cluster did not do its work.
 pub async fn soak(length: Duration) -> Result<SoakResult> {
-    let mut cluster = Cluster::new(Plan::nodes(3).with_arg("--snapshot-entries").with_arg(SNAPSHOT_ENTRIES)).await?;
+    let mut cluster = Cluster::new(Plan::nodes(3).with_option("--snapshot-entries", SNAPSHOT_ENTRIES)).await?;
     cluster.cli_ok(&["config", "set", RETENTION_SETTING]).await?;
     submit_recurring_tasks(&cluster).await?;
     let load = Load::start(&cluster)?;
@@ -128,8 +128,7 @@ pub async fn soak(length: Duration) -> Result<SoakResult> {
             let victim = 1 + usize::try_from(soaked.kills % 2)?;
             cluster.kill9(victim).await?;
             sleep(RESTART_DELAY).await;
-            cluster.start(victim)?;
-            cluster.wait_until_ready().await?;
+            cluster.start_and_wait(victim).await?;
             soaked.kills += 1;
             next_kill = Instant::now() + KILL_EVERY;
         }

@@ -32,45 +32,42 @@ fn nodes_of_two_releases_serve_together() {
     let old = ["sh", "-c", &format!("shift; exec '{old}' \"$@\""), "sh"]
         .map(str::to_owned)
         .to_vec();
-    scenario(
-        Plan::nodes(3).not_started(),
-        Duration::from_secs(300),
-        async |cluster| {
-            for node in 0..3 {
-                cluster.nodes[node].set_prefix(old.clone());
-                cluster.start(node)?;
-            }
-            cluster.ready().await?;
-            let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
-            let feed = Feed::start(cluster, &recorder, "")?;
-            recorder.hear("10", 1, SOON).await?;
+    let plan = Plan::nodes(3).not_started();
+    scenario(plan, Duration::from_secs(300), async |cluster| {
+        for node in 0..3 {
+            cluster.nodes[node].set_prefix(old.clone());
+            cluster.start(node)?;
+        }
+        cluster.ready().await?;
+        let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
+        let feed = Feed::start(cluster, &recorder, "")?;
+        recorder.hear("10", 1, SOON).await?;
 
-            let (new, old): (&[String], &[String]) = (&[], &old);
-            for (node, prefix) in [(0, new), (1, new), (1, old), (1, new), (2, new)] {
-                restart(cluster, node, prefix).await?;
-                // Both releases have led by the end.
-                cluster.cli(&["cluster", "hand-over"]).await?.done()?;
-            }
-            cluster.cli(&["cluster", "upgrade"]).await?.done()?;
+        let (new, old): (&[String], &[String]) = (&[], &old);
+        for (node, prefix) in [(0, new), (1, new), (1, old), (1, new), (2, new)] {
+            restart(cluster, node, prefix).await?;
+            // Both releases have led by the end.
+            cluster.cli(&["cluster", "hand-over"]).await?.done()?;
+        }
+        cluster.cli(&["cluster", "upgrade"]).await?.done()?;
 
-            let account = Account::of(&feed.stop().await?, cluster, &recorder).await?;
-            account.every_one_started()?;
-            for (number, starts) in &account.starts {
-                ensure!(
-                    starts.len() == 1,
-                    "task {number} started {} times: {starts:?}",
-                    starts.len()
-                );
-            }
-            // All replicas still agree, and their tables are sound.
-            for node in 0..3 {
-                cluster.sigterm(node).await?;
-                let mut check = Command::new(binaries::path("schednode")?);
-                check.arg("check").arg("--data-dir").arg(&cluster.nodes[node].data);
-                let checked = check.output().await.context("checking")?;
-                ensure!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
-            }
-            Ok(())
-        },
-    );
+        let account = Account::of(&feed.stop().await?, cluster, &recorder).await?;
+        account.every_one_started()?;
+        for (number, starts) in &account.starts {
+            ensure!(
+                starts.len() == 1,
+                "task {number} started {} times: {starts:?}",
+                starts.len()
+            );
+        }
+        // All replicas still agree, and their tables are sound.
+        for node in 0..3 {
+            cluster.sigterm(node).await?;
+            let mut check = Command::new(binaries::path("schednode")?);
+            check.arg("check").arg("--data-dir").arg(&cluster.nodes[node].data);
+            let checked = check.output().await.context("checking")?;
+            ensure!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
+        }
+        Ok(())
+    });
 }

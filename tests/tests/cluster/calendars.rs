@@ -4,6 +4,7 @@ use crate::text;
 use anyhow::{Result, ensure};
 use sched_tests::chaos::shim::{self, Shim};
 use sched_tests::cli::{NOT_FOUND, REFUSED};
+use sched_tests::cluster::loopback_sites;
 use sched_tests::hook::Hook;
 use sched_tests::{Cluster, Plan, Site, eventually, ports, scenario};
 use serde_json::{Value, json};
@@ -59,24 +60,14 @@ impl CalendarServer {
 fn calendar_syncs_from_its_url_across_leader_changes() {
     scenario(Plan::empty(), Duration::from_secs(360), async |cluster| {
         let (page, hook) = (CalendarServer::start().await?, Hook::start().await?);
-        let (library, shim) = (
-            shim::compile_library(cluster.folder())?,
-            Shim::new(cluster.file("clock"))?,
-        );
-        let ports = ports::free(6)?;
-        let site = |pair: &[u16]| Site {
-            environment: shim.environment(&library),
-            ..Site::new(format!("127.0.0.1:{}", pair[0]), format!("127.0.0.1:{}", pair[1]))
-        };
-        cluster.add_initial_nodes(
-            Plan::nodes(3)
-                .with_sites(ports.chunks(2).map(site).collect())
-                .not_started(),
-        )?;
-        for node in 0..3 {
-            cluster.start(node)?;
+        let library = shim::compile_library(cluster.folder())?;
+        let shim = Shim::new(cluster.file("clock"))?;
+        let mut sites = loopback_sites(3)?;
+        for site in &mut sites {
+            site.environment = shim.environment(&library);
         }
-        cluster.wait_until_ready().await?;
+        cluster.add_initial_nodes(Plan::nodes(3).with_sites(sites).not_started())?;
+        cluster.start_all().await?;
         let alarms = format!("alarms={}", hook.url);
         cluster.cli_ok(&["config", "set", &alarms]).await?;
 
@@ -133,10 +124,8 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
 /// Sets the clocks of all nodes ahead, and lets another node lead, because a leader's time does not jump.
 async fn advance_clocks(cluster: &mut Cluster, shim: &Shim, ahead_ms: i64) -> Result<()> {
     shim.set_clock(ahead_ms)?;
-    let leader = cluster.leader().await?;
-    cluster.kill9(leader).await?;
-    cluster.start(leader)?;
-    cluster.wait_until_ready().await
+    let leader = cluster.kill_leader().await?;
+    cluster.start_and_wait(leader).await
 }
 
 /// Waits until the calendar has this day, and its source this number of failures. Returns the source.

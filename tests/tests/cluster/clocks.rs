@@ -4,6 +4,7 @@ use crate::EVENT_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::chaos::shim::{self, Shim};
+use sched_tests::cluster::loopback_sites;
 use sched_tests::tasks::now_ms;
 use sched_tests::{Cluster, Plan, Recorder, Site, eventually, ports, scenario};
 use serde_json::json;
@@ -46,21 +47,15 @@ fn three_nodes_continue_after_a_clock_correction() {
 /// occurrences planned with the wrong clocks, and must run new tasks at the true time.
 fn run_clock_correction_scenario(nodes: usize) {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
-        let (library, shim) = (
-            shim::compile_library(cluster.folder())?,
-            Shim::new(cluster.file("clock"))?,
-        );
+        let library = shim::compile_library(cluster.folder())?;
+        let shim = Shim::new(cluster.file("clock"))?;
         shim.set_clock(365 * 86_400_000)?;
-        let ports = ports::free(2 * nodes)?;
-        let mut sites = sites(&ports);
+        let mut sites = loopback_sites(nodes)?;
         for site in &mut sites {
             site.environment = shim.environment(&library);
         }
         cluster.add_initial_nodes(Plan::nodes(nodes).with_sites(sites).not_started())?;
-        for node in 0..nodes {
-            cluster.start(node)?;
-        }
-        cluster.wait_until_ready().await?;
+        cluster.start_all().await?;
         let recorder = Recorder::new(cluster.file("starts"))?;
         let every = recorder.argv("every");
         // The request ids of a client with a correct clock have expired by the cluster's time. An id set by the user does not expire.
@@ -92,11 +87,6 @@ fn run_clock_correction_scenario(nodes: usize) {
         );
         Ok(())
     });
-}
-
-fn sites(ports: &[u16]) -> Vec<Site> {
-    let site = |pair: &[u16]| Site::new(format!("127.0.0.1:{}", pair[0]), format!("127.0.0.1:{}", pair[1]));
-    ports.chunks(2).map(site).collect()
 }
 
 fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
@@ -153,8 +143,7 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
             "started by an unconfirmed clock"
         );
 
-        cluster.start(dead)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(dead).await?;
         recorder.wait_for_starts("late", 1, CLOCK_CHECK_TIMEOUT).await?;
         cluster.cli_ok(&["wait", &id]).await?;
         for (note, starts) in recorder.starts_by_note() {
@@ -169,17 +158,13 @@ async fn start_skewed_cluster(cluster: &mut Cluster, ahead_ms: i64) -> Result<u6
     let library = shim::compile_library(cluster.folder())?;
     let shim = Shim::new(cluster.file("clock"))?;
     shim.set_clock(ahead_ms)?;
-    let ports = ports::free(6)?;
-    let mut sites = sites(&ports);
+    let mut sites = loopback_sites(3)?;
     sites[SKEWED_NODE].environment = shim.environment(&library);
     cluster.add_initial_nodes(Plan::nodes(3).with_sites(sites).not_started())?;
     let mut labelled = cluster.nodes[SKEWED_NODE].arguments().to_vec();
     labelled.extend(["--labels".to_owned(), "clock=off".to_owned()]);
     cluster.nodes[SKEWED_NODE].set_arguments(labelled);
-    for node in 0..3 {
-        cluster.start(node)?;
-    }
-    cluster.wait_until_ready().await?;
+    cluster.start_all().await?;
     ensure!(shim.clock_reads()? > 0, "the node does not read the other clock");
     Ok(cluster.nodes[SKEWED_NODE].status().await?.node)
 }

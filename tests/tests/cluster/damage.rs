@@ -52,90 +52,82 @@ fn damaged_log_stops_only_its_node() {
 /// With a damaged journal, a node's worker stays away. The node continues as a voter and gives advice.
 #[test]
 fn damaged_journal_stops_only_the_worker() {
-    scenario(
-        Plan::nodes(3).not_started(),
-        Duration::from_secs(240),
-        async |cluster| {
-            let mut labelled = cluster.nodes[0].arguments().to_vec();
-            labelled.extend(["--labels".to_owned(), "journal=damaged".to_owned()]);
-            cluster.nodes[0].set_arguments(labelled);
-            for node in 0..3 {
-                cluster.start(node)?;
-            }
-            cluster.wait_until_ready().await?;
-            let recorder = Recorder::new(cluster.file("starts"))?;
-            let once = recorder.argv_with_script("once", "exec sleep 600");
-            let flags = ["--lease", "10s", "--require", "journal=damaged"];
-            let once = format!("{}:1", cluster.enqueue_command(&flags, &once).await?);
-            recorder.wait_for_starts("once", 1, EXIT_TIMEOUT).await?;
-            cluster.kill9(0).await?;
-            let journal = cluster.nodes[0].data.join("worker/journal");
-            damage_journal(&journal)?;
-            cluster.start(0)?;
-            cluster.wait_until_ready().await?;
+    let plan = Plan::nodes(3).not_started();
+    scenario(plan, Duration::from_secs(240), async |cluster| {
+        let mut labelled = cluster.nodes[0].arguments().to_vec();
+        labelled.extend(["--labels".to_owned(), "journal=damaged".to_owned()]);
+        cluster.nodes[0].set_arguments(labelled);
+        cluster.start_all().await?;
+        let recorder = Recorder::new(cluster.file("starts"))?;
+        let once = recorder.argv_with_script("once", "exec sleep 600");
+        let flags = ["--lease", "10s", "--require", "journal=damaged"];
+        let once = format!("{}:1", cluster.enqueue_command(&flags, &once).await?);
+        recorder.wait_for_starts("once", 1, EXIT_TIMEOUT).await?;
+        cluster.kill9(0).await?;
+        let journal = cluster.nodes[0].data.join("worker/journal");
+        damage_journal(&journal)?;
+        cluster.start_and_wait(0).await?;
 
-            let log = cluster.nodes[0].log()?;
-            ensure!(
-                log.contains("worker not started") && log.contains("is damaged at byte"),
-                "{log}"
-            );
-            let path = journal.display().to_string();
-            eventually("every page says it", EXIT_TIMEOUT, async || {
-                for line in [&["status"][..], &["check"], &["workers"]] {
-                    let said = cluster.cli(line).await?;
-                    for part in [
-                        path.as_str(),
-                        "is damaged at byte",
-                        "move the file away",
-                        "schedcli resolve",
-                    ] {
-                        ensure!(said.stdout.contains(part), "expected {part:?}: {said}");
-                    }
+        let log = cluster.nodes[0].log()?;
+        ensure!(
+            log.contains("worker not started") && log.contains("is damaged at byte"),
+            "{log}"
+        );
+        let path = journal.display().to_string();
+        eventually("every page says it", EXIT_TIMEOUT, async || {
+            for line in [&["status"][..], &["check"], &["workers"]] {
+                let said = cluster.cli(line).await?;
+                for part in [
+                    path.as_str(),
+                    "is damaged at byte",
+                    "move the file away",
+                    "schedcli resolve",
+                ] {
+                    ensure!(said.stdout.contains(part), "expected {part:?}: {said}");
                 }
-                let worker = worker(cluster, "n1").await?;
-                ensure!(worker["state"] == "FAULTY", "{worker}");
-                Ok(())
-            })
-            .await?;
-            ensure!(
-                cluster.cli(&["check"]).await?.code == 1,
-                "the check finds nothing wrong"
-            );
-            for (node, faulty) in [(0, 1.0), (1, 0.0)] {
-                ensure!(cluster.nodes[node].metric("sched_worker_faulty").await? == faulty);
             }
-            eventually("the run that starts at most once is LOST", EXIT_TIMEOUT, async || {
-                let run = cluster.json(&["get", &once]).await?;
-                ensure!(run["state"] == "LOST", "{run}");
-                Ok(())
-            })
-            .await?;
-            // The node's vote is needed for a quorum.
-            cluster.kill9(1).await?;
-            cluster.run_sample_task().await?;
-            cluster.start(1)?;
-
-            // Follow the advice: move the file away and restart.
-            cluster.sigterm(0).await?;
-            std::fs::rename(&journal, cluster.file("journal.damaged"))?;
-            cluster.start(0)?;
-            cluster.wait_until_ready().await?;
-            eventually("its worker is back, as a new one", EXIT_TIMEOUT, async || {
-                let worker = worker(cluster, "n1").await?;
-                ensure!(worker["state"] == "CONNECTED" && worker["fault"].is_null(), "{worker}");
-                ensure!(cluster.nodes[0].metric("sched_worker_faulty").await? == 0.0);
-                Ok(())
-            })
-            .await?;
-            let line = ["enqueue", "--require", "journal=damaged", "--sample", "ok", "--wait"];
-            cluster.cli_ok(&line).await?;
-            cluster.cli_ok(&["resolve", &once, "--as", "failed"]).await?;
-            let run = cluster.json(&["get", &once]).await?;
-            ensure!(run["state"] == "FAILED", "{run}");
-            ensure!(recorder.starts().len() == 1, "started again: {:?}", recorder.starts());
+            let worker = worker(cluster, "n1").await?;
+            ensure!(worker["state"] == "FAULTY", "{worker}");
             Ok(())
-        },
-    );
+        })
+        .await?;
+        ensure!(
+            cluster.cli(&["check"]).await?.code == 1,
+            "the check finds nothing wrong"
+        );
+        for (node, faulty) in [(0, 1.0), (1, 0.0)] {
+            ensure!(cluster.nodes[node].metric("sched_worker_faulty").await? == faulty);
+        }
+        eventually("the run that starts at most once is LOST", EXIT_TIMEOUT, async || {
+            let run = cluster.json(&["get", &once]).await?;
+            ensure!(run["state"] == "LOST", "{run}");
+            Ok(())
+        })
+        .await?;
+        // The node's vote is needed for a quorum.
+        cluster.kill9(1).await?;
+        cluster.run_sample_task().await?;
+        cluster.start(1)?;
+
+        // Follow the advice: move the file away and restart.
+        cluster.sigterm(0).await?;
+        std::fs::rename(&journal, cluster.file("journal.damaged"))?;
+        cluster.start_and_wait(0).await?;
+        eventually("its worker is back, as a new one", EXIT_TIMEOUT, async || {
+            let worker = worker(cluster, "n1").await?;
+            ensure!(worker["state"] == "CONNECTED" && worker["fault"].is_null(), "{worker}");
+            ensure!(cluster.nodes[0].metric("sched_worker_faulty").await? == 0.0);
+            Ok(())
+        })
+        .await?;
+        let line = ["enqueue", "--require", "journal=damaged", "--sample", "ok", "--wait"];
+        cluster.cli_ok(&line).await?;
+        cluster.cli_ok(&["resolve", &once, "--as", "failed"]).await?;
+        let run = cluster.json(&["get", &once]).await?;
+        ensure!(run["state"] == "FAILED", "{run}");
+        ensure!(recorder.starts().len() == 1, "started again: {:?}", recorder.starts());
+        Ok(())
+    });
 }
 
 async fn worker(cluster: &Cluster, name: &str) -> Result<serde_json::Value> {

@@ -28,8 +28,7 @@ fn settings_are_replicated_and_do_not_change_existing_tasks() {
                 &["config", "set", "tries=3", "retry_delay=1s", "overlap=queue-one"],
             )
             .await?;
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
+        let leader = cluster.kill_leader().await?;
         for index in (0..3).filter(|index| *index != leader) {
             let value = cluster
                 .cli_at(index, &["config", "get", "tries", "--deadline", "15s"])
@@ -57,8 +56,7 @@ fn settings_are_replicated_and_do_not_change_existing_tasks() {
                 &["task_max_tries", "retry_delay"],
             )
             .await?;
-        cluster.start(leader)?;
-        cluster.wait_until_ready().await
+        cluster.start_and_wait(leader).await
     });
 }
 

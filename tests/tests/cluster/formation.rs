@@ -19,8 +19,7 @@ fn cluster_forms_in_any_order_and_despite_a_restart() {
         cluster.kill9(2).await?;
         cluster.start(1)?;
         wait_until_forming(cluster, 1).await?;
-        cluster.start(2)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(2).await?;
         check_nodes_agree(cluster).await.map(drop)
     });
 }
@@ -53,10 +52,7 @@ fn initial_members_are_ignored_with_existing_data() {
             let alone = vec!["--initial-cluster".to_owned(), cluster.nodes[index].peer.clone()];
             cluster.nodes[index].set_arguments(alone);
         }
-        for index in 0..3 {
-            cluster.start(index)?;
-        }
-        cluster.wait_until_ready().await?;
+        cluster.start_all().await?;
         ensure!(
             check_nodes_agree(cluster).await? == before,
             "another cluster was formed"
@@ -118,16 +114,16 @@ fn data_folder_in_use_or_with_foreign_files_is_rejected() {
         let first = cluster.nodes[0].data.clone();
         let own = std::mem::replace(&mut cluster.nodes[1].data, first.clone());
         let folder = first.display().to_string();
-        expect_start_failure(cluster, 1, &[&folder, "in use"]).await?;
+        cluster.expect_start_failure(1, &[&folder, "in use"]).await?;
 
         // A folder with foreign files.
         cluster.nodes[1].data = own.clone();
         std::fs::create_dir_all(&own)?;
         std::fs::write(own.join("IDENTITY"), "not one of ours")?;
-        expect_start_failure(cluster, 1, &["IDENTITY"]).await?;
+        cluster.expect_start_failure(1, &["IDENTITY"]).await?;
         std::fs::remove_file(own.join("IDENTITY"))?;
         std::fs::write(own.join("holiday.jpg"), "also not one of ours")?;
-        expect_start_failure(cluster, 1, &["holiday.jpg"]).await
+        cluster.expect_start_failure(1, &["holiday.jpg"]).await
     });
 }
 
@@ -138,8 +134,7 @@ fn single_node_forms_a_cluster() {
             .cli_ok(&["enqueue", "--in", "100ms", "--sample", "ok", "--wait"])
             .await?;
         cluster.kill9(0).await?;
-        cluster.start(0)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(0).await?;
         let done = cluster.json(&["list", "--state", "FINISHED"]).await?;
         ensure!(crate::rows(&done)?.len() == 1, "the finished task is gone: {done}");
         Ok(())
@@ -195,22 +190,4 @@ async fn check_nodes_agree(cluster: &Cluster) -> Result<String> {
         );
     }
     Ok(expected.cluster)
-}
-
-/// Starts a node that must exit with an error that contains all `parts`.
-async fn expect_start_failure(cluster: &mut Cluster, index: usize, parts: &[&str]) -> Result<()> {
-    let seen = cluster.nodes[index].log().map_or(0, |log| log.len());
-    cluster.start(index)?;
-    let status = cluster.wait_for_exit(index, EXIT_TIMEOUT).await?;
-    let log = cluster.nodes[index].log()?;
-    let said = log.get(seen..).context("a log only grows")?;
-    ensure!(
-        !status.success() && status.code().is_some(),
-        "expected a failure, ended with {status}: {said}"
-    );
-    ensure!(!said.contains("panicked"), "panicked: {said}");
-    for part in parts {
-        ensure!(said.contains(part), "expected {part:?} in: {said}");
-    }
-    Ok(())
 }

@@ -22,10 +22,7 @@ fn node_with_folder_of_another_cluster_is_rejected() {
             std::fs::rename(&cluster.nodes[index].data, former_folder(cluster, index))?;
         }
         // Bootstrap another cluster at the same addresses.
-        for index in 0..3 {
-            cluster.start(index)?;
-        }
-        cluster.wait_until_ready().await?;
+        cluster.start_all().await?;
         let leader = cluster.leader().await?;
         let before = cluster.nodes[leader].status().await?;
         ensure!(before.cluster != former, "the same cluster again");
@@ -63,8 +60,7 @@ fn node_with_folder_of_another_cluster_is_rejected() {
         cluster.sigterm(stray).await?;
         std::fs::rename(&cluster.nodes[stray].data, cluster.file("no-longer-needed"))?;
         std::fs::rename(&own, &cluster.nodes[stray].data)?;
-        cluster.start(stray)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(stray).await?;
         eventually("nothing is refused any more", EVENT_TIMEOUT, async || {
             let said = cluster.cli(&["check"]).await?.stdout;
             ensure!(!said.contains("refuses"), "{said}");

@@ -41,41 +41,38 @@ fn group_limits_concurrent_runs() {
 #[test]
 fn runs_go_to_workers_with_the_required_labels() {
     // Fewer slots than runs without a matching worker.
-    scenario(
-        Plan::nodes(3).with_arg("--slots").with_arg("2"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            // Many runs without a matching worker must not delay others.
-            for _ in 0..20 {
-                cluster.enqueue(&["--require", "gpu=yes", "--sample", "ok"]).await?;
-            }
-            wait_for_explanation(
-                cluster,
-                "1:1",
-                "a worker with gpu=yes: none of the connected workers (3) matches",
-            )
-            .await?;
-            let pending = cluster.json(&["runs", "1"]).await?;
-            ensure!(text(&rows(&pending)?[0], "reason")?.contains("gpu=yes"), "{pending}");
-            cluster.run_sample_task().await?;
+    let plan = Plan::nodes(3).with_option("--slots", "2");
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
+        // Many runs without a matching worker must not delay others.
+        for _ in 0..20 {
+            cluster.enqueue(&["--require", "gpu=yes", "--sample", "ok"]).await?;
+        }
+        wait_for_explanation(
+            cluster,
+            "1:1",
+            "a worker with gpu=yes: none of the connected workers (3) matches",
+        )
+        .await?;
+        let pending = cluster.json(&["runs", "1"]).await?;
+        ensure!(text(&rows(&pending)?[0], "reason")?.contains("gpu=yes"), "{pending}");
+        cluster.run_sample_task().await?;
 
-            let with_gpu = cluster.follower().await?;
-            cluster.sigterm(with_gpu).await?;
-            let mut arguments = cluster.nodes[with_gpu].arguments().to_vec();
-            arguments.extend(["--labels".to_owned(), "gpu=yes".to_owned()]);
-            cluster.nodes[with_gpu].set_arguments(arguments);
-            cluster.start(with_gpu)?;
-            for id in 1..=20 {
-                cluster
-                    .cli_ok(&["wait", &format!("{id}:1"), "--timeout", "20s"])
-                    .await?;
-            }
-            let runs = cluster.json(&["runs", "1"]).await?;
-            let worker = text(&rows(&runs)?[0], "worker")?.to_owned();
-            ensure!(worker == cluster.nodes[with_gpu].name, "it ran on {worker}");
-            Ok(())
-        },
-    );
+        let with_gpu = cluster.follower().await?;
+        cluster.sigterm(with_gpu).await?;
+        let mut arguments = cluster.nodes[with_gpu].arguments().to_vec();
+        arguments.extend(["--labels".to_owned(), "gpu=yes".to_owned()]);
+        cluster.nodes[with_gpu].set_arguments(arguments);
+        cluster.start(with_gpu)?;
+        for id in 1..=20 {
+            cluster
+                .cli_ok(&["wait", &format!("{id}:1"), "--timeout", "20s"])
+                .await?;
+        }
+        let runs = cluster.json(&["runs", "1"]).await?;
+        let worker = text(&rows(&runs)?[0], "worker")?.to_owned();
+        ensure!(worker == cluster.nodes[with_gpu].name, "it ran on {worker}");
+        Ok(())
+    });
 }
 
 #[test]

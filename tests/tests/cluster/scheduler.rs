@@ -101,10 +101,8 @@ fn operations_stay_spooled_until_start() {
         );
 
         // The spool survives a killed leader, and the name stays reserved.
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
-        cluster.start(leader)?;
-        cluster.wait_until_ready().await?;
+        let leader = cluster.kill_leader().await?;
+        cluster.start_and_wait(leader).await?;
         ensure!(cluster.count(&["show", "spool"]).await? == 1, "the spool has survived");
         let taken = cluster.cli(&["enqueue", "--name", "kept", "--sample", "ok"]).await?;
         taken.expect_failure(sched_tests::cli::REFUSED, &["kept"])?;

@@ -240,8 +240,7 @@ fn every_occurrence_has_one_ledger_line() {
             check_ledger_has_fact(&read_frequent_task_ledger(cluster).await?, "missed")
         })
         .await?;
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
+        cluster.kill_leader().await?;
         let before = rows(&read_frequent_task_ledger(cluster).await?)?.len();
         eventually("it goes on", EVENT_TIMEOUT, async || {
             let ledger = read_frequent_task_ledger(cluster).await?;
@@ -341,8 +340,7 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             Ok(())
         })
         .await?;
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
+        cluster.kill_leader().await?;
         let shown = eventually("the calendar at another leader", EVENT_TIMEOUT, async || {
             cluster.json(&["calendar", "get", "holidays"]).await
         })

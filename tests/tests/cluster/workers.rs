@@ -184,8 +184,7 @@ fn job_continues_across_a_change_of_leader() {
         }));
         let id = enqueue(cluster, &json!({}), &[]).await?;
         ensure!(timeout(EVENT_TIMEOUT, begun.recv()).await? == Some(1));
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
+        cluster.kill_leader().await?;
         cluster.leader().await?;
         // The worker finds the new leader while the job runs.
         let run = format!("{id}:1");

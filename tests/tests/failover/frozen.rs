@@ -83,10 +83,7 @@ fn acknowledged_tasks_survive_the_death_of_all_nodes() {
             for node in 0..3 {
                 cluster.kill9(node).await?;
             }
-            for node in 0..3 {
-                cluster.start(node)?;
-            }
-            cluster.wait_until_ready().await?;
+            cluster.start_all().await?;
         }
         recorder.wait_for_starts("100", 1, EVENT_TIMEOUT).await?;
         let accepted = feed.stop().await?;

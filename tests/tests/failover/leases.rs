@@ -96,7 +96,7 @@ fn worker(cluster: &mut Cluster, name: &str) -> Result<Worker> {
 }
 
 fn plan_without_slots(nodes: usize) -> Plan {
-    Plan::nodes(nodes).with_arg("--slots").with_arg("0")
+    Plan::nodes(nodes).with_option("--slots", "0")
 }
 
 #[test]
@@ -115,8 +115,7 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
         await_run(cluster, &resolved, EVENT_TIMEOUT, has_no_contact).await?;
         cluster.cli_ok(&["resolve", &resolved, "--as", "finished"]).await?;
         // The next leader continues the count.
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
+        cluster.kill_leader().await?;
 
         let told = commands
             .hook

@@ -25,8 +25,7 @@ fn pending_notification_is_delivered_after_leader_kill() {
             !refused.key.is_empty() && refused.body["event"] == "failure",
             "{refused:?}"
         );
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
+        cluster.kill_leader().await?;
         hook.set_accepting(true);
         let taken = hook
             .wait_for_notification("an accepted attempt", NOTIFICATION_TIMEOUT, |one| one.accepted)

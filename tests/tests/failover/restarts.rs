@@ -44,8 +44,7 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
             cluster.kill9(node).await?;
             killed.insert(cluster.nodes[node].name.clone());
             // At once, so that it keeps its session and attempts.
-            cluster.start(node)?;
-            cluster.wait_until_ready().await?;
+            cluster.start_and_wait(node).await?;
         }
         let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
         let mut lost = Vec::new();
@@ -115,8 +114,7 @@ fn clean_restart_loses_no_run() {
         let follower = cluster.follower().await?;
         let status = cluster.sigterm(follower).await?;
         ensure!(status.success(), "stopped with {status}");
-        cluster.start(follower)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(follower).await?;
         let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
         account.check_all_started()?;
         for id in ids {

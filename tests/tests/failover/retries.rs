@@ -45,11 +45,9 @@ fn call_repeated_across_an_election_is_executed_once() {
         }
         for _ in 0..KILLS {
             wait_for_progress(&course).await?;
-            let leader = cluster.leader().await?;
-            cluster.kill9(leader).await?;
+            let leader = cluster.kill_leader().await?;
             wait_for_progress(&course).await?;
-            cluster.start(leader)?;
-            cluster.wait_until_ready().await?;
+            cluster.start_and_wait(leader).await?;
         }
         course.stop.store(true, Ordering::Relaxed);
         let mut accepted = BTreeMap::new();

@@ -26,24 +26,21 @@ async fn wait_for_status_count(cluster: &Cluster, field: &str, expected: u64) ->
 
 #[test]
 fn runs_without_a_worker_delay_no_other_run() {
-    scenario(
-        Plan::nodes(1).with_arg("--slots").with_arg("200"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            let unserved =
-                |n| json!({ "action": { "sample": "ok" }, "policy": { "require": { "host": format!("h{n}") } } });
-            submit(cluster, (0..1000).map(unserved)).await?;
-            // Each namespace has a part of the ready list, at a place that depends on its name.
-            for namespace in ["b", "c", "d", "e"] {
-                let enqueue = ["enqueue", "--namespace", namespace, "--sample", "ok", "--wait"];
-                cluster.cli_ok(&enqueue).await?;
-            }
-            // More runs than a round takes from one part, and none ends to wake the dispatcher.
-            let long = |_| json!({ "namespace": "b", "action": { "sample": "ok,3600000" } });
-            submit(cluster, (0..200).map(long)).await?;
-            wait_for_status_count(cluster, "running", 200).await
-        },
-    );
+    let plan = Plan::nodes(1).with_option("--slots", "200");
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
+        let unserved =
+            |n| json!({ "action": { "sample": "ok" }, "policy": { "require": { "host": format!("h{n}") } } });
+        submit(cluster, (0..1000).map(unserved)).await?;
+        // Each namespace has a part of the ready list, at a place that depends on its name.
+        for namespace in ["b", "c", "d", "e"] {
+            let enqueue = ["enqueue", "--namespace", namespace, "--sample", "ok", "--wait"];
+            cluster.cli_ok(&enqueue).await?;
+        }
+        // More runs than a round takes from one part, and none ends to wake the dispatcher.
+        let long = |_| json!({ "namespace": "b", "action": { "sample": "ok,3600000" } });
+        submit(cluster, (0..200).map(long)).await?;
+        wait_for_status_count(cluster, "running", 200).await
+    });
 }
 
 #[test]
@@ -91,33 +88,30 @@ async fn check_log_writes(cluster: &Cluster, entries: f64, work: impl Future<Out
 
 #[test]
 fn run_needs_two_log_entries_alone_and_one_in_a_backlog() {
-    scenario(
-        Plan::nodes(1).with_arg("--slots").with_arg("1"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            let node = &cluster.nodes[0];
-            let finished = async |count| {
-                while node.status().await?.finished < count {}
-                Ok(())
-            };
-            let one_by_one = async {
-                for count in 1..=100 {
-                    let now = v1::schedule::Form::Now(v1::NowSchedule {});
-                    node.api()
-                        .submit(tasks::submit_request(tasks::task(now, tasks::sample(0, 0))))
-                        .await?;
-                    finished(count).await?;
-                }
-                Ok(())
-            };
-            check_log_writes(cluster, 200.0, one_by_one).await?;
-            let backlog = async {
-                submit(cluster, (0..300).map(|_| json!({ "action": { "sample": "ok" } }))).await?;
-                finished(400).await
-            };
-            check_log_writes(cluster, 300.0, backlog).await
-        },
-    );
+    let plan = Plan::nodes(1).with_option("--slots", "1");
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let finished = async |count| {
+            while node.status().await?.finished < count {}
+            Ok(())
+        };
+        let one_by_one = async {
+            for count in 1..=100 {
+                let now = v1::schedule::Form::Now(v1::NowSchedule {});
+                node.api()
+                    .submit(tasks::submit_request(tasks::task(now, tasks::sample(0, 0))))
+                    .await?;
+                finished(count).await?;
+            }
+            Ok(())
+        };
+        check_log_writes(cluster, 200.0, one_by_one).await?;
+        let backlog = async {
+            submit(cluster, (0..300).map(|_| json!({ "action": { "sample": "ok" } }))).await?;
+            finished(400).await
+        };
+        check_log_writes(cluster, 300.0, backlog).await
+    });
 }
 
 #[test]

@@ -87,8 +87,7 @@ fn node_files_are_private_whatever_the_umask() {
             .map(str::to_owned)
             .to_vec();
         cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]).not_started())?;
-        cluster.start(0)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(0).await?;
         let line = [
             "enqueue",
             "--wait",

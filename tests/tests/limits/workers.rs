@@ -192,8 +192,7 @@ fn copied_worker_folder_gets_a_new_worker() {
         let (journal, copy) = (folder.join("journal"), folder.join("copy"));
         std::fs::copy(&journal, &copy)?;
         std::fs::rename(&copy, &journal)?;
-        cluster.start(0)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(0).await?;
         cluster.run_sample_task().await?;
         ensure!(folder.join("journal.refused").exists());
         ensure!(cluster.nodes[0].log()?.contains("was copied or restored"));
@@ -204,8 +203,7 @@ fn copied_worker_folder_gets_a_new_worker() {
         bytes[40] ^= 1;
         let file = std::fs::OpenOptions::new().write(true).open(&journal)?;
         std::os::unix::fs::FileExt::write_all_at(&file, &bytes, 0)?;
-        cluster.start(0)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(0).await?;
         let log = cluster.nodes[0].log()?;
         ensure!(
             log.contains("is damaged at byte") && log.contains("move the file away"),
@@ -220,8 +218,7 @@ fn more_workers_connect_than_the_soft_limit_of_open_files() {
     scenario(Plan::nodes(1).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         let prefix = ["sh", "-c", "ulimit -Sn 128 && exec \"$@\"", "sh"];
         cluster.nodes[0].set_prefix(prefix.map(str::to_owned).to_vec());
-        cluster.start(0)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(0).await?;
         Fleet::start(cluster, 150, 1)
             .wait_until_connected(SCENARIO_TIMEOUT / 2)
             .await

@@ -63,10 +63,7 @@ fn tokens_expire_by_the_time_of_the_cluster() {
         for clock in &clocks {
             clock.set_clock(2 * YEAR_MS)?;
         }
-        for node in 0..3 {
-            cluster.start(node)?;
-        }
-        cluster.wait_until_ready().await?;
+        cluster.start_all().await?;
         check_task_runs(cluster).await?;
         eventually("the token has expired", EVENT_TIMEOUT, async || {
             ensure!(!is_valid(cluster, &short).await?);
@@ -91,10 +88,7 @@ async fn start(cluster: &mut Cluster, off_ms: i64) -> Result<Vec<Shim>> {
         clocks.push(clock);
     }
     cluster.add_initial_nodes(Plan::nodes(3).with_sites(sites))?;
-    for node in 0..3 {
-        cluster.start(node)?;
-    }
-    cluster.wait_until_ready().await?;
+    cluster.start_all().await?;
     Ok(clocks)
 }
 

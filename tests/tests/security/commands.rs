@@ -103,11 +103,9 @@ async fn start(cluster: &mut Cluster) -> Result<()> {
     cluster.add_initial_nodes(
         Plan::nodes(1)
             .with_sites(vec![site])
-            .with_arg("--advertise")
-            .with_arg(&advertised),
+            .with_option("--advertise", &advertised),
     )?;
-    cluster.start(0)?;
-    cluster.wait_until_ready().await
+    cluster.start_and_wait(0).await
 }
 
 /// Runs a shell script in a namespace, and returns its output.

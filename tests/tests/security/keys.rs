@@ -13,7 +13,9 @@ fn key_files_that_others_can_read_are_refused() {
     scenario(Plan::nodes(1).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         let key = cluster.keys.file()?;
         fs::set_permissions(&key, Permissions::from_mode(0o644))?;
-        expect_start_failure(cluster, &["cluster.key", "other users have access", "chmod 600"]).await?;
+        cluster
+            .expect_start_failure(0, &["cluster.key", "other users have access", "chmod 600"])
+            .await?;
         fs::set_permissions(&key, Permissions::from_mode(0o600))?;
         // Keys in a folder of someone else.
         let data = cluster.nodes[0].data.clone();
@@ -24,31 +26,16 @@ fn key_files_that_others_can_read_are_refused() {
         let elsewhere = cluster.file("elsewhere");
         fs::create_dir(&elsewhere)?;
         symlink(&elsewhere, data.join("keys"))?;
-        expect_start_failure(cluster, &["keys"]).await?;
+        cluster.expect_start_failure(0, &["keys"]).await?;
         ensure!(fs::read_dir(&elsewhere)?.next().is_none(), "a key was written there");
         fs::remove_file(data.join("keys"))?;
-        cluster.start(0)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(0).await?;
         for file in [paths::cluster_key(&data), paths::node_key(&data)] {
             let mode = fs::metadata(&file)?.permissions().mode() & 0o777;
             ensure!(mode == 0o600, "{}: {mode:o}", file.display());
         }
         Ok(())
     });
-}
-
-/// Starts the node, which must exit with an error that contains all `parts`.
-async fn expect_start_failure(cluster: &mut Cluster, parts: &[&str]) -> Result<()> {
-    let seen = cluster.nodes[0].log().map_or(0, |log| log.len());
-    cluster.start(0)?;
-    let status = cluster.wait_for_exit(0, EVENT_TIMEOUT).await?;
-    let log = cluster.nodes[0].log()?;
-    let said = log.get(seen..).context("a log only grows")?;
-    ensure!(!status.success() && !said.contains("panicked"), "{status}: {said}");
-    for part in parts {
-        ensure!(said.contains(part), "expected {part:?}: {said}");
-    }
-    Ok(())
 }
 
 #[test]
@@ -59,8 +46,7 @@ fn a_node_without_its_cluster_key_gets_it_from_the_leader() {
         let file = paths::cluster_key(&cluster.nodes[node].data);
         fs::remove_file(&file)?;
         cluster.nodes[node].without_key();
-        cluster.start(node)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(node).await?;
         let key = ClusterKey::read(&file)?.context("the node has no cluster key")?;
         ensure!(key.fingerprint() == cluster.keys.admin().cluster, "it has another key");
         cluster

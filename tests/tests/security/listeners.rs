@@ -182,13 +182,10 @@ fn client_ignores_redirect_to_an_untrusted_server() {
         let attacker = Eavesdropper::start(Answer::Certificate(ServerTls::new(&other)?)).await?;
         cluster.add_initial_nodes(
             Plan::nodes(1)
-                .with_arg("--slots")
-                .with_arg("0")
-                .with_arg("--advertise")
-                .with_arg(&attacker.address),
+                .with_option("--slots", "0")
+                .with_option("--advertise", &attacker.address),
         )?;
-        cluster.start(0)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(0).await?;
         let client = cluster.client()?;
         for _ in 0..3 {
             let task = tasks::task(Form::Manual(v1::ManualSchedule {}), tasks::sample(0, 0));

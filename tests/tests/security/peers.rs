@@ -84,8 +84,7 @@ fn peer_messages_from_non_members_are_rejected() {
 /// Adds a node and removes it again. It keeps its keys.
 async fn removed_member(cluster: &mut Cluster) -> Result<UntrustedPeer> {
     let index = cluster.add(&[])?;
-    cluster.start(index)?;
-    cluster.wait_until_ready().await?;
+    cluster.start_and_wait(index).await?;
     let (from, certificate) = (cluster.nodes[index].id()?, cluster.nodes[index].certificate()?);
     eventually("the new node is a member", EVENT_TIMEOUT, async || {
         let (_, members) = term_and_members(cluster).await?;

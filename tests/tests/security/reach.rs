@@ -121,8 +121,7 @@ fn forbidden_addresses_are_blocked_in_every_notation() {
             .map(|name| (name.to_owned(), proxy.clone()))
             .into();
         cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]))?;
-        cluster.start(0)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(0).await?;
         let rules = v1::NamespaceRules {
             http: Some(format!("public, {ALLOWED_ADDRESS}")),
             ..v1::NamespaceRules::default()

@@ -68,8 +68,7 @@ async fn revoke_during_leader_kill(cluster: &mut Cluster) -> Result<usize> {
     });
     let (revoked, ()) = (revoked?, killed?);
     cluster.wait_for_exit(leader, EVENT_TIMEOUT).await?;
-    cluster.start(leader)?;
-    cluster.wait_until_ready().await?;
+    cluster.start_and_wait(leader).await?;
     while let Some(last) = callers.join_next().await {
         let last = last.context("a caller panicked")??;
         ensure!(last.is_none_or(|last| last <= revoked), "accepted after the revocation");

@@ -114,10 +114,7 @@ fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
         let printed = Command::new(binaries::path("schednode")?).arg("key").output().await?;
         let key = ClusterKey::from_pem(&String::from_utf8(printed.stdout)?).context("`schednode key`")?;
         cluster.use_key(&key)?;
-        for node in 0..3 {
-            cluster.start(node)?;
-        }
-        cluster.wait_until_ready().await?;
+        cluster.start_all().await?;
         // Tokens need only the new fingerprint. Secrets must be set again.
         user.cluster = key.fingerprint();
         check_submit_accepted(cluster, &user).await?;

@@ -18,87 +18,84 @@ const SCRIPT: &str = "printf %s \"$WORD\" | sha256sum; echo \"$WORD\"; printf %s
 
 #[test]
 fn a_secret_appears_nowhere_but_in_its_task() {
-    scenario(
-        Plan::nodes(3).with_arg("--snapshot-entries").with_arg("50"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            let mut canary = String::from("canary-");
-            for byte in Sha256::digest(std::process::id().to_le_bytes()) {
-                write!(canary, "{byte:02x}")?;
-            }
-            let forms = [canary.clone(), base64(&canary).await?];
-            set_secret(cluster, &canary).await?;
-            let server = Server::start().await?;
+    let plan = Plan::nodes(3).with_option("--snapshot-entries", "50");
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
+        let mut canary = String::from("canary-");
+        for byte in Sha256::digest(std::process::id().to_le_bytes()) {
+            write!(canary, "{byte:02x}")?;
+        }
+        let forms = [canary.clone(), base64(&canary).await?];
+        set_secret(cluster, &canary).await?;
+        let server = Server::start().await?;
 
-            let hook = format!("failure={}/hook", server.url);
-            let line = [
-                "--name",
-                "prints",
-                "--secret-env",
-                "WORD=canary",
-                "--notify",
-                &hook,
-                "--",
-                "/bin/sh",
-                "-c",
-                SCRIPT,
-            ];
-            cluster.enqueue(&line).await?;
-            cluster.cli(&["wait", "prints"]).await?;
-            let output = cluster.cli_ok(&["logs", "prints"]).await?;
-            let sum: String = Sha256::digest(&canary)
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect();
-            ensure!(output.contains(&sum), "the task did not get the secret: {output}");
+        let hook = format!("failure={}/hook", server.url);
+        let line = [
+            "--name",
+            "prints",
+            "--secret-env",
+            "WORD=canary",
+            "--notify",
+            &hook,
+            "--",
+            "/bin/sh",
+            "-c",
+            SCRIPT,
+        ];
+        cluster.enqueue(&line).await?;
+        cluster.cli(&["wait", "prints"]).await?;
+        let output = cluster.cli_ok(&["logs", "prints"]).await?;
+        let sum: String = Sha256::digest(&canary)
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        ensure!(output.contains(&sum), "the task did not get the secret: {output}");
 
-            let url = format!("POST {}/task", server.url);
-            let line = [
-                "enqueue",
-                "--http",
-                &url,
-                "--secret-header",
-                "Authorization=canary",
-                "--wait",
-            ];
-            cluster.cli_ok(&line).await?;
-            let line = [
-                "--name",
-                "lasts",
-                "--secret-env",
-                "WORD=canary",
-                "--",
-                "/bin/sh",
-                "-c",
-                "echo begun; exec sleep 100",
-            ];
-            cluster.enqueue(&line).await?;
-            eventually(
-                "the notification has arrived, and a process has the secret",
-                EVENT_TIMEOUT,
-                async || {
-                    ensure!(server.requests().iter().any(|request| request.contains("/hook")));
-                    ensure!(cluster.cli_ok(&["logs", "lasts"]).await? == "begun\n");
-                    Ok(())
-                },
-            )
-            .await?;
-            for request in server.requests() {
-                let is_task = request.starts_with("POST /task ");
-                ensure!(request.contains(&canary) == is_task, "{request}");
-            }
-            // Enough entries for a snapshot.
-            for _ in 0..60 {
-                cluster.enqueue(&["--manual", "--sample", "ok"]).await?;
-            }
+        let url = format!("POST {}/task", server.url);
+        let line = [
+            "enqueue",
+            "--http",
+            &url,
+            "--secret-header",
+            "Authorization=canary",
+            "--wait",
+        ];
+        cluster.cli_ok(&line).await?;
+        let line = [
+            "--name",
+            "lasts",
+            "--secret-env",
+            "WORD=canary",
+            "--",
+            "/bin/sh",
+            "-c",
+            "echo begun; exec sleep 100",
+        ];
+        cluster.enqueue(&line).await?;
+        eventually(
+            "the notification has arrived, and a process has the secret",
+            EVENT_TIMEOUT,
+            async || {
+                ensure!(server.requests().iter().any(|request| request.contains("/hook")));
+                ensure!(cluster.cli_ok(&["logs", "lasts"]).await? == "begun\n");
+                Ok(())
+            },
+        )
+        .await?;
+        for request in server.requests() {
+            let is_task = request.starts_with("POST /task ");
+            ensure!(request.contains(&canary) == is_task, "{request}");
+        }
+        // Enough entries for a snapshot.
+        for _ in 0..60 {
+            cluster.enqueue(&["--manual", "--sample", "ok"]).await?;
+        }
 
-            check_absent_from_command_lines(&forms)?;
-            for answer in collect_api_outputs(cluster).await? {
-                ensure!(forms.iter().all(|form| !answer.contains(form)), "{answer}");
-            }
-            check_absent_from_files(cluster, &forms).await
-        },
-    );
+        check_absent_from_command_lines(&forms)?;
+        for answer in collect_api_outputs(cluster).await? {
+            ensure!(forms.iter().all(|form| !answer.contains(form)), "{answer}");
+        }
+        check_absent_from_files(cluster, &forms).await
+    });
 }
 
 /// Sets the secret `canary`.

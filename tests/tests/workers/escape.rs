@@ -38,10 +38,8 @@ fn no_process_escapes_a_cgroup_of_version_1() {
 
 fn run_containment_scenario(containment: &'static str) {
     let plan = Plan::nodes(1)
-        .with_arg("--slots")
-        .with_arg("64")
-        .with_arg("--containment")
-        .with_arg(containment);
+        .with_option("--slots", "64")
+        .with_option("--containment", containment);
     if let Err(reason) = check_containment_available(containment) {
         // Not an error even with CI=true: no single machine supports all of them.
         eprintln!("NOT RUN: {containment}: {reason:#}");
@@ -155,8 +153,7 @@ async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duratio
     wait_for_exits(&processes).await?;
     match way {
         EndCause::WorkerKilled => {
-            cluster.start(0)?;
-            cluster.wait_until_ready().await?;
+            cluster.start_and_wait(0).await?;
         }
         EndCause::WorkerStopped => cluster.nodes[0].signal(Signal::CONT)?,
         EndCause::TimeLimit | EndCause::Cancel => {}

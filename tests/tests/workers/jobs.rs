@@ -14,7 +14,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 
 fn one_node() -> Plan {
-    Plan::nodes(1).with_arg("--slots").with_arg("0")
+    Plan::nodes(1).with_option("--slots", "0")
 }
 
 /// Starts a worker that runs Jobs.

@@ -16,7 +16,7 @@ const RUN_RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Plans nodes without slots, so that all runs go to workers.
 pub(super) fn plan_without_slots() -> Plan {
-    Plan::nodes(3).with_arg("--slots").with_arg("0")
+    Plan::nodes(3).with_option("--slots", "0")
 }
 
 async fn workers(cluster: &Cluster) -> Result<Vec<Value>> {
@@ -73,8 +73,7 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         let argv = recorder.argv_with_script("long", "exec sleep 8");
         let id = cluster.enqueue_command(&["--require", "gpu=yes"], &argv).await?;
         recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
+        cluster.kill_leader().await?;
         cluster.leader().await?;
         await_worker(cluster, "a1", "is with the next leader", is_connected).await?;
         cluster.cli_ok(&["wait", &id.to_string()]).await?;
@@ -117,8 +116,7 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
             .await?;
         let waiting = cluster.enqueue(&["--", "true"]).await?;
         check_explained_as_drained(cluster, waiting).await?;
-        let leader = cluster.leader().await?;
-        cluster.kill9(leader).await?;
+        cluster.kill_leader().await?;
         cluster.leader().await?;
         let seen = await_worker(cluster, "a1", "is drained under the next leader", is_connected).await?;
         ensure!(seen["drained"] == true && seen["drain_note"] == "new disk", "{seen}");

@@ -98,11 +98,6 @@ async fn stop_node(cluster: &mut Cluster, index: usize, signal: Signal) -> Resul
     Ok(())
 }
 
-async fn start_node(cluster: &mut Cluster, index: usize) -> Result<()> {
-    cluster.start(index)?;
-    cluster.wait_until_ready().await
-}
-
 #[test]
 fn command_continues_through_rolling_restarts_and_kills_of_all_nodes() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
@@ -114,7 +109,7 @@ fn command_continues_through_rolling_restarts_and_kills_of_all_nodes() {
                 stop_node(cluster, index, signal).await?;
                 once.step().await?;
                 again.step().await?;
-                start_node(cluster, index).await?;
+                cluster.start_and_wait(index).await?;
             }
         }
         for counter in [&mut once, &mut again] {
@@ -127,47 +122,44 @@ fn command_continues_through_rolling_restarts_and_kills_of_all_nodes() {
 
 #[test]
 fn command_ending_while_worker_is_down_reports_its_actual_end_time() {
-    scenario(
-        Plan::nodes(1).with_arg("--slots").with_arg("0"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            let mut worker = start_worker(cluster, "a1", &[]).await?;
-            for (name, signal) in [("stopped", Signal::TERM), ("killed", Signal::KILL)] {
-                let mut counter = Counter::start(cluster, name, 2, &[]).await?;
-                counter.step().await?;
-                worker.signal(signal)?;
-                worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
-                counter.step().await?;
-                eventually("its supervisor ends", EVENT_TIMEOUT, async || {
-                    ensure!(procfs::supervisors(&worker.data)?.is_empty());
-                    Ok(())
-                })
-                .await?;
-                let marker = cluster.enqueue(&["--sample", "ok"]).await?;
-                worker.start(cluster)?;
-                counter.check_result_and_output(cluster).await?;
-                let run = counter.wait_for_state(cluster, "FAILED").await?;
-                let marker = cluster.json(&["runs", &marker.to_string()]).await?;
-                let instant = |value: &Value| tasks::parse_rfc3339_ms(value.as_str().unwrap_or_default());
-                let ended = instant(&run["assigned_at"])? + run["ran_ms"].as_i64().context("no run time")?;
-                ensure!(ended <= instant(&marker[0]["scheduled_at"])?, "{run} {marker}");
-            }
-            let log = worker.log();
-            for line in [
-                "run started",
-                "run continues without this process",
-                "run adopted",
-                "run ended",
-            ] {
-                ensure!(log.contains(line), "no {line:?} in {log}");
-            }
-            eventually("the attempt files are deleted", EVENT_TIMEOUT, async || {
-                ensure!(std::fs::read_dir(worker.data.join("worker/outside"))?.count() == 0);
+    let plan = Plan::nodes(1).with_option("--slots", "0");
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
+        let mut worker = start_worker(cluster, "a1", &[]).await?;
+        for (name, signal) in [("stopped", Signal::TERM), ("killed", Signal::KILL)] {
+            let mut counter = Counter::start(cluster, name, 2, &[]).await?;
+            counter.step().await?;
+            worker.signal(signal)?;
+            worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
+            counter.step().await?;
+            eventually("its supervisor ends", EVENT_TIMEOUT, async || {
+                ensure!(procfs::supervisors(&worker.data)?.is_empty());
                 Ok(())
             })
-            .await
-        },
-    );
+            .await?;
+            let marker = cluster.enqueue(&["--sample", "ok"]).await?;
+            worker.start(cluster)?;
+            counter.check_result_and_output(cluster).await?;
+            let run = counter.wait_for_state(cluster, "FAILED").await?;
+            let marker = cluster.json(&["runs", &marker.to_string()]).await?;
+            let instant = |value: &Value| tasks::parse_rfc3339_ms(value.as_str().unwrap_or_default());
+            let ended = instant(&run["assigned_at"])? + run["ran_ms"].as_i64().context("no run time")?;
+            ensure!(ended <= instant(&marker[0]["scheduled_at"])?, "{run} {marker}");
+        }
+        let log = worker.log();
+        for line in [
+            "run started",
+            "run continues without this process",
+            "run adopted",
+            "run ended",
+        ] {
+            ensure!(log.contains(line), "no {line:?} in {log}");
+        }
+        eventually("the attempt files are deleted", EVENT_TIMEOUT, async || {
+            ensure!(std::fs::read_dir(worker.data.join("worker/outside"))?.count() == 0);
+            Ok(())
+        })
+        .await
+    });
 }
 
 #[test]
@@ -179,7 +171,7 @@ fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
         // It ends after the first lease of the other one.
         let limited = Counter::start(cluster, "limited", 1, &["--time-limit", "32s"]).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
-        start_node(cluster, 0).await?;
+        cluster.start_and_wait(0).await?;
         cluster.cli_ok(&["cancel", &cancelled.run]).await?;
         cancelled.wait_for_state(cluster, "TERMINATED").await?;
         let run = limited.wait_for_state(cluster, "FAILED").await?;
@@ -194,26 +186,23 @@ fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
 
 #[test]
 fn lease_of_a_command_is_renewed_while_its_stopping_node_waits_for_other_runs() {
-    scenario(
-        Plan::nodes(1).with_arg("--drain-ms").with_arg("60000"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            let flags = ["--delivery", "at-least-once", "--lease", "30s"];
-            let mut leased = Counter::start(cluster, "leased", 1, &flags).await?;
-            // Longer than the command may run without a renewal.
-            cluster.enqueue(&["--name", "other", "--sample", "ok,24000"]).await?;
-            eventually("the sample runs", EVENT_TIMEOUT, async || {
-                let runs = cluster.json(&["runs", "other"]).await?;
-                ensure!(runs[0]["state"] == "RUNNING", "{runs}");
-                Ok(())
-            })
-            .await?;
-            stop_node(cluster, 0, Signal::TERM).await?;
-            start_node(cluster, 0).await?;
-            leased.step().await?;
-            leased.check_result_and_output(cluster).await
-        },
-    );
+    let plan = Plan::nodes(1).with_option("--drain-ms", "60000");
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
+        let flags = ["--delivery", "at-least-once", "--lease", "30s"];
+        let mut leased = Counter::start(cluster, "leased", 1, &flags).await?;
+        // Longer than the command may run without a renewal.
+        cluster.enqueue(&["--name", "other", "--sample", "ok,24000"]).await?;
+        eventually("the sample runs", EVENT_TIMEOUT, async || {
+            let runs = cluster.json(&["runs", "other"]).await?;
+            ensure!(runs[0]["state"] == "RUNNING", "{runs}");
+            Ok(())
+        })
+        .await?;
+        stop_node(cluster, 0, Signal::TERM).await?;
+        cluster.start_and_wait(0).await?;
+        leased.step().await?;
+        leased.check_result_and_output(cluster).await
+    });
 }
 
 #[test]
@@ -225,7 +214,7 @@ fn process_group_of_an_adopted_command_ends_with_its_supervisor() {
         recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
         let supervisors = procfs::supervisors(&cluster.nodes[0].data)?;
-        start_node(cluster, 0).await?;
+        cluster.start_and_wait(0).await?;
         let child: u32 = eventually("the adopted command names its child", EVENT_TIMEOUT, async || {
             Ok(cluster.cli_ok(&["logs", "parent"]).await?.trim().parse()?)
         })
@@ -273,7 +262,7 @@ fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
         let bytes = std::fs::read(file.context("no attempt file")??.path())?;
         let text = String::from_utf8_lossy(&bytes);
         ensure!(text.ends_with("***\n") && !text.contains(secret));
-        start_node(cluster, 0).await?;
+        cluster.start_and_wait(0).await?;
         cluster.cli_ok(&["wait", "reader"]).await?;
         let output = cluster.cli_ok(&["logs", "reader"]).await?;
         ensure!(output == "***\n60000\n***\n", "{output}");
@@ -303,36 +292,33 @@ fn worker_that_returns_without_its_processes_reports_them_at_once() {
 
 #[test]
 fn node_running_as_pid_1_drains_commands_then_kills_them_on_sigterm() {
-    scenario(
-        Plan::nodes(1).with_arg("--drain-ms").with_arg("8000"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            stop_node(cluster, 0, Signal::TERM).await?;
-            let mut prefix = vec!["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
-            if !rustix::process::geteuid().is_root() {
-                prefix.push("--map-current-user");
-            }
-            cluster.nodes[0].set_prefix(prefix.into_iter().map(str::to_owned).collect());
-            start_node(cluster, 0).await?;
-            let mut short = Counter::start(cluster, "short", 1, &[]).await?;
-            let long = Counter::start(cluster, "long", 1, &[]).await?;
-            let node = procfs::children(cluster.nodes[0].pid()?)?[0];
-            kill_process(
-                Pid::from_raw(node.try_into()?).context("a pid is positive")?,
-                Signal::TERM,
-            )?;
-            eventually("the node waits", EVENT_TIMEOUT, async || {
-                ensure!(cluster.nodes[0].log()?.contains("runs cannot survive"));
-                Ok(())
-            })
-            .await?;
-            short.step().await?;
-            ensure!(cluster.wait_for_exit(0, EVENT_TIMEOUT).await?.success());
-            start_node(cluster, 0).await?;
-            short.check_result_and_output(cluster).await?;
-            let run = long.wait_for_state(cluster, "FAILED").await?;
-            ensure!(run["reason"] == "killed: the worker is stopping", "{run}");
+    let plan = Plan::nodes(1).with_option("--drain-ms", "8000");
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
+        stop_node(cluster, 0, Signal::TERM).await?;
+        let mut prefix = vec!["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
+        if !rustix::process::geteuid().is_root() {
+            prefix.push("--map-current-user");
+        }
+        cluster.nodes[0].set_prefix(prefix.into_iter().map(str::to_owned).collect());
+        cluster.start_and_wait(0).await?;
+        let mut short = Counter::start(cluster, "short", 1, &[]).await?;
+        let long = Counter::start(cluster, "long", 1, &[]).await?;
+        let node = procfs::children(cluster.nodes[0].pid()?)?[0];
+        kill_process(
+            Pid::from_raw(node.try_into()?).context("a pid is positive")?,
+            Signal::TERM,
+        )?;
+        eventually("the node waits", EVENT_TIMEOUT, async || {
+            ensure!(cluster.nodes[0].log()?.contains("runs cannot survive"));
             Ok(())
-        },
-    );
+        })
+        .await?;
+        short.step().await?;
+        ensure!(cluster.wait_for_exit(0, EVENT_TIMEOUT).await?.success());
+        cluster.start_and_wait(0).await?;
+        short.check_result_and_output(cluster).await?;
+        let run = long.wait_for_state(cluster, "FAILED").await?;
+        ensure!(run["reason"] == "killed: the worker is stopping", "{run}");
+        Ok(())
+    });
 }
