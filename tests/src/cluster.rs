@@ -515,6 +515,19 @@ impl Cluster {
         self.enqueue(&[flags, &["--"], &argv].concat()).await
     }
 
+    /// Waits until a task or run is in a state, and returns it.
+    ///
+    /// # Errors
+    /// It takes longer than `limit`.
+    pub async fn wait_for_state(&self, subject: &str, state: &str, limit: Duration) -> Result<Value> {
+        eventually(&format!("{subject} is {state}"), limit, async || {
+            let shown = self.json(&["get", subject]).await?;
+            ensure!(shown["state"] == state, "{shown}");
+            Ok(shown)
+        })
+        .await
+    }
+
     /// Returns a path in the cluster's folder.
     pub fn file(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)

@@ -1,7 +1,7 @@
 //! A `schednode` process.
 
 use crate::keys::{self, Keys, Link};
-use crate::{binaries, http};
+use crate::{binaries, eventually, http, procfs};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use sched_proto::v1;
@@ -365,6 +365,18 @@ impl Node {
     pub fn log(&self) -> Result<String> {
         let bytes = std::fs::read(&self.log).with_context(|| format!("reading {}", self.log.display()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Waits until the log contains a text.
+    ///
+    /// # Errors
+    /// It takes longer than `limit`.
+    pub async fn wait_for_log(&self, text: &str, limit: Duration) -> Result<()> {
+        eventually(&format!("{} logs {text:?}", self.name), limit, async || {
+            ensure!(self.log()?.contains(text), "{}", self.log_tail());
+            Ok(())
+        })
+        .await
     }
 
     /// Returns the end of the log.

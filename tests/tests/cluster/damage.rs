@@ -98,12 +98,8 @@ fn damaged_journal_stops_only_the_worker() {
         for (node, faulty) in [(0, 1.0), (1, 0.0)] {
             ensure!(cluster.nodes[node].metric("sched_worker_faulty").await? == faulty);
         }
-        eventually("the run that starts at most once is LOST", EXIT_TIMEOUT, async || {
-            let run = cluster.json(&["get", &once]).await?;
-            ensure!(run["state"] == "LOST", "{run}");
-            Ok(())
-        })
-        .await?;
+        // The run starts at most once.
+        cluster.wait_for_state(&once, "LOST", EXIT_TIMEOUT).await?;
         // The node's vote is needed for a quorum.
         cluster.kill9(1).await?;
         cluster.run_sample_task().await?;

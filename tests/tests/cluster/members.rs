@@ -138,14 +138,8 @@ fn removed_member_exits_with_advice() {
         .await?;
         // The remaining voter is a majority, because removed nodes and learners have no vote.
         cluster.json(&["cluster", "remove", &leaves_id]).await?;
-        eventually("it knows", away, async || {
-            ensure!(
-                cluster.nodes[leaves].log()?.contains("this node was removed"),
-                "not yet"
-            );
-            Ok(())
-        })
-        .await?;
+        let leaving = &cluster.nodes[leaves];
+        leaving.wait_for_log("this node was removed", away).await?;
         cluster.nodes[leaves].check_alive()?;
         std::fs::write(&go, "")?;
         cluster.cli_ok(&["wait", &task]).await?;

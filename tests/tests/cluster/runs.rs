@@ -104,12 +104,7 @@ fn running_run_can_be_cancelled_and_killed() {
                 vec!["dequeue", &id, "--kill"]
             };
             cluster.cli_ok(&arguments).await?;
-            eventually("the run is terminated", EVENT_TIMEOUT, async || {
-                let shown = cluster.json(&["get", &run]).await?;
-                ensure!(shown["state"] == "TERMINATED", "{shown}");
-                Ok(())
-            })
-            .await?;
+            cluster.wait_for_state(&run, "TERMINATED", EVENT_TIMEOUT).await?;
         }
         Ok(())
     });

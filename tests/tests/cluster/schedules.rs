@@ -94,8 +94,11 @@ fn every_schedule_kind_starts_on_time() {
                 "every 2s counts from the epoch, not from a process: {start:?}"
             );
         }
-        wait_until_finished(cluster, "secondly").await?;
-        wait_until_finished(cluster, "at").await
+        // Their schedules are exhausted.
+        for name in ["secondly", "at"] {
+            cluster.wait_for_state(name, "FINISHED", EVENT_TIMEOUT).await?;
+        }
+        Ok(())
     });
 }
 
@@ -149,16 +152,6 @@ fn time_zones_and_manual_tasks_work() {
         ensure!(lines.lines().count() == 3, "one time per line: {lines}");
         Ok(())
     });
-}
-
-/// Waits until a task is finished because its schedule is exhausted.
-async fn wait_until_finished(cluster: &Cluster, name: &str) -> Result<()> {
-    eventually("the task is finished", EVENT_TIMEOUT, async || {
-        let task = cluster.json(&["get", name]).await?;
-        ensure!(task["state"] == "FINISHED", "{task}");
-        Ok(())
-    })
-    .await
 }
 
 /// Finds a file in a folder and its subfolders.

@@ -62,13 +62,9 @@ async fn enqueue(cluster: &Cluster, order: &Value, flags: &[&str]) -> Result<u64
         .await
 }
 
-async fn wait_for_run_state(cluster: &Cluster, run: &str, state: &str, limit: Duration) -> Result<Value> {
-    eventually(&format!("run {run} is {state}"), limit, async || {
-        let shown = cluster.json(&["get", run]).await?;
-        ensure!(shown["state"] == state, "{shown}");
-        Ok(shown)
-    })
-    .await
+/// Waits until the first run of a task is in a state, and returns it.
+async fn wait_for_first_run(cluster: &Cluster, task: u64, state: &str) -> Result<Value> {
+    cluster.wait_for_state(&format!("{task}:1"), state, EVENT_TIMEOUT).await
 }
 
 #[test]
@@ -76,7 +72,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let waiting = enqueue(cluster, &json!({"width": 640}), &["--name", "resize"]).await?;
         let plain = cluster.enqueue(&["--sample", "ok"]).await?;
-        wait_for_run_state(cluster, &format!("{plain}:1"), "FINISHED", EVENT_TIMEOUT).await?;
+        wait_for_first_run(cluster, plain, "FINISHED").await?;
         let run = format!("{waiting}:1");
         let shown = cluster.json(&["get", &run]).await?;
         ensure!(
@@ -96,7 +92,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         .await?;
 
         let _worker = start(worker(cluster, "images", "sdk-1"));
-        let shown = wait_for_run_state(cluster, &run, "FINISHED", EVENT_TIMEOUT).await?;
+        let shown = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(shown["worker"] == "sdk-1" && shown["queue"] == "images", "{shown}");
         ensure!(
             shown["result"] == json!({"attempt": 1, "echo": {"width": 640}}),
@@ -104,7 +100,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         );
         // A worker of a queue takes no other runs.
         let plain = cluster.enqueue(&["--sample", "ok"]).await?;
-        let shown = wait_for_run_state(cluster, &format!("{plain}:1"), "FINISHED", EVENT_TIMEOUT).await?;
+        let shown = wait_for_first_run(cluster, plain, "FINISHED").await?;
         ensure!(shown["worker"] != "sdk-1", "{shown}");
 
         let tries = ["--tries", "2", "--retry-delay", "100ms"];
@@ -115,18 +111,18 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
             ("", &[], 1),
         ] {
             let id = enqueue(cluster, &json!({"do": order}), flags).await?;
-            let shown = wait_for_run_state(cluster, &format!("{id}:1"), "FINISHED", EVENT_TIMEOUT).await?;
+            let shown = wait_for_first_run(cluster, id, "FINISHED").await?;
             ensure!(shown["attempts"] == attempts, "{order}: {shown}");
         }
         let promise = ["--progress-timeout", "300ms"];
         let id = enqueue(cluster, &json!({"do": "hang once"}), &[&tries[..], &promise].concat()).await?;
-        let shown = wait_for_run_state(cluster, &format!("{id}:1"), "FINISHED", EVENT_TIMEOUT).await?;
+        let shown = wait_for_first_run(cluster, id, "FINISHED").await?;
         ensure!(shown["attempts"] == 2, "{shown}");
         let id = enqueue(cluster, &json!({"do": "hang once"}), &promise).await?;
-        let shown = wait_for_run_state(cluster, &format!("{id}:1"), "FAILED", EVENT_TIMEOUT).await?;
+        let shown = wait_for_first_run(cluster, id, "FAILED").await?;
         ensure!(text(&shown, "reason")?.contains("no progress for 300ms"), "{shown}");
         let failed = enqueue(cluster, &json!({"do": "fail once"}), &[]).await?;
-        let shown = wait_for_run_state(cluster, &format!("{failed}:1"), "FAILED", EVENT_TIMEOUT).await?;
+        let shown = wait_for_first_run(cluster, failed, "FAILED").await?;
         ensure!(shown["reason"] == "not the first time", "{shown}");
 
         // Progress is shown by all nodes, and a cancel reaches the handler.
@@ -152,7 +148,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         let logs = cluster.cli_ok(&["logs", &run]).await?;
         ensure!(logs == "40 % waiting\n", "{logs:?}");
         cluster.cli_ok(&["cancel", &run]).await?;
-        let shown = wait_for_run_state(cluster, &run, "TERMINATED", EVENT_TIMEOUT).await?;
+        let shown = cluster.wait_for_state(&run, "TERMINATED", EVENT_TIMEOUT).await?;
         ensure!(
             text(&shown, "output_tail")? == "40 % waiting\nstopped: cancelled\n",
             "{shown}"
@@ -198,7 +194,7 @@ fn job_continues_across_a_change_of_leader() {
         })
         .await?;
         finish.notify_one();
-        let shown = wait_for_run_state(cluster, &run, "FINISHED", EVENT_TIMEOUT).await?;
+        let shown = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(
             shown["attempts"] == 1 && shown["losses"] == 0 && shown["stale_reports"] == 0,
             "{shown}"
@@ -248,7 +244,7 @@ fn run_of_a_dead_worker_restarts_on_another() {
             took <= FAILOVER_TIME_MAX,
             "it began elsewhere after {took:?}, the promise is {FAILOVER_TIME_MAX:?}"
         );
-        let shown = wait_for_run_state(cluster, &format!("{id}:1"), "FINISHED", EVENT_TIMEOUT).await?;
+        let shown = wait_for_first_run(cluster, id, "FINISHED").await?;
         ensure!(
             shown["worker"] == "sdk-2" && shown["losses"] == 1 && shown["attempts"] == 2,
             "{shown}"

@@ -10,6 +10,12 @@ async fn read_counter(cluster: &Cluster, name: &str) -> Result<u64> {
     cluster.nodes[0].metric(name).await.map(|value| value as u64)
 }
 
+/// Waits until the leader assigns a run to the worker.
+async fn wait_for_attempt(worker: &mut FakeWorker) -> Result<pb::Attempt> {
+    let heard = worker.wait_for_message("a run", |message| !message.runs.is_empty());
+    heard.await?.runs[0].attempt.context("a run names its attempt")
+}
+
 #[test]
 fn reports_of_foreign_attempts_and_repeats_have_no_effect() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
@@ -21,10 +27,7 @@ fn reports_of_foreign_attempts_and_repeats_have_no_effect() {
         let id = cluster
             .enqueue(&["--require", "impostor=own", "--sample", "ok"])
             .await?;
-        let heard = own
-            .wait_for_message("a run", |message| !message.runs.is_empty())
-            .await?;
-        let attempt = heard.runs[0].attempt.context("a run names its attempt")?;
+        let attempt = wait_for_attempt(&mut own).await?;
         let run = format!("{id}:1");
 
         // An attempt of another worker, and one that does not exist.
@@ -65,10 +68,7 @@ fn late_report_is_recorded_as_stale() {
         let id = cluster
             .enqueue(&["--require", "impostor=own", "--sample", "ok"])
             .await?;
-        let heard = worker
-            .wait_for_message("a run", |message| !message.runs.is_empty())
-            .await?;
-        let old = heard.runs[0].attempt.context("a run names its attempt")?;
+        let old = wait_for_attempt(&mut worker).await?;
         // Without heartbeats its lease expires, and the run waits for another worker.
         worker.wait_for_refusal().await?;
         let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 2, &[1, 2])).await?;
@@ -93,17 +93,11 @@ fn run_assigned_to_a_leaving_worker_starts_again() {
         cluster
             .enqueue(&["--require", "impostor=own", "--sample", "ok"])
             .await?;
-        let heard = worker
-            .wait_for_message("a run", |message| !message.runs.is_empty())
-            .await?;
-        let unread = heard.runs[0].attempt.context("a run names its attempt")?;
+        let unread = wait_for_attempt(&mut worker).await?;
         worker.leave().await?;
         let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 2, &[1, 2])).await?;
         worker.start_heartbeats();
-        let heard = worker
-            .wait_for_message("the run", |message| !message.runs.is_empty())
-            .await?;
-        let again = heard.runs[0].attempt.context("a run names its attempt")?;
+        let again = wait_for_attempt(&mut worker).await?;
         ensure!(again.run == unread.run && again.token != unread.token, "{again:?}");
         Ok(())
     });

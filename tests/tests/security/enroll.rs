@@ -50,12 +50,7 @@ fn join_with_expired_or_wrong_role_token_is_refused() {
         for (token, reason) in [(&expired, "expired"), (&operator, "--role node")] {
             let index = add_node_with_token(cluster, token)?;
             cluster.start(index)?;
-            eventually("the node is refused", EVENT_TIMEOUT, async || {
-                let log = cluster.nodes[index].log()?;
-                ensure!(log_contains(cluster, index, reason), "expected {reason:?}: {log}");
-                Ok(())
-            })
-            .await?;
+            cluster.nodes[index].wait_for_log(reason, EVENT_TIMEOUT).await?;
             let key = ClusterKey::read(&paths::cluster_key(&cluster.nodes[index].data))?;
             ensure!(key.is_none(), "it got the cluster key");
         }

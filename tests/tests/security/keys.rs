@@ -63,11 +63,7 @@ fn node_with_wrong_cluster_key_logs_the_join_failure() {
         let other = Keys::save(cluster.file("other-home"), &ClusterKey::generate()?)?;
         cluster.nodes[stranger].use_keys(&other)?;
         cluster.start(stranger)?;
-        eventually("the node names the reason", EVENT_TIMEOUT, async || {
-            let log = cluster.nodes[stranger].log()?;
-            ensure!(log.contains("has another cluster key"), "{log}");
-            Ok(())
-        })
-        .await
+        let node = &cluster.nodes[stranger];
+        node.wait_for_log("has another cluster key", EVENT_TIMEOUT).await
     });
 }

@@ -308,11 +308,9 @@ fn node_running_as_pid_1_drains_commands_then_kills_them_on_sigterm() {
             Pid::from_raw(node.try_into()?).context("a pid is positive")?,
             Signal::TERM,
         )?;
-        eventually("the node waits", EVENT_TIMEOUT, async || {
-            ensure!(cluster.nodes[0].log()?.contains("runs cannot survive"));
-            Ok(())
-        })
-        .await?;
+        cluster.nodes[0]
+            .wait_for_log("runs cannot survive", EVENT_TIMEOUT)
+            .await?;
         short.step().await?;
         ensure!(cluster.wait_for_exit(0, EVENT_TIMEOUT).await?.success());
         cluster.start_and_wait(0).await?;
