@@ -3,7 +3,7 @@
 use crate::{binaries, keys};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -133,4 +133,9 @@ pub async fn run(mut command: Command, input: Option<&[u8]>) -> Result<CliOutput
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
     })
+}
+
+/// Returns the standard output of a process, followed by its standard error.
+pub fn combined_output(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
 }

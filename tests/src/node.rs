@@ -206,11 +206,7 @@ impl Node {
     /// # Errors
     /// The node does not run.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let pid = i32::try_from(self.pid()?)
-            .ok()
-            .and_then(Pid::from_raw)
-            .context("a pid is positive")?;
-        kill_process(pid, signal).with_context(|| format!("signal {signal:?} to {}", self.name))
+        procfs::send_signal(self.pid()?, signal).with_context(|| format!("signal {signal:?} to {}", self.name))
     }
 
     /// Waits for the process to end and returns its exit status.

@@ -86,6 +86,15 @@ pub fn supervisors(data: &Path) -> Result<Vec<u32>> {
     Ok(found)
 }
 
+/// Sends a signal to a process.
+///
+/// # Errors
+/// The process has ended.
+pub fn send_signal(pid: u32, signal: Signal) -> Result<()> {
+    let pid = Pid::from_raw(pid.try_into()?).context("a pid is positive")?;
+    Ok(kill_process(pid, signal)?)
+}
+
 /// Kills the supervisors and commands that have outlived the daemon of a data folder, as the death of their machine would. They record nothing.
 ///
 /// # Errors
@@ -93,7 +102,7 @@ pub fn supervisors(data: &Path) -> Result<Vec<u32>> {
 pub fn kill_survivors(data: &Path) -> Result<()> {
     let signal = |pid: u32, signal| {
         // It may have ended.
-        let _ = Pid::from_raw(pid.cast_signed()).map(|pid| kill_process(pid, signal));
+        let _ = send_signal(pid, signal);
     };
     let supervisors = supervisors(data)?;
     supervisors.iter().for_each(|pid| signal(*pid, Signal::STOP));

@@ -1,6 +1,6 @@
 //! A `schedworker` process.
 
-use crate::{Cluster, binaries, keys};
+use crate::{Cluster, binaries, keys, procfs};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use sched_trust::Token;
@@ -94,11 +94,7 @@ impl Worker {
     /// # Errors
     /// The worker does not run.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let pid = i32::try_from(self.pid()?)
-            .ok()
-            .and_then(Pid::from_raw)
-            .context("a pid is positive")?;
-        kill_process(pid, signal).with_context(|| format!("signal {signal:?} to {}", self.name))
+        procfs::send_signal(self.pid()?, signal).with_context(|| format!("signal {signal:?} to {}", self.name))
     }
 
     /// Waits for the process to end and returns its exit status.
@@ -133,7 +129,7 @@ impl Worker {
     /// The worker does not run.
     pub async fn kill_machine(&mut self, cluster: &mut Cluster) -> Result<()> {
         self.kill9(cluster).await?;
-        crate::procfs::kill_survivors(&self.data)
+        procfs::kill_survivors(&self.data)
     }
 
     /// Returns its output, or the reason why it cannot be read.

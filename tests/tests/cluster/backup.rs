@@ -1,6 +1,6 @@
 //! Backups: a restored cluster repeats nothing, incomplete files write nothing, and the cluster makes backups by itself.
 
-use crate::{SCENARIO_TIMEOUT, rows};
+use crate::{SCENARIO_TIMEOUT, rows, run_on_data_folder};
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::USAGE;
 use sched_tests::{Cluster, Plan, Recorder, Site, binaries, ports, scenario};
@@ -14,28 +14,10 @@ use tokio::time::timeout;
 
 /// Timeout for a run that has lost its worker to start again.
 const RUN_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for a restore.
-const RESTORE_LIMIT: Duration = Duration::from_secs(30);
 
 /// Runs `schednode restore`. Returns whether it succeeded, and what it said.
 async fn restore(file: &Path, data: &Path) -> Result<(bool, String)> {
-    let mut command = Command::new(binaries::path("schednode")?);
-    command
-        .arg("restore")
-        .arg(file)
-        .arg("--data-dir")
-        .arg(data)
-        .kill_on_drop(true);
-    let output = timeout(RESTORE_LIMIT, command.output())
-        .await
-        .context("the restore does not end")??;
-    let said = format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    );
-    ensure!(!said.contains("panicked"), "the restore panicked: {said}");
-    Ok((output.status.success(), said))
+    run_on_data_folder(&["restore", path_to_str(file)?], data).await
 }
 
 /// Restores a backup and starts the new cluster, which has the cluster key of the old one.

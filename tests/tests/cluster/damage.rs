@@ -1,6 +1,6 @@
 //! Damaged files are detected by checksum and reported with their name and advice. The other nodes continue.
 
-use crate::SCENARIO_TIMEOUT;
+use crate::{SCENARIO_TIMEOUT, run_on_data_folder};
 use anyhow::{Context, Result, ensure};
 use sched_tests::load::SubmitMode;
 use sched_tests::{Cluster, Plan, Recorder, binaries, eventually, figures, scenario};
@@ -142,22 +142,7 @@ fn damage_journal(journal: &Path) -> Result<()> {
 
 /// Runs `schednode check` on a node's folder.
 async fn check(cluster: &Cluster, node: usize) -> Result<(bool, String)> {
-    let mut command = Command::new(binaries::path("schednode")?);
-    command
-        .arg("check")
-        .arg("--data-dir")
-        .arg(&cluster.nodes[node].data)
-        .kill_on_drop(true);
-    let output = timeout(EXIT_TIMEOUT, command.output())
-        .await
-        .context("the check does not end")??;
-    let said = format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    );
-    ensure!(!said.contains("panicked"), "the check panicked: {said}");
-    Ok((output.status.success(), said))
+    run_on_data_folder(&["check"], &cluster.nodes[node].data).await
 }
 
 /// Returns the largest data file.

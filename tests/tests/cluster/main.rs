@@ -22,9 +22,12 @@ mod watch;
 mod workers;
 
 use anyhow::{Context, Result, ensure};
-use sched_tests::{Cluster, eventually};
+use sched_tests::{Cluster, binaries, cli, eventually};
 use serde_json::Value;
+use std::path::Path;
 use std::time::Duration;
+use tokio::process::Command;
+use tokio::time::timeout;
 
 /// Default timeout of a scenario.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
@@ -53,4 +56,15 @@ async fn wait_for_explanation(cluster: &Cluster, what: &str, expected: &str) -> 
         Ok(())
     })
     .await
+}
+
+/// Runs a command of `schednode` on a data folder. Returns whether it succeeded, and what it said.
+async fn run_on_data_folder(arguments: &[&str], data: &Path) -> Result<(bool, String)> {
+    let mut command = Command::new(binaries::path("schednode")?);
+    command.args(arguments).arg("--data-dir").arg(data).kill_on_drop(true);
+    let output = timeout(Duration::from_secs(30), command.output()).await;
+    let output = output.with_context(|| format!("{arguments:?} does not end"))??;
+    let said = cli::combined_output(&output);
+    ensure!(!said.contains("panicked"), "{arguments:?} panicked: {said}");
+    Ok((output.status.success(), said))
 }

@@ -176,39 +176,34 @@ fn lists_respect_their_limit() {
     });
 }
 
-#[test]
-fn local_commands_need_no_cluster() -> Result<()> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(async {
-            for shell in ["bash", "zsh", "fish"] {
-                let script = cli::run_without_cluster(&["completions", shell])
-                    .await?
-                    .expect_success()?;
-                ensure!(script.contains("schedcli"), "{shell}: {script:.200}");
-            }
-            let verbs = [
-                "enqueue", "dequeue", "move", "run", "retry", "cancel", "pause", "resume", "get", "list", "runs",
-                "logs", "wait", "next",
-            ];
-            let more = [
-                "status",
-                "show",
-                "clear-spool",
-                "shutdown",
-                "start",
-                "check",
-                "nodes",
-                "completions",
-            ];
-            for verb in verbs.into_iter().chain(more) {
-                let help = cli::run_without_cluster(&[verb, "--help"]).await?.expect_success()?;
-                ensure!(
-                    help.contains("Example") || ["show", "completions"].contains(&verb),
-                    "{verb} --help has no example"
-                );
-            }
-            Ok(())
-        })
+#[tokio::test]
+async fn local_commands_need_no_cluster() -> Result<()> {
+    for shell in ["bash", "zsh", "fish"] {
+        let script = cli::run_without_cluster(&["completions", shell])
+            .await?
+            .expect_success()?;
+        ensure!(script.contains("schedcli"), "{shell}: {script:.200}");
+    }
+    let verbs = [
+        "enqueue", "dequeue", "move", "run", "retry", "cancel", "pause", "resume", "get", "list", "runs", "logs",
+        "wait", "next",
+    ];
+    let more = [
+        "status",
+        "show",
+        "clear-spool",
+        "shutdown",
+        "start",
+        "check",
+        "nodes",
+        "completions",
+    ];
+    for verb in verbs.into_iter().chain(more) {
+        let help = cli::run_without_cluster(&[verb, "--help"]).await?.expect_success()?;
+        ensure!(
+            help.contains("Example") || ["show", "completions"].contains(&verb),
+            "{verb} --help has no example"
+        );
+    }
+    Ok(())
 }

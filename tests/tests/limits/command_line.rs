@@ -290,26 +290,21 @@ fn arguments_are_passed_unchanged_and_escaped_in_tables() {
     });
 }
 
-#[test]
-fn closed_pipe_is_not_an_error() -> Result<()> {
+#[tokio::test]
+async fn closed_pipe_is_not_an_error() -> Result<()> {
     // `schedcli next -n 10000 | head -1`
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(async {
-            let mut command = sched_tests::cli::command(&["next", "--every", "1s", "-n", "10000"])?;
-            command
-                .stdout(std::process::Stdio::piped())
-                .stderr(std::process::Stdio::piped());
-            let mut child = command.spawn()?;
-            drop(child.stdout.take());
-            let output = child.wait_with_output().await?;
-            let said = String::from_utf8_lossy(&output.stderr);
-            ensure!(
-                output.status.code() == Some(0) && said.is_empty(),
-                "{}: {said}",
-                output.status
-            );
-            Ok(())
-        })
+    let mut command = sched_tests::cli::command(&["next", "--every", "1s", "-n", "10000"])?;
+    command
+        .stdout(std::process::Stdio::piped())
+        .stderr(std::process::Stdio::piped());
+    let mut child = command.spawn()?;
+    drop(child.stdout.take());
+    let output = child.wait_with_output().await?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.code() == Some(0) && said.is_empty(),
+        "{}: {said}",
+        output.status
+    );
+    Ok(())
 }

@@ -151,10 +151,10 @@ async fn check_explained_as_drained(cluster: &Cluster, id: u64) -> Result<()> {
 }
 
 /// Returns the fork server of a worker, which is the parent of its supervisors.
-fn fork_server(worker: &Worker) -> Result<Pid> {
+fn fork_server(worker: &Worker) -> Result<u32> {
     let children = procfs::children(worker.pid()?)?;
     ensure!(children.len() == 1, "{children:?}");
-    Pid::from_raw(children[0].try_into()?).context("a pid is positive")
+    Ok(children[0])
 }
 
 #[test]
@@ -163,21 +163,18 @@ fn runs_survive_fork_server_kill_and_stay_killable_after_worker_restart() {
         let mut worker = start_worker(cluster, "a1", &["--slots", "16"]).await?;
         let (id, mut witness, processes) = start_escaping_run(cluster, &[]).await?;
         let server = fork_server(&worker)?;
-        kill_process(server, Signal::KILL)?;
+        procfs::send_signal(server, Signal::KILL)?;
         // The next command gets a new fork server.
         cluster.cli_ok(&["enqueue", "--wait", "--", "true"]).await?;
         let next = fork_server(&worker)?;
         ensure!(next != server, "it is the same: {server:?}");
         // Neither a stopped supervisor nor a stopped fork server holds up commands. Without idle supervisors, a command needs the server.
         for signal in [Signal::STOP, Signal::KILL] {
-            for supervisor in procfs::children(next.as_raw_pid().try_into()?)? {
+            for supervisor in procfs::children(next)? {
                 // It may have exited, because it was idle for too long.
-                let _ = kill_process(
-                    Pid::from_raw(supervisor.try_into()?).context("a pid is positive")?,
-                    signal,
-                );
+                let _ = procfs::send_signal(supervisor, signal);
             }
-            kill_process(next, Signal::STOP)?;
+            procfs::send_signal(next, Signal::STOP)?;
             cluster.cli_ok(&["enqueue", "--wait", "--", "true"]).await?;
         }
         let runs = cluster.json(&["runs", &id.to_string()]).await?;

@@ -219,8 +219,7 @@ fn process_group_of_an_adopted_command_ends_with_its_supervisor() {
             Ok(cluster.cli_ok(&["logs", "parent"]).await?.trim().parse()?)
         })
         .await?;
-        let supervisor = Pid::from_raw(supervisors[0].try_into()?).context("a pid is positive")?;
-        kill_process(supervisor, Signal::KILL)?;
+        procfs::send_signal(supervisors[0], Signal::KILL)?;
         eventually("the child ends", EVENT_TIMEOUT, async || {
             ensure!(procfs::state(child).unwrap_or('Z') == 'Z');
             Ok(())
@@ -304,10 +303,7 @@ fn node_running_as_pid_1_drains_commands_then_kills_them_on_sigterm() {
         let mut short = Counter::start(cluster, "short", 1, &[]).await?;
         let long = Counter::start(cluster, "long", 1, &[]).await?;
         let node = procfs::children(cluster.nodes[0].pid()?)?[0];
-        kill_process(
-            Pid::from_raw(node.try_into()?).context("a pid is positive")?,
-            Signal::TERM,
-        )?;
+        procfs::send_signal(node, Signal::TERM)?;
         cluster.nodes[0]
             .wait_for_log("runs cannot survive", EVENT_TIMEOUT)
             .await?;
