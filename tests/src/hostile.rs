@@ -9,24 +9,22 @@ use sched_trust::{Secret, Token};
 const JSON: &str = "Content-Type: application/json";
 const YAML: &str = "Content-Type: application/yaml";
 
-/// Creates a token with a role, and perhaps a limit of calls per second.
+/// Creates a token. `limit` changes the request, which has no limits otherwise.
 ///
 /// # Errors
 /// The cluster refuses it.
-pub async fn token(cluster: &Cluster, role: &str, calls_per_second_max: Option<u32>) -> Result<Token> {
+pub async fn token(cluster: &Cluster, role: &str, limit: impl FnOnce(&mut v1::CreateTokenRequest)) -> Result<Token> {
     let secret = Secret::generate()?;
-    let request = v1::CreateTokenRequest {
+    let mut request = v1::CreateTokenRequest {
         request: Some(crate::tasks::caller_request_key()),
         name: format!("{role} token"),
         secret_sha256: secret.hash().0.to_vec().into(),
         role: role.to_owned(),
-        calls_per_second_max,
         ..v1::CreateTokenRequest::default()
     };
-    let created = cluster.nodes[cluster.leader().await?]
-        .access_api()
-        .create_token(request)
-        .await;
+    limit(&mut request);
+    let leader = &cluster.nodes[cluster.leader().await?];
+    let created = leader.access_api().create_token(request).await;
     let id = created.context("creating a token")?.into_inner().id;
     Ok(Token::new(cluster.keys.admin().cluster, id, secret))
 }
@@ -40,10 +38,8 @@ fn repeated_json_list(item: &str, count: usize) -> String {
 /// # Errors
 /// A request gets another answer than it should.
 pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
-    let (submitter, operator) = (
-        token(cluster, "submitter", None).await?,
-        token(cluster, "operator", None).await?,
-    );
+    let submitter = token(cluster, "submitter", |_| {}).await?;
+    let operator = token(cluster, "operator", |_| {}).await?;
     let task = |action: &str| format!(r#"{{"schedule": {{"in": "300d"}}, "action": {action}}}"#);
     let expressions = repeated_json_list(&task(r#"{"http": "http://127.0.0.1:1/", "expect": "id=\\w{16}"}"#), 20);
     let many = repeated_json_list(&task(r#"{"sample": "ok"}"#), 1000);

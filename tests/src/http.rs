@@ -1,12 +1,13 @@
 //! Minimal HTTP/1.1 client, as used by probes and scrapers.
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use sched_trust::{CLUSTER_NAME, Fingerprint, Token, TrustAnchor};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -160,4 +161,46 @@ pub fn parse(answer: &[u8]) -> Result<(u16, String)> {
     let status = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
     let status = status.with_context(|| format!("no status in {head:.100?}"))?;
     Ok((status, body.to_owned()))
+}
+
+/// An HTTP server on the loopback interface that records its requests.
+#[derive(Debug)]
+pub struct Server {
+    /// Address, without a path.
+    pub url: String,
+    requests: Arc<Mutex<Vec<String>>>,
+}
+
+impl Server {
+    /// Starts to listen. `respond` returns status and body for a request.
+    ///
+    /// # Errors
+    /// There is no free port.
+    pub async fn start(respond: fn(&str) -> (&'static str, String)) -> Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let url = format!("http://{}", listener.local_addr()?);
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let kept = Arc::clone(&requests);
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut bytes = vec![0; 16 * 1024];
+                // The requests of the tests fit into one segment.
+                let length = stream.read(&mut bytes).await.unwrap_or(0);
+                let request = String::from_utf8_lossy(&bytes[..length]).into_owned();
+                let (status, body) = respond(&request);
+                kept.lock().push(request);
+                let length = body.len();
+                let answer =
+                    format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}");
+                // The client may have disconnected.
+                let _ = stream.write_all(answer.as_bytes()).await;
+            }
+        });
+        Ok(Self { url, requests })
+    }
+
+    /// Returns all requests so far.
+    pub fn requests(&self) -> Vec<String> {
+        self.requests.lock().clone()
+    }
 }

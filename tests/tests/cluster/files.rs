@@ -50,11 +50,13 @@ fn task_file_can_be_applied_again() {
 /// Applies a file and returns the result for each task name.
 async fn apply_file(cluster: &Cluster, arguments: &[&str]) -> Result<BTreeMap<String, String>> {
     let reply = cluster.json(&[&["enqueue", "-f"], arguments].concat()).await?;
+    results_by_name(&reply)
+}
+
+fn results_by_name(reply: &serde_json::Value) -> Result<BTreeMap<String, String>> {
     let text = |row: &serde_json::Value, key: &str| row[key].as_str().unwrap_or("-").to_owned();
-    Ok(rows(&reply)?
-        .iter()
-        .map(|row| (text(row, "name"), text(row, "result")))
-        .collect())
+    let results = rows(reply)?.iter().map(|row| (text(row, "name"), text(row, "result")));
+    Ok(results.collect())
 }
 
 fn results(expected: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -225,11 +227,7 @@ fn second_import_updates_and_does_not_duplicate() {
             let path = write(cluster, "crontab", text)?;
             let flags = ["import", "crontab", &path, "--from", "debian", "--tz", "UTC", "--apply"];
             let reply = cluster.json(&[&flags[..], more].concat()).await?;
-            let text = |row: &serde_json::Value, key: &str| row[key].as_str().unwrap_or("-").to_owned();
-            Ok(rows(&reply)?
-                .iter()
-                .map(|row| (text(row, "name"), text(row, "result")))
-                .collect())
+            results_by_name(&reply)
         };
         let first = "0 3 * * * root /usr/bin/backup --all\n0 4 * * * root /usr/bin/report\n";
         let expected = results(&[

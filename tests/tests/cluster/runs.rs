@@ -4,6 +4,7 @@ use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
+use sched_tests::http::Server;
 use sched_tests::{Plan, Recorder, eventually, scenario, share};
 use serde_json::json;
 use std::process::Stdio;
@@ -233,7 +234,11 @@ fn output_is_followed_through_any_node() {
 #[test]
 fn http_sample_and_command_results_are_reported() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let server = Server::start().await?;
+        let server = Server::start(|request| match request.contains(" /fine ") {
+            true => ("200 OK", String::new()),
+            false => ("404 Not Found", String::new()),
+        })
+        .await?;
         let well = cluster
             .enqueue(&["--http", &format!("POST {}/fine", server.url), "--body", "hello"])
             .await?
@@ -262,43 +267,6 @@ fn http_sample_and_command_results_are_reported() {
         ensure!(text(&run, "reason")?.contains("/no/such/program"), "{run}");
         Ok(())
     });
-}
-
-/// An HTTP server that answers `/fine` with 200 and everything else with 404, and records the requests.
-struct Server {
-    url: String,
-    requests: Arc<Mutex<Vec<String>>>,
-}
-
-impl Server {
-    async fn start() -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let url = format!("http://{}", listener.local_addr()?);
-        let requests = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&requests);
-        tokio::spawn(async move {
-            while let Ok((mut stream, _)) = listener.accept().await {
-                let mut bytes = vec![0; 16 * 1024];
-                // The requests of this test fit into one segment.
-                let length = stream.read(&mut bytes).await.unwrap_or(0);
-                let request = String::from_utf8_lossy(&bytes[..length]).into_owned();
-                let status = if request.contains(" /fine ") {
-                    "200 OK"
-                } else {
-                    "404 Not Found"
-                };
-                kept.lock().push(request);
-                let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-                // The client may have disconnected.
-                let _ = stream.write_all(answer.as_bytes()).await;
-            }
-        });
-        Ok(Self { url, requests })
-    }
-
-    fn requests(&self) -> Vec<String> {
-        self.requests.lock().clone()
-    }
 }
 
 fn ensure_code(ran: cli::CliOutput, code: i32) -> Result<()> {

@@ -39,12 +39,12 @@ fn role_and_rate_are_checked_before_a_body_is_read() {
             ("worker", ("PATCH", "/v1/tasks/x"), 403),
             ("submitter", submit, 413),
         ] {
-            let status =
-                send_oversized_content_length(cluster, &hostile::token(cluster, role, None).await?, target).await?;
+            let token = hostile::token(cluster, role, |_| {}).await?;
+            let status = send_oversized_content_length(cluster, &token, target).await?;
             ensure!(status == expected, "{role} gets {status} for {target:?}");
         }
         // Requests that never become a call count, too. Sooner or later, two fall into the same second.
-        let limited = hostile::token(cluster, "submitter", Some(1)).await?;
+        let limited = hostile::token(cluster, "submitter", |request| request.calls_per_second_max = Some(1)).await?;
         while send_oversized_content_length(cluster, &limited, submit).await? != 429 {}
         Ok(())
     });

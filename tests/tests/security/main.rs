@@ -23,31 +23,15 @@ mod workers;
 
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
+use sched_tests::hostile::token;
 use sched_tests::{Cluster, tasks};
-use sched_trust::{Secret, Token};
+use sched_trust::Token;
 use std::time::Duration;
 
 /// Default timeout of a scenario.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for something that happens at once.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Creates a token. `limit` changes the request, which has no limits otherwise.
-async fn token(cluster: &Cluster, role: &str, limit: impl FnOnce(&mut v1::CreateTokenRequest)) -> Result<Token> {
-    let secret = Secret::generate()?;
-    let mut request = v1::CreateTokenRequest {
-        request: Some(tasks::caller_request_key()),
-        name: format!("{role} token"),
-        secret_sha256: secret.hash().0.to_vec().into(),
-        role: role.to_owned(),
-        ..v1::CreateTokenRequest::default()
-    };
-    limit(&mut request);
-    let leader = &cluster.nodes[cluster.leader().await?];
-    let created = leader.access_api().create_token(request).await;
-    let id = created.context("creating a token")?.into_inner().id;
-    Ok(Token::new(cluster.keys.admin().cluster, id, secret))
-}
 
 async fn revoke(cluster: &Cluster, token: &Token) -> Result<()> {
     let leader = &cluster.nodes[cluster.leader().await?];

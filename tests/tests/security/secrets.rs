@@ -4,6 +4,7 @@ use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_proto::v1;
+use sched_tests::http::Server;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
@@ -26,7 +27,8 @@ fn a_secret_appears_nowhere_but_in_its_task() {
         }
         let forms = [canary.clone(), base64(&canary).await?];
         set_secret(cluster, &canary).await?;
-        let server = Server::start().await?;
+        // It repeats each request in its answer, as badly written programs do.
+        let server = Server::start(|request| ("200 OK", request.to_owned())).await?;
 
         let hook = format!("failure={}/hook", server.url);
         let line = [
@@ -165,14 +167,18 @@ fn check_absent_from_command_lines(forms: &[String]) -> Result<()> {
 
 /// Searches all files of all nodes: logs, tables, snapshots, journals, output.
 async fn check_absent_from_files(cluster: &Cluster, forms: &[String]) -> Result<()> {
-    let mut search = Command::new("grep");
-    search.args([
-        "--recursive",
-        "--text",
-        "--fixed-strings",
-        "--files-with-matches",
-        "--devices=skip",
-    ]);
+    let grep = || {
+        let mut command = Command::new("grep");
+        command.args([
+            "--recursive",
+            "--text",
+            "--fixed-strings",
+            "--files-with-matches",
+            "--devices=skip",
+        ]);
+        command
+    };
+    let mut search = grep();
     for form in forms {
         search.arg("-e").arg(form);
     }
@@ -180,16 +186,7 @@ async fn check_absent_from_files(cluster: &Cluster, forms: &[String]) -> Result<
     let files = String::from_utf8_lossy(&found.stdout);
     ensure!(files.is_empty(), "the secret is in {files}");
     // The search works: it finds what is there.
-    let mut search = Command::new("grep");
-    search.args([
-        "--recursive",
-        "--text",
-        "--fixed-strings",
-        "--files-with-matches",
-        "--devices=skip",
-        "prints",
-    ]);
-    let found = search.arg(cluster.folder()).output().await?;
+    let found = grep().arg("prints").arg(cluster.folder()).output().await?;
     ensure!(!found.stdout.is_empty(), "{found:?}");
     Ok(())
 }
@@ -200,38 +197,4 @@ async fn base64(text: &str) -> Result<String> {
     let mut child = command.spawn().context("base64")?;
     child.stdin.take().context("a pipe")?.write_all(text.as_bytes()).await?;
     Ok(String::from_utf8(child.wait_with_output().await?.stdout)?)
-}
-
-/// An HTTP server that repeats each request in its answer, as badly written programs do.
-struct Server {
-    url: String,
-    requests: Arc<Mutex<Vec<String>>>,
-}
-
-impl Server {
-    async fn start() -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let url = format!("http://{}", listener.local_addr()?);
-        let requests = Arc::new(Mutex::new(Vec::new()));
-        let kept = requests.clone();
-        tokio::spawn(async move {
-            while let Ok((mut stream, _)) = listener.accept().await {
-                let mut bytes = vec![0; 16 * 1024];
-                // The requests of this test fit into one segment.
-                let length = stream.read(&mut bytes).await.unwrap_or(0);
-                let request = String::from_utf8_lossy(&bytes[..length]).into_owned();
-                let length = request.len();
-                let answer =
-                    format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{request}");
-                kept.lock().push(request);
-                // The client may have gone.
-                let _ = stream.write_all(answer.as_bytes()).await;
-            }
-        });
-        Ok(Self { url, requests })
-    }
-
-    fn requests(&self) -> Vec<String> {
-        self.requests.lock().clone()
-    }
 }
