@@ -8,80 +8,64 @@ use sched_tests::{Plan, scenario};
 /// Arguments of an invalid `enqueue`, and what the error message must contain.
 type Row = (&'static [&'static str], &'static [&'static str]);
 
-/// Rejected before anything is sent.
-const INVALID_ARGUMENTS: &[Row] = &[
-    (&["--frobnicate", "--sample", "ok"], &["--frobnicate"]),
-    (&["--in", "1s"], &["--sample"]),
-    (&["--in", "1s", "--every", "1s", "--sample", "ok"], &["--in", "--every"]),
+/// Rejected before anything is sent, although a valid action follows them.
+const INVALID_FLAGS: &[Row] = &[
+    (&["--frobnicate"], &["--frobnicate"]),
+    (&["--in", "1s", "--every", "1s"], &["--in", "--every"]),
     // Schedules.
-    (&["--cron", "99 * * * *", "--sample", "ok"], &["--cron", "99", "minute"]),
-    (&["--cron", "* * *", "--sample", "ok"], &["--cron", "five fields"]),
-    (&["--cron", "0 0 31 2 *", "--sample", "ok"], &["--cron", "never"]),
-    (&["--cron", "", "--sample", "ok"], &["--cron"]),
+    (&["--cron", "99 * * * *"], &["--cron", "99", "minute"]),
+    (&["--cron", "* * *"], &["--cron", "five fields"]),
+    (&["--cron", "0 0 31 2 *"], &["--cron", "never"]),
+    (&["--cron", ""], &["--cron"]),
+    (&["--rrule", "FREQ=FORTNIGHTLY"], &["--rrule", "FORTNIGHTLY", "DAILY"]),
     (
-        &["--rrule", "FREQ=FORTNIGHTLY", "--sample", "ok"],
-        &["--rrule", "FORTNIGHTLY", "DAILY"],
-    ),
-    (
-        &["--rrule", "FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30", "--sample", "ok"],
+        &["--rrule", "FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30"],
         &["--rrule", "never", "30 February"],
     ),
-    (&["--rrule", "BYHOUR=9", "--sample", "ok"], &["--rrule", "FREQ"]),
+    (&["--rrule", "BYHOUR=9"], &["--rrule", "FREQ"]),
     (
-        &["--rrule", "FREQ=DAILY;COUNT=3;UNTIL=20300101T000000Z", "--sample", "ok"],
+        &["--rrule", "FREQ=DAILY;COUNT=3;UNTIL=20300101T000000Z"],
         &["--rrule", "UNTIL"],
     ),
+    (&["--rrule", "FREQ=DAILY;INTERVAL=0"], &["--rrule", "INTERVAL"]),
+    (&["--rrule", "FREQ=DAILY;BYHOUR=24"], &["--rrule", "24", "23"]),
+    (&["--rrule", "FREQ=DAILY;BYPHASE=full"], &["--rrule", "BYPHASE"]),
     (
-        &["--rrule", "FREQ=DAILY;INTERVAL=0", "--sample", "ok"],
-        &["--rrule", "INTERVAL"],
-    ),
-    (
-        &["--rrule", "FREQ=DAILY;BYHOUR=24", "--sample", "ok"],
-        &["--rrule", "24", "23"],
-    ),
-    (
-        &["--rrule", "FREQ=DAILY;BYPHASE=full", "--sample", "ok"],
-        &["--rrule", "BYPHASE"],
-    ),
-    (
-        &["--cron", "@daily", "--tz", "Mars/Olympus", "--sample", "ok"],
+        &["--cron", "@daily", "--tz", "Mars/Olympus"],
         &["--tz", "Mars/Olympus", "IANA"],
     ),
-    (
-        &["--at", "yesterday", "--sample", "ok"],
-        &["--at", "yesterday", "RFC 3339"],
-    ),
-    (
-        &["--at", "2027-02-30T00:00:00Z", "--sample", "ok"],
-        &["--at", "2027-02-30"],
-    ),
-    (&["--at", "99999-01-01T00:00:00Z", "--sample", "ok"], &["--at"]),
-    (&["--in", "5parsecs", "--sample", "ok"], &["--in", "5parsecs", "500ms"]),
-    (&["--in=-5s", "--sample", "ok"], &["--in", "-5s"]),
-    (&["--in", "99999999999h", "--sample", "ok"], &["--in"]),
-    (&["--every", "0s", "--sample", "ok"], &["--every", "0s", "10ms"]),
+    (&["--at", "yesterday"], &["--at", "yesterday", "RFC 3339"]),
+    (&["--at", "2027-02-30T00:00:00Z"], &["--at", "2027-02-30"]),
+    (&["--at", "99999-01-01T00:00:00Z"], &["--at"]),
+    (&["--in", "5parsecs"], &["--in", "5parsecs", "500ms"]),
+    (&["--in=-5s"], &["--in", "-5s"]),
+    (&["--in", "99999999999h"], &["--in"]),
+    (&["--every", "0s"], &["--every", "0s", "10ms"]),
     // Policies.
-    (&["--tries", "0", "--sample", "ok"], &["tries", "0", "1 to 1000"]),
-    (&["--tries", "1001", "--sample", "ok"], &["tries", "1001", "1 to 1000"]),
+    (&["--tries", "0"], &["tries", "0", "1 to 1000"]),
+    (&["--tries", "1001"], &["tries", "1001", "1 to 1000"]),
+    (&["--priority", "101"], &["priority", "101", "-100 to 100"]),
+    (&["--overlap", "maybe"], &["--overlap", "maybe", "queue-one"]),
+    (&["--missed", "sometimes"], &["--missed", "sometimes", "latest"]),
+    (&["--grace", "never"], &["--grace", "never"]),
+    (&["--time-limit", "0s"], &["--time-limit"]),
     (
-        &["--priority", "101", "--sample", "ok"],
-        &["priority", "101", "-100 to 100"],
-    ),
-    (
-        &["--overlap", "maybe", "--sample", "ok"],
-        &["--overlap", "maybe", "queue-one"],
-    ),
-    (
-        &["--missed", "sometimes", "--sample", "ok"],
-        &["--missed", "sometimes", "latest"],
-    ),
-    (&["--grace", "never", "--sample", "ok"], &["--grace", "never"]),
-    (&["--time-limit", "0s", "--sample", "ok"], &["--time-limit"]),
-    (
-        &["--delivery", "exactly-once", "--sample", "ok"],
+        &["--delivery", "exactly-once"],
         &["--delivery", "exactly-once", "at-most-once"],
     ),
-    // Actions.
+    // Names.
+    (&["--name", ""], &["name", "1 to 256"]),
+    (&["--name", "4711"], &["name", "4711"]),
+    (&["--name", "a\nb"], &["name", "control"]),
+    (&["--label", "nonsense"], &["--label", "nonsense", "KEY=VALUE"]),
+    (&["--output", "xml"], &["--output", "xml", "json"]),
+    (&["--endpoint", "not an address"], &["not an address"]),
+    (&["--endpoint", ""], &["endpoint"]),
+];
+
+/// Missing and invalid actions, also rejected before anything is sent.
+const INVALID_ACTIONS: &[Row] = &[
+    (&["--in", "1s"], &["--sample"]),
     (&["--sample", "perhaps"], &["--sample", "perhaps"]),
     (&["--http", "FETCH ME"], &["http", "FETCH", "GET"]),
     (&["--http", "GET ftp://x/"], &["ftp"]),
@@ -96,25 +80,16 @@ const INVALID_ARGUMENTS: &[Row] = &[
     (&["--"], &["enqueue"]),
     (&["--", ""], &["CMD"]),
     (&["--dir", "relative/..", "--env", "=x", "--", "ls"], &["--env"]),
-    // Names.
-    (&["--name", "", "--sample", "ok"], &["name", "1 to 256"]),
-    (&["--name", "4711", "--sample", "ok"], &["name", "4711"]),
-    (&["--name", "a\nb", "--sample", "ok"], &["name", "control"]),
-    (
-        &["--label", "nonsense", "--sample", "ok"],
-        &["--label", "nonsense", "KEY=VALUE"],
-    ),
-    (&["--output", "xml", "--sample", "ok"], &["--output", "xml", "json"]),
-    (&["--endpoint", "not an address", "--sample", "ok"], &["not an address"]),
-    (&["--endpoint", "", "--sample", "ok"], &["endpoint"]),
 ];
 
 #[test]
 fn invalid_arguments_are_rejected_and_not_stored() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut wrong = Vec::new();
-        for (arguments, parts) in INVALID_ARGUMENTS {
-            let ran = cluster.cli(&[&["enqueue"], *arguments].concat()).await?;
+        let flags = INVALID_FLAGS.iter().map(|row| (row, &["--sample", "ok"][..]));
+        let actions = INVALID_ACTIONS.iter().map(|row| (row, &[][..]));
+        for ((arguments, parts), action) in flags.chain(actions) {
+            let ran = cluster.cli(&[&["enqueue"], *arguments, action].concat()).await?;
             // Collect all errors, so that one run shows everything to fix.
             wrong.extend(ran.expect_failure(USAGE, parts).err().map(|error| format!("{error:#}")));
         }
@@ -122,7 +97,7 @@ fn invalid_arguments_are_rejected_and_not_stored() {
             wrong.is_empty(),
             "{} of {} messages:\n{}",
             wrong.len(),
-            INVALID_ARGUMENTS.len(),
+            INVALID_FLAGS.len() + INVALID_ACTIONS.len(),
             wrong.join("\n")
         );
         check_task_count_and_health(cluster, 0).await

@@ -17,74 +17,18 @@ const INVALID_REQUESTS: &[(&str, RequestMutation)] = &[
     ("action", |r| r.task = None),
     ("schedule", |r| task(r).schedule = None),
     ("schedule", |r| task(r).schedule = Some(v1::Schedule { form: None })),
-    ("schedule", |r| {
-        set_schedule(
-            r,
-            Form::Cron(v1::CronSchedule {
-                expr: "x".into(),
-                ..Default::default()
-            }),
-        )
-    }),
-    ("schedule", |r| {
-        set_schedule(
-            r,
-            Form::Cron(v1::CronSchedule {
-                expr: "@daily".into(),
-                zone: "Mars".into(),
-                dst: 0,
-            }),
-        )
-    }),
-    ("schedule", |r| {
-        set_schedule(
-            r,
-            Form::Cron(v1::CronSchedule {
-                expr: "@daily".into(),
-                zone: String::new(),
-                dst: 77,
-            }),
-        )
-    }),
-    ("schedule", |r| {
-        set_schedule(
-            r,
-            Form::Cron(v1::CronSchedule {
-                expr: "* ".repeat(100_000),
-                ..Default::default()
-            }),
-        )
-    }),
-    ("schedule", |r| {
-        set_schedule(
-            r,
-            Form::Every(v1::EverySchedule {
-                every_ms: 0,
-                anchor_unix_ms: None,
-            }),
-        )
-    }),
-    ("schedule", |r| {
-        set_schedule(
-            r,
-            Form::Every(v1::EverySchedule {
-                every_ms: u64::MAX,
-                anchor_unix_ms: Some(i64::MIN),
-            }),
-        )
-    }),
+    ("schedule", |r| set_cron(r, "x", "", 0)),
+    ("schedule", |r| set_cron(r, "@daily", "Mars", 0)),
+    ("schedule", |r| set_cron(r, "@daily", "", 77)),
+    ("schedule", |r| set_cron(r, &"* ".repeat(100_000), "", 0)),
+    ("schedule", |r| set_every(r, 0, None)),
+    ("schedule", |r| set_every(r, u64::MAX, Some(i64::MIN))),
     ("schedule", |r| {
         set_schedule(r, Form::In(v1::InSchedule { delay_ms: u64::MAX }))
     }),
-    ("schedule", |r| {
-        set_schedule(r, Form::At(v1::AtSchedule { at_unix_ms: i64::MAX }))
-    }),
-    ("schedule", |r| {
-        set_schedule(r, Form::At(v1::AtSchedule { at_unix_ms: i64::MIN }))
-    }),
-    ("schedule", |r| {
-        set_schedule(r, Form::At(v1::AtSchedule { at_unix_ms: 0 }))
-    }),
+    ("schedule", |r| set_schedule(r, tasks::schedule_at(i64::MAX))),
+    ("schedule", |r| set_schedule(r, tasks::schedule_at(i64::MIN))),
+    ("schedule", |r| set_schedule(r, tasks::schedule_at(0))),
     ("schedule", |r| set_rrules(r, &[])),
     ("schedule", |r| set_rrules(r, &["FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30"])),
     ("schedule", |r| set_rrules(r, &["FREQ=SECONDLY;BYHOUR=1;BYMINUTE=99"])),
@@ -98,35 +42,9 @@ const INVALID_REQUESTS: &[(&str, RequestMutation)] = &[
     }),
     ("action", |r| set_action(r, tasks::command(vec!["x".into(); 70_000]))),
     ("action", |r| set_action(r, tasks::sample(0, 64 * 1024 + 1))),
-    ("action", |r| {
-        set_action(
-            r,
-            Kind::Http(v1::HttpAction {
-                url: "gopher://x/".into(),
-                ..Default::default()
-            }),
-        )
-    }),
-    ("action", |r| {
-        set_action(
-            r,
-            Kind::Http(v1::HttpAction {
-                url: "http://x/".into(),
-                method: "G ET".into(),
-                ..Default::default()
-            }),
-        )
-    }),
-    ("action", |r| {
-        set_action(
-            r,
-            Kind::Http(v1::HttpAction {
-                url: "http://x/".into(),
-                success_statuses: vec![99],
-                ..Default::default()
-            }),
-        )
-    }),
+    ("action", |r| set_http(r, "gopher://x/", "", &[])),
+    ("action", |r| set_http(r, "http://x/", "G ET", &[])),
+    ("action", |r| set_http(r, "http://x/", "", &[99])),
     ("action", |r| {
         set_action(
             r,
@@ -161,34 +79,9 @@ const INVALID_REQUESTS: &[(&str, RequestMutation)] = &[
     ("policy.", |r| add_policy(r, &"n".repeat(100_000), "1")),
     ("request", |r| r.request = None),
     ("request", |r| r.request = Some(v1::RequestKey { key: None })),
-    ("request", |r| {
-        set_request_key(
-            r,
-            Key::Caller(v1::CallerKey {
-                namespace: String::new(),
-                key: String::new(),
-            }),
-        )
-    }),
-    ("request", |r| {
-        set_request_key(
-            r,
-            Key::Caller(v1::CallerKey {
-                namespace: String::new(),
-                key: "k".repeat(257),
-            }),
-        )
-    }),
-    ("request", |r| {
-        set_request_key(
-            r,
-            Key::Client(v1::ClientKey {
-                expires_at_unix_ms: i64::MAX,
-                nonce_high: 1,
-                nonce_low: 1,
-            }),
-        )
-    }),
+    ("request", |r| set_caller_key(r, String::new())),
+    ("request", |r| set_caller_key(r, "k".repeat(257))),
+    ("request", |r| set_client_key(r, i64::MAX)),
 ];
 
 fn task(request: &mut v1::SubmitRequest) -> &mut v1::TaskSpec {
@@ -197,6 +90,19 @@ fn task(request: &mut v1::SubmitRequest) -> &mut v1::TaskSpec {
 
 fn set_schedule(request: &mut v1::SubmitRequest, form: Form) {
     task(request).schedule = Some(v1::Schedule { form: Some(form) });
+}
+
+fn set_cron(request: &mut v1::SubmitRequest, expr: &str, zone: &str, dst: i32) {
+    let (expr, zone) = (expr.to_owned(), zone.to_owned());
+    set_schedule(request, Form::Cron(v1::CronSchedule { expr, zone, dst }));
+}
+
+fn set_every(request: &mut v1::SubmitRequest, every_ms: u64, anchor_unix_ms: Option<i64>) {
+    let every = v1::EverySchedule {
+        every_ms,
+        anchor_unix_ms,
+    };
+    set_schedule(request, Form::Every(every));
 }
 
 fn set_rrules(request: &mut v1::SubmitRequest, rules: &[&str]) {
@@ -214,12 +120,36 @@ fn set_action(request: &mut v1::SubmitRequest, kind: Kind) {
     task(request).action = Some(v1::Action { kind: Some(kind) });
 }
 
+fn set_http(request: &mut v1::SubmitRequest, url: &str, method: &str, success_statuses: &[u32]) {
+    let http = v1::HttpAction {
+        url: url.into(),
+        method: method.into(),
+        success_statuses: success_statuses.to_vec(),
+        ..Default::default()
+    };
+    set_action(request, Kind::Http(http));
+}
+
 fn add_policy(request: &mut v1::SubmitRequest, name: &str, value: &str) {
     task(request).policy.push(v1::Param::new(name, value));
 }
 
 fn set_request_key(request: &mut v1::SubmitRequest, key: Key) {
     request.request = Some(v1::RequestKey { key: Some(key) });
+}
+
+fn set_caller_key(request: &mut v1::SubmitRequest, key: String) {
+    let namespace = String::new();
+    set_request_key(request, Key::Caller(v1::CallerKey { namespace, key }));
+}
+
+fn set_client_key(request: &mut v1::SubmitRequest, expires_at_unix_ms: i64) {
+    let key = v1::ClientKey {
+        expires_at_unix_ms,
+        nonce_high: 1,
+        nonce_low: 1,
+    };
+    set_request_key(request, Key::Client(key));
 }
 
 fn valid_request() -> v1::SubmitRequest {
@@ -315,14 +245,7 @@ fn expired_request_key_is_rejected() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut api = cluster.nodes[0].api();
         let mut late = valid_request();
-        set_request_key(
-            &mut late,
-            Key::Client(v1::ClientKey {
-                expires_at_unix_ms: tasks::now_ms() - 1000,
-                nonce_high: 1,
-                nonce_low: 1,
-            }),
-        );
+        set_client_key(&mut late, tasks::now_ms() - 1000);
         let status = api.submit(late).await.err().context("an expired key was accepted")?;
         ensure!(
             failure(&status)?.kind() == v1::FailureKind::RequestExpired,
