@@ -2,14 +2,13 @@
 
 use super::{Figure, Row, Settings};
 use anyhow::Result;
+use sched_tests::figures::closed_load;
 use sched_tests::figures::{PAYLOAD_BYTES, WRITERS};
 use sched_tests::load::{Arrival, Enqueue, Report, SubmitMode};
 use sched_tests::{Cluster, Plan};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Connections shared by the callers. The load generators of the peers use as many.
-const CONNECTIONS: usize = 8;
 /// Unacknowledged tasks over all batches or streams, as in the load generators of the peers.
 const TASKS_IN_FLIGHT: usize = 8 * 128;
 
@@ -18,36 +17,13 @@ pub(super) async fn measure_closed_loop(settings: &Settings, callers: usize, way
     let cluster = Cluster::new(Plan::nodes(3)).await?;
     let mut rounds = Vec::new();
     for _ in 0..settings.rounds.max(1) {
-        let report = run_load_on_leader(&cluster, callers, way, settings.duration).await?;
+        let load = closed_load(&cluster, callers, way, settings.duration).await?;
+        let report = load.run("enqueue").await?;
         eprintln!("{report}");
         rounds.push(report);
     }
     rounds.sort_by(|a, b| a.ops_per_second.total_cmp(&b.ops_per_second));
     Ok(rounds.swap_remove(rounds.len() / 2))
-}
-
-/// Runs a closed load on the leader.
-pub(super) async fn run_load_on_leader(
-    cluster: &Cluster,
-    callers: usize,
-    way: SubmitMode,
-    duration: Duration,
-) -> Result<Report> {
-    let leader = cluster.leader().await?;
-    let load = Enqueue {
-        endpoints: vec![cluster.nodes[leader].client.clone()],
-        token: cluster.keys.admin().clone(),
-        callers,
-        connections: CONNECTIONS.min(callers),
-        payload: PAYLOAD_BYTES,
-        way,
-        arrival: Arrival::Closed,
-        warm_up: Duration::from_secs(2),
-        duration,
-        stop: CancellationToken::new(),
-        pids: cluster.pids(),
-    };
-    load.run("enqueue").await
 }
 
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {

@@ -2,6 +2,7 @@
 
 use super::{Figure, Row, Settings};
 use anyhow::{Context, Result};
+use sched_tests::figures::closed_load;
 use sched_tests::figures::{PAYLOAD_BYTES, WRITERS};
 use sched_tests::load::{Arrival, Enqueue, SubmitMode};
 use sched_tests::{Cluster, Plan};
@@ -67,17 +68,8 @@ pub(super) async fn leader_term(cluster: &Cluster) -> Result<u64> {
 
 async fn build_load(cluster: &Cluster, callers: usize, duration: Duration) -> Result<Enqueue> {
     Ok(Enqueue {
-        endpoints: vec![cluster.nodes[cluster.leader().await?].client.clone()],
-        token: cluster.keys.admin().clone(),
-        callers,
         connections: callers.div_ceil(CALLERS_PER_CONNECTION),
-        payload: PAYLOAD_BYTES,
-        way: SubmitMode::Unary,
-        arrival: Arrival::Closed,
-        warm_up: Duration::from_secs(2),
-        duration,
-        stop: CancellationToken::new(),
-        pids: cluster.pids(),
+        ..closed_load(cluster, callers, SubmitMode::Unary, duration).await?
     })
 }
 

@@ -43,12 +43,20 @@ pub fn submit_modes() -> [(&'static str, SubmitMode); 3] {
 /// # Errors
 /// There is no leader, or the load failed.
 pub async fn measure_enqueues(cluster: &Cluster, name: &str, way: SubmitMode, duration: Duration) -> Result<Report> {
-    let leader = cluster.leader().await?;
     let callers = match way {
         SubmitMode::Unary => WRITERS,
         SubmitMode::Batch(size) | SubmitMode::Stream(size) => WRITERS / size,
     };
-    let load = Enqueue {
+    closed_load(cluster, callers, way, duration).await?.run(name).await
+}
+
+/// Describes a load on the leader whose callers submit as fast as it acknowledges.
+///
+/// # Errors
+/// There is no leader.
+pub async fn closed_load(cluster: &Cluster, callers: usize, way: SubmitMode, duration: Duration) -> Result<Enqueue> {
+    let leader = cluster.leader().await?;
+    Ok(Enqueue {
         endpoints: vec![cluster.nodes[leader].client.clone()],
         token: cluster.keys.admin().clone(),
         callers,
@@ -60,8 +68,7 @@ pub async fn measure_enqueues(cluster: &Cluster, name: &str, way: SubmitMode, du
         duration,
         stop: CancellationToken::new(),
         pids: cluster.pids(),
-    };
-    load.run(name).await
+    })
 }
 
 /// Measures the lateness of `sample` runs at [`RUNS_PER_SECOND`].
@@ -191,19 +198,12 @@ pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
 /// # Errors
 /// There is no leader.
 pub async fn background_load(cluster: &Cluster, duration: Duration, stop: CancellationToken) -> Result<Enqueue> {
-    let leader = cluster.leader().await?;
     Ok(Enqueue {
-        endpoints: vec![cluster.nodes[leader].client.clone()],
-        token: cluster.keys.admin().clone(),
-        callers: 32,
         connections: 4,
-        payload: PAYLOAD_BYTES,
-        way: SubmitMode::Unary,
         arrival: Arrival::Open(BACKGROUND_ENQUEUES_PER_SECOND),
         warm_up: Duration::ZERO,
-        duration,
         stop,
-        pids: cluster.pids(),
+        ..closed_load(cluster, 32, SubmitMode::Unary, duration).await?
     })
 }
 
