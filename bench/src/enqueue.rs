@@ -2,12 +2,10 @@
 
 use super::{Figure, Row, Settings};
 use anyhow::Result;
+use sched_tests::figures::WRITERS;
 use sched_tests::figures::closed_load;
-use sched_tests::figures::{PAYLOAD_BYTES, WRITERS};
-use sched_tests::load::{Arrival, Enqueue, Report, SubmitMode};
+use sched_tests::load::{Report, SubmitMode};
 use sched_tests::{Cluster, Plan};
-use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// Unacknowledged tasks over all batches or streams, as in the load generators of the peers.
 const TASKS_IN_FLIGHT: usize = 8 * 128;

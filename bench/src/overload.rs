@@ -4,13 +4,12 @@ use super::{Figure, Row, Settings};
 use anyhow::{Context, Result};
 use sched_tests::figures::closed_load;
 use sched_tests::figures::{PAYLOAD_BYTES, WRITERS};
-use sched_tests::load::{Arrival, Enqueue, SubmitMode};
+use sched_tests::load::{Enqueue, SubmitMode};
 use sched_tests::{Cluster, Plan};
 use serde_json::Value;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
-use tokio_util::sync::CancellationToken;
 
 /// Callers per connection.
 const CALLERS_PER_CONNECTION: usize = 80;

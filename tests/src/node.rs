@@ -3,7 +3,7 @@
 use crate::keys::{self, Keys, Link};
 use crate::{binaries, eventually, http, procfs};
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use sched_proto::v1;
 use sched_proto::v1::access_client::AccessClient;
 use sched_proto::v1::scheduler_client::SchedulerClient;

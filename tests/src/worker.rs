@@ -2,7 +2,7 @@
 
 use crate::{Cluster, binaries, keys, procfs};
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use sched_trust::Token;
 use std::fs::OpenOptions;
 use std::path::PathBuf;

@@ -3,14 +3,12 @@
 use crate::{SCENARIO_TIMEOUT, rows, run_on_data_folder};
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::USAGE;
-use sched_tests::{Cluster, Plan, Recorder, Site, binaries, ports, scenario};
+use sched_tests::{Cluster, Plan, Recorder, Site, ports, scenario};
 use sched_trust::ClusterKey;
 use serde_json::json;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
-use tokio::process::Command;
-use tokio::time::timeout;
 
 /// Timeout for a run that has lost its worker to start again.
 const RUN_RESTART_TIMEOUT: Duration = Duration::from_secs(60);

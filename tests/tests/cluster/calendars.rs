@@ -6,7 +6,7 @@ use sched_tests::chaos::shim::{self, Shim};
 use sched_tests::cli::{NOT_FOUND, REFUSED};
 use sched_tests::cluster::loopback_sites;
 use sched_tests::hook::Hook;
-use sched_tests::{Cluster, Plan, Site, eventually, ports, scenario};
+use sched_tests::{Cluster, Plan, eventually, scenario};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

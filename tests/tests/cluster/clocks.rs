@@ -6,7 +6,7 @@ use sched_proto::v1;
 use sched_tests::chaos::shim::{self, Shim};
 use sched_tests::cluster::loopback_sites;
 use sched_tests::tasks::now_ms;
-use sched_tests::{Cluster, Plan, Recorder, Site, eventually, ports, scenario};
+use sched_tests::{Cluster, Plan, Recorder, eventually, scenario};
 use serde_json::json;
 use std::time::Duration;
 

@@ -3,11 +3,9 @@
 use crate::{SCENARIO_TIMEOUT, run_on_data_folder};
 use anyhow::{Context, Result, ensure};
 use sched_tests::load::SubmitMode;
-use sched_tests::{Cluster, Plan, Recorder, binaries, eventually, figures, scenario};
+use sched_tests::{Cluster, Plan, Recorder, eventually, figures, scenario};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::process::Command;
-use tokio::time::timeout;
 
 /// Longest time for a node that cannot run to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);

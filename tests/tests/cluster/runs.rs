@@ -2,15 +2,12 @@
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
-use parking_lot::Mutex;
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
 use sched_tests::http::Server;
 use sched_tests::{Plan, Recorder, eventually, scenario, share};
 use serde_json::json;
 use std::process::Stdio;
-use std::sync::Arc;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpListener;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
 #[test]

@@ -1,6 +1,5 @@
 //! Helpers: commands with a timeout, access to JSON documents, and skipped tests.
 
-use sched_tests::cli::combined_output;
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::process::Stdio;

@@ -1,9 +1,9 @@
 //! Key files that others could have read or placed, and a node that has lost its key.
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, ensure};
 use sched_tests::keys::Keys;
-use sched_tests::{Cluster, Plan, eventually, scenario};
+use sched_tests::{Plan, scenario};
 use sched_trust::{ClusterKey, paths};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};

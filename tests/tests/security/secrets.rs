@@ -2,16 +2,13 @@
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit};
 use anyhow::{Context, Result, ensure};
-use parking_lot::Mutex;
 use sched_proto::v1;
 use sched_tests::http::Server;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 use std::process::Stdio;
-use std::sync::Arc;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 /// Shows that the process has the secret, prints it in several ways, and fails so that a notification is sent.

@@ -2,7 +2,7 @@
 
 use crate::escapees::{Escapee, ProcessMonitor, wait_for_exits};
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, Recorder, Worker, eventually, procfs, scenario};
 use serde_json::Value;
 use std::time::{Duration, Instant};

@@ -3,7 +3,7 @@
 
 use crate::lifecycle::{await_worker, is_connected, plan_without_slots, start_worker};
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, Recorder, eventually, procfs, scenario, tasks};
 use serde_json::Value;
 use std::path::PathBuf;
