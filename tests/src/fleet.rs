@@ -3,7 +3,7 @@
 use crate::{Cluster, keys};
 use anyhow::{Result, bail};
 use futures::future::{BoxFuture, FutureExt as _, pending, ready};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rand::Rng;
 use sched_client::worker::WorkerClock;
 use sched_client::worker::driver::{Host, drive, output_error_chunk};
@@ -95,12 +95,12 @@ impl Fleet {
 
     /// Returns and resets the observations.
     pub fn take_stats(&self) -> FleetStats {
-        std::mem::take(&mut *lock(&self.seen))
+        std::mem::take(&mut *self.seen.lock())
     }
 
     /// Returns the observations.
     pub fn stats(&self) -> FleetStats {
-        lock(&self.seen).clone()
+        self.seen.lock().clone()
     }
 }
 
@@ -159,7 +159,7 @@ impl Machine {
     }
 
     fn start(&mut self, token: AttemptToken, run: &pb::Run) {
-        *lock(&self.seen).runs.entry(self.name.clone()).or_default() += 1;
+        *self.seen.lock().runs.entry(self.name.clone()).or_default() += 1;
         let ms = match Action::decode(&run.action) {
             Ok(Action::Sample(sample)) => sample.duration_ms,
             _ => 0,
@@ -175,7 +175,7 @@ impl Host for Machine {
     fn execute_order(&mut self, order: Order) {
         match order {
             Order::Write(record) => {
-                lock(&self.seen).recorded += usize::from(matches!(record, Record::Recorded { .. }));
+                self.seen.lock().recorded += usize::from(matches!(record, Record::Recorded { .. }));
                 self.journal.write(&record);
             }
             Order::Renew => self.journal.renew(),
@@ -213,7 +213,7 @@ impl Host for Machine {
         let contact = engine.lease().map(|(sent, _)| sent);
         if let Some(sent) = contact.filter(|_| contact != self.contact) {
             let now = self.clock.boot();
-            let mut seen = lock(&self.seen);
+            let mut seen = self.seen.lock();
             seen.round_trips.push(now.saturating_sub(sent));
             let last = self.contact.unwrap_or(sent);
             seen.oldest_contact = seen.oldest_contact.max(now.saturating_sub(last));

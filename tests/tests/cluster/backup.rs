@@ -89,8 +89,7 @@ fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
             recorder.starts()
         );
         new.cli_ok(&["resolve", "at-most-once:1", "--as", "finished"]).await?;
-        new.cli_ok(&["enqueue", "--sample", "ok", "--wait"]).await?;
-        Ok(())
+        new.run_sample_task().await
     });
 }
 

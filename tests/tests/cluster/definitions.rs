@@ -49,13 +49,9 @@ fn settings_are_replicated_and_do_not_change_existing_tasks() {
         ensure!(old["tries"] == "1" && old["overlap"] == "skip", "{old}");
         ensure!(new["tries"] == "3" && new["overlap"] == "queue-one", "{new}");
         ensure!(own.get("tries").is_none() && own["retry_delay"] == "1s", "{own}");
-        cluster
-            .cli_fails(
-                &["config", "set", "task_max_tries=3"],
-                USAGE,
-                &["task_max_tries", "retry_delay"],
-            )
-            .await?;
+        let line = ["config", "set", "task_max_tries=3"];
+        let refused = cluster.cli(&line).await?;
+        refused.expect_failure(USAGE, &["task_max_tries", "retry_delay"])?;
         cluster.start_and_wait(leader).await
     });
 }
@@ -83,13 +79,9 @@ fn changed_definition_applies_from_the_next_run() {
         cluster
             .cli_ok(&["update", "x", "--generation", &generation, "--owner", "ann"])
             .await?;
-        cluster
-            .cli_fails(
-                &["update", "x", "--generation", &generation, "--owner", "bob"],
-                REFUSED,
-                &["generation"],
-            )
-            .await?;
+        let line = ["update", "x", "--generation", &generation, "--owner", "bob"];
+        let refused = cluster.cli(&line).await?;
+        refused.expect_failure(REFUSED, &["generation"])?;
         let changed = cluster.json(&["get", "x"]).await?;
         ensure!(changed["owner"] == "ann", "{changed}");
         cluster.cli_ok(&["start"]).await?;
@@ -101,10 +93,7 @@ fn changed_definition_applies_from_the_next_run() {
 
         let deleted = cluster.json(&["delete-history", "x", "--yes"]).await?;
         ensure!(deleted["runs"] == 2, "{deleted}");
-        ensure!(
-            cluster.json(&["runs", "x"]).await? == Value::Array(Vec::new()),
-            "nothing is left"
-        );
+        ensure!(cluster.count(&["runs", "x"]).await? == 0, "nothing is left");
         cluster
             .cli_fails(&["update", "nobody", "--tries", "2"], NOT_FOUND, &["nobody"])
             .await?;

@@ -103,13 +103,9 @@ fn dependent_tasks_wait_and_fail_when_their_condition_cannot_be_met() {
         ensure!(failed.code == REFUSED, "{failed}");
         wait_for_explanation(cluster, &vain, "task 2 ended FAILED, expected success").await?;
         cluster.cli_ok(&["wait", &last, "--timeout", "10s"]).await?;
-        cluster
-            .cli_fails(
-                &["--namespace", "shop", "enqueue", "--after", "nobody", "--sample", "ok"],
-                REFUSED,
-                &["--after: there is no task nobody in namespace \"shop\""],
-            )
-            .await
+        let line = ["--namespace", "shop", "enqueue", "--after", "nobody", "--sample", "ok"];
+        let refused = cluster.cli(&line).await?;
+        refused.expect_failure(REFUSED, &["--after: there is no task nobody in namespace \"shop\""])
     });
 }
 
@@ -171,19 +167,15 @@ fn bounds_end_a_schedule_and_backfill_runs_past_occurrences() {
             Ok(())
         })
         .await?;
-        cluster
-            .cli_fails(
-                &[
-                    "backfill",
-                    "daily",
-                    "--from",
-                    "2026-01-01T00:00Z",
-                    "--to",
-                    "2999-01-01T00:00Z",
-                ],
-                REFUSED,
-                &["to", "after now"],
-            )
-            .await
+        let line = [
+            "backfill",
+            "daily",
+            "--from",
+            "2026-01-01T00:00Z",
+            "--to",
+            "2999-01-01T00:00Z",
+        ];
+        let refused = cluster.cli(&line).await?;
+        refused.expect_failure(REFUSED, &["to", "after now"])
     });
 }

@@ -116,14 +116,7 @@ fn time_zones_and_manual_tasks_work() {
         let run = cluster.json(&["run", &manual, "--param", "DAY=monday"]).await?;
         let run = text(&run, "run")?.to_owned();
         cluster.cli_ok(&["wait", &run, "--timeout", "10s"]).await?;
-        ensure!(
-            cluster
-                .json(&["runs", &manual])
-                .await?
-                .as_array()
-                .is_some_and(|runs| runs.len() == 1),
-            "one run was asked for"
-        );
+        ensure!(cluster.count(&["runs", &manual]).await? == 1, "one run was asked for");
 
         // `next` works without a cluster.
         let next = [
@@ -273,13 +266,11 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             "--sample",
             "ok",
         ];
-        cluster
-            .cli_fails(
-                &unknown,
-                REFUSED,
-                &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"],
-            )
-            .await?;
+        let refused = cluster.cli(&unknown).await?;
+        refused.expect_failure(
+            REFUSED,
+            &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"],
+        )?;
         let day = |ms: i64| rfc3339(now_ms() + ms)[..10].to_owned();
         let days = format!("{}..{}", day(-86_400_000), day(86_400_000));
         cluster.cli_ok(&["calendar", "set", "holidays", "--day", &days]).await?;
@@ -297,13 +288,9 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
         ];
         cluster.cli_ok(&[&often[..], &["--sample", "ok"]].concat()).await?;
         let soon = rfc3339(now_ms() + 60_000);
-        cluster
-            .cli_fails(
-                &["enqueue", "--at", &soon, "--calendar", "holidays", "--sample", "ok"],
-                REFUSED,
-                &["--at", "closed by calendar \"holidays\""],
-            )
-            .await?;
+        let line = ["enqueue", "--at", &soon, "--calendar", "holidays", "--sample", "ok"];
+        let refused = cluster.cli(&line).await?;
+        refused.expect_failure(REFUSED, &["--at", "closed by calendar \"holidays\""])?;
         eventually("several occurrences in one line", EVENT_TIMEOUT, async || {
             let lines = ledger(cluster, "often").await?;
             ensure!(lines.len() == 1, "{lines:?}");

@@ -9,14 +9,8 @@ use sched_tests::{Plan, Recorder, eventually, scenario, tasks};
 fn any_node_accepts_and_shows_any_task() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let follower = cluster.follower().await?;
-        let reply = cluster
-            .json_at(
-                follower,
-                &[
-                    "enqueue", "--in", "1h", "--name", "report", "--label", "team=a", "--sample", "ok",
-                ],
-            )
-            .await?;
+        let flags = ["--in", "1h", "--name", "report", "--label", "team=a", "--sample", "ok"];
+        let reply = cluster.json_at(follower, &[&["enqueue"], &flags[..]].concat()).await?;
         ensure!(reply["state"] == "QUEUED" && reply["name"] == "report", "{reply}");
         let id = reply["id"].as_u64().context("no id")?.to_string();
         tasks::parse_rfc3339_ms(text(&reply, "next_run")?)?;
