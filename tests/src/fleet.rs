@@ -110,10 +110,6 @@ impl Drop for Fleet {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 /// Dials once it has a turn.
 struct ThrottledDialer(GrpcDialer, Arc<Semaphore>);
 
