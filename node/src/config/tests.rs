@@ -43,375 +43,120 @@ fn configured_key_files_are_listed_as_secret_files() {
     }
 }
 
+/// Asserts that the changed settings are rejected with a message that begins with `setting` and contains `part`.
+#[track_caller]
+fn assert_rejected(setting: &str, part: &str, change: impl FnOnce(&mut Settings)) {
+    let mut settings = base_settings();
+    change(&mut settings);
+    let text = match Config::resolve(settings.clone()) {
+        Err(e) => e.to_string(),
+        Ok(_) => panic!("accepted: {settings:?}"),
+    };
+    assert!(
+        text.starts_with(setting) && text.contains(part),
+        "{text:?} should name {setting} and say {part:?}"
+    );
+}
+
 #[test]
 fn invalid_setting_is_rejected_with_its_name() {
     let s = |v: &str| Some(v.to_owned());
     let list = |v: &[&str]| Some(v.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>());
-    let cases: Vec<(Settings, &str, &str)> = vec![
-        (
-            Settings {
-                token: Some("sched_x_1_y".to_owned().into()),
-                ..base_settings()
-            },
-            "token",
-            "not a fingerprint",
-        ),
-        (
-            Settings {
-                tls_cert: Some("web.crt".into()),
-                ..base_settings()
-            },
-            "tls_cert",
-            "tls_key",
-        ),
-        (
-            Settings {
-                listen: s("7400"),
-                ..base_settings()
-            },
-            "listen",
-            "host:port",
-        ),
-        (
-            Settings {
-                listen: s("127.0.0.1:99999"),
-                ..base_settings()
-            },
-            "listen",
-            "host:port",
-        ),
-        (
-            Settings {
-                listen: s("127.0.0.1:1"),
-                peer_listen: s("127.0.0.1:1"),
-                ..base_settings()
-            },
-            "peer_listen",
-            "same",
-        ),
-        (
-            Settings {
-                listen: s("0.0.0.0:1"),
-                ..base_settings()
-            },
-            "advertise",
-            "host:port",
-        ),
-        (
-            Settings {
-                advertise: s("nowhere"),
-                ..base_settings()
-            },
-            "advertise",
-            "host:port",
-        ),
-        (
-            Settings {
-                advertise: s("a b:1"),
-                ..base_settings()
-            },
-            "advertise",
-            "host:port",
-        ),
-        (
-            Settings {
-                peer_advertise: s("x:0"),
-                ..base_settings()
-            },
-            "peer_advertise",
-            "host:port",
-        ),
-        (
-            Settings {
-                initial_cluster: list(&["a:1", "b"]),
-                ..base_settings()
-            },
-            "initial_cluster",
-            "host:port",
-        ),
-        (
-            Settings {
-                initial_cluster: list(&["a:1", "a:1"]),
-                ..base_settings()
-            },
-            "initial_cluster",
-            "twice",
-        ),
-        (
-            Settings {
-                initial_cluster: list(&["a:1", "b:1"]),
-                ..base_settings()
-            },
-            "initial_cluster",
-            "does not contain this node",
-        ),
-        (
-            Settings {
-                initial_cluster: list(&["127.0.0.1:7500"]),
-                join: list(&["b:1"]),
-                ..base_settings()
-            },
-            "join",
-            "excludes",
-        ),
-        (
-            Settings {
-                slots: Some(10_001),
-                ..base_settings()
-            },
-            "slots",
-            "at most 10000",
-        ),
-        (
-            Settings {
-                labels: list(&["gpu"]),
-                ..base_settings()
-            },
-            "labels",
-            "key=value",
-        ),
-        (
-            Settings {
-                labels: list(&["a=1", "a=2"]),
-                ..base_settings()
-            },
-            "labels",
-            "twice",
-        ),
-        (
-            Settings {
-                name: s(&"n".repeat(257)),
-                ..base_settings()
-            },
-            "name",
-            "256",
-        ),
-        (
-            Settings {
-                name: s("a\nb"),
-                ..base_settings()
-            },
-            "name",
-            "control",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_relay: s("mail.example.org"),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_relay",
-            "host:port",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_from: s("Sched <sched@example.org>"),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_from",
-            "sched@example.org",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_user: s("u"),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_user",
-            "smtp_relay",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_relay: s("mail:587"),
-                    smtp_user: s("u"),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_user",
-            "smtp_password_file",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_relay: s("mail:587"),
-                    smtp_password_file: Some("/etc/hostname".into()),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_password_file",
-            "smtp_user",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_relay: s("mail:587"),
-                    smtp_user: s("u"),
-                    smtp_password_file: Some("/no/such/file".into()),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_password_file",
-            "can read",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_relay: s("mail:25"),
-                    smtp_tls: Some(SmtpTls::None),
-                    smtp_user: s("u"),
-                    smtp_password_file: Some("/etc/hostname".into()),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_tls",
-            "starttls",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_ca: Some("/etc/hostname".into()),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_ca",
-            "smtp_relay",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_relay: s("mail:587"),
-                    smtp_ca: Some("/no/such/file".into()),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_ca",
-            "can read",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_relay: s("mail:587"),
-                    smtp_ca: Some("/etc/hostname".into()),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_ca",
-            "-----BEGIN CERTIFICATE-----",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    smtp_relay: s("mail:25"),
-                    smtp_tls: Some(SmtpTls::None),
-                    smtp_ca: Some("/etc/hostname".into()),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "smtp_ca",
-            "starttls",
-        ),
-        (
-            Settings {
-                heartbeat_ms: Some(0),
-                ..base_settings()
-            },
-            "heartbeat_ms",
-            "10 to",
-        ),
-        (
-            Settings {
-                election_timeout_ms_min: Some(140),
-                ..base_settings()
-            },
-            "election_timeout_ms_min",
-            "three heartbeats",
-        ),
-        (
-            Settings {
-                election_timeout_ms_max: Some(250),
-                ..base_settings()
-            },
-            "election_timeout_ms_max",
-            "more than 250",
-        ),
-        (
-            Settings {
-                disk_reserve_mib: Some(u64::MAX),
-                ..base_settings()
-            },
-            "disk_reserve_mib",
-            "at most",
-        ),
-        (
-            Settings {
-                memory: s("much"),
-                ..base_settings()
-            },
-            "memory",
-            "512M",
-        ),
-        (
-            Settings {
-                memory: s("1M"),
-                ..base_settings()
-            },
-            "memory",
-            "from 32M",
-        ),
-        (
-            Settings {
-                connections_max: Some(0),
-                ..base_settings()
-            },
-            "connections_max",
-            "at least 1",
-        ),
-        (
-            Settings {
-                calls_max: Some(0),
-                ..base_settings()
-            },
-            "calls_max",
-            "at least 1",
-        ),
-        (
-            Settings {
-                common: CommonSettings {
-                    log: s("a=b=c"),
-                    ..CommonSettings::default()
-                },
-                ..base_settings()
-            },
-            "log",
-            "expected",
-        ),
-    ];
-    for (settings, setting, part) in cases {
-        let text = match Config::resolve(settings.clone()) {
-            Err(e) => e.to_string(),
-            Ok(_) => panic!("accepted: {settings:?}"),
-        };
-        assert!(
-            text.starts_with(setting) && text.contains(part),
-            "{text:?} should name {setting} and say {part:?}"
-        );
-    }
+    assert_rejected("token", "not a fingerprint", |settings| {
+        settings.token = Some("sched_x_1_y".to_owned().into());
+    });
+    assert_rejected("tls_cert", "tls_key", |settings| {
+        settings.tls_cert = Some("web.crt".into());
+    });
+    assert_rejected("listen", "host:port", |settings| settings.listen = s("7400"));
+    assert_rejected("listen", "host:port", |settings| settings.listen = s("127.0.0.1:99999"));
+    assert_rejected("peer_listen", "same", |settings| {
+        settings.listen = s("127.0.0.1:1");
+        settings.peer_listen = s("127.0.0.1:1");
+    });
+    assert_rejected("advertise", "host:port", |settings| settings.listen = s("0.0.0.0:1"));
+    assert_rejected("advertise", "host:port", |settings| settings.advertise = s("nowhere"));
+    assert_rejected("advertise", "host:port", |settings| settings.advertise = s("a b:1"));
+    assert_rejected("peer_advertise", "host:port", |settings| {
+        settings.peer_advertise = s("x:0");
+    });
+    assert_rejected("initial_cluster", "host:port", |settings| {
+        settings.initial_cluster = list(&["a:1", "b"]);
+    });
+    assert_rejected("initial_cluster", "twice", |settings| {
+        settings.initial_cluster = list(&["a:1", "a:1"]);
+    });
+    assert_rejected("initial_cluster", "does not contain this node", |settings| {
+        settings.initial_cluster = list(&["a:1", "b:1"]);
+    });
+    assert_rejected("join", "excludes", |settings| {
+        settings.initial_cluster = list(&["127.0.0.1:7500"]);
+        settings.join = list(&["b:1"]);
+    });
+    assert_rejected("slots", "at most 10000", |settings| settings.slots = Some(10_001));
+    assert_rejected("labels", "key=value", |settings| settings.labels = list(&["gpu"]));
+    assert_rejected("labels", "twice", |settings| settings.labels = list(&["a=1", "a=2"]));
+    assert_rejected("name", "256", |settings| settings.name = s(&"n".repeat(257)));
+    assert_rejected("name", "control", |settings| settings.name = s("a\nb"));
+    assert_rejected("smtp_relay", "host:port", |settings| {
+        settings.common.smtp_relay = s("mail.example.org");
+    });
+    assert_rejected("smtp_from", "sched@example.org", |settings| {
+        settings.common.smtp_from = s("Sched <sched@example.org>");
+    });
+    assert_rejected("smtp_user", "smtp_relay", |settings| settings.common.smtp_user = s("u"));
+    assert_rejected("smtp_user", "smtp_password_file", |settings| {
+        settings.common.smtp_relay = s("mail:587");
+        settings.common.smtp_user = s("u");
+    });
+    assert_rejected("smtp_password_file", "smtp_user", |settings| {
+        settings.common.smtp_relay = s("mail:587");
+        settings.common.smtp_password_file = Some("/etc/hostname".into());
+    });
+    assert_rejected("smtp_password_file", "can read", |settings| {
+        settings.common.smtp_relay = s("mail:587");
+        settings.common.smtp_user = s("u");
+        settings.common.smtp_password_file = Some("/no/such/file".into());
+    });
+    assert_rejected("smtp_tls", "starttls", |settings| {
+        settings.common.smtp_relay = s("mail:25");
+        settings.common.smtp_tls = Some(SmtpTls::None);
+        settings.common.smtp_user = s("u");
+        settings.common.smtp_password_file = Some("/etc/hostname".into());
+    });
+    assert_rejected("smtp_ca", "smtp_relay", |settings| {
+        settings.common.smtp_ca = Some("/etc/hostname".into());
+    });
+    assert_rejected("smtp_ca", "can read", |settings| {
+        settings.common.smtp_relay = s("mail:587");
+        settings.common.smtp_ca = Some("/no/such/file".into());
+    });
+    assert_rejected("smtp_ca", "-----BEGIN CERTIFICATE-----", |settings| {
+        settings.common.smtp_relay = s("mail:587");
+        settings.common.smtp_ca = Some("/etc/hostname".into());
+    });
+    assert_rejected("smtp_ca", "starttls", |settings| {
+        settings.common.smtp_relay = s("mail:25");
+        settings.common.smtp_tls = Some(SmtpTls::None);
+        settings.common.smtp_ca = Some("/etc/hostname".into());
+    });
+    assert_rejected("heartbeat_ms", "10 to", |settings| settings.heartbeat_ms = Some(0));
+    assert_rejected("election_timeout_ms_min", "three heartbeats", |settings| {
+        settings.election_timeout_ms_min = Some(140);
+    });
+    assert_rejected("election_timeout_ms_max", "more than 250", |settings| {
+        settings.election_timeout_ms_max = Some(250);
+    });
+    assert_rejected("disk_reserve_mib", "at most", |settings| {
+        settings.disk_reserve_mib = Some(u64::MAX);
+    });
+    assert_rejected("memory", "512M", |settings| settings.memory = s("much"));
+    assert_rejected("memory", "from 32M", |settings| settings.memory = s("1M"));
+    assert_rejected("connections_max", "at least 1", |settings| {
+        settings.connections_max = Some(0);
+    });
+    assert_rejected("calls_max", "at least 1", |settings| settings.calls_max = Some(0));
+    assert_rejected("log", "expected", |settings| settings.common.log = s("a=b=c"));
 }
 
 #[test]
