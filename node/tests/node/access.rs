@@ -1,7 +1,10 @@
 //! Who may call a node: each call needs a valid token, and calls in progress end with theirs.
 
-use super::one_node::{CLUSTER_KEY, TestNode, WAIT_TIMEOUT, endpoint, new_request_key, task_ref};
-use sched_proto::v1::access_client::AccessClient;
+use super::one_node::{
+    CLUSTER_KEY, TestNode, WAIT_TIMEOUT, endpoint, new_request_key, submit_request, task_ref, trigger_request,
+    wait_task_request,
+};
+use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form};
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
@@ -36,10 +39,6 @@ impl Cluster {
         SchedulerClient::new(self.channel.clone())
     }
 
-    fn access(&self) -> AccessClient<Channel> {
-        AccessClient::new(self.channel.clone())
-    }
-
     /// Creates a token for a namespace.
     async fn create_token(&self, role: &str, lifetime_ms: Option<u64>) -> Token {
         let secret = Secret::generate().unwrap();
@@ -54,8 +53,8 @@ impl Cluster {
             lifetime_ms,
             ..v1::CreateTokenRequest::default()
         };
-        let created = self.access().create_token(admin_request(request)).await.unwrap();
-        Token::new(CLUSTER_KEY.fingerprint(), created.into_inner().id, secret)
+        let created = self.one.call(request).await.unwrap();
+        Token::new(CLUSTER_KEY.fingerprint(), created.id, secret)
     }
 
     async fn revoke(&self, token: &Token) {
@@ -63,7 +62,7 @@ impl Cluster {
             request: new_request_key(),
             id: token.id,
         };
-        self.access().revoke_token(admin_request(request)).await.unwrap();
+        self.one.call(request).await.unwrap();
     }
 
     /// Submits a task that waits to be triggered, and returns its id.
@@ -77,14 +76,13 @@ impl Cluster {
             action: Some(v1::Action { kind: Some(sample) }),
             ..v1::TaskSpec::default()
         };
-        let request = v1::SubmitRequest {
-            request: new_request_key(),
-            task: Some(task),
-            late_ok: false,
-            document: None,
-        };
-        let reply = self.scheduler().submit(request_with_token(token, request)).await?;
-        Ok(reply.into_inner().id)
+        Ok(self.call_as(token, submit_request(task)).await?.id)
+    }
+
+    async fn call_as<R: UnaryRpc>(&self, token: &Token, request: R) -> Result<R::Reply, Status> {
+        let request = request_with_token(token, request);
+        let reply = Stub::new(self.channel.clone()).unary(request).await;
+        reply.map(|reply| reply.into_inner())
     }
 
     /// Makes a call without a message, and returns the status.
@@ -104,10 +102,6 @@ impl Cluster {
         let response = timeout(WAIT_TIMEOUT, response).await.unwrap().unwrap();
         Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
     }
-}
-
-fn admin_request<T>(message: T) -> Request<T> {
-    request_with_token(&CLUSTER_KEY.admin_token(), message)
 }
 
 fn request_with_token<T>(token: &Token, message: T) -> Request<T> {
@@ -188,40 +182,21 @@ async fn tasks_of_other_namespaces_are_invisible() {
     assert_eq!(refused.code(), Code::PermissionDenied);
 
     let list = v1::ListTasksRequest::default();
-    let tasks = cluster
-        .scheduler()
-        .list_tasks(request_with_token(&ann, list))
-        .await
-        .unwrap();
-    let ids: Vec<u64> = tasks.into_inner().tasks.iter().map(|task| task.id).collect();
+    let tasks = cluster.call_as(&ann, list).await.unwrap();
+    let ids: Vec<u64> = tasks.tasks.iter().map(|task| task.id).collect();
     assert_eq!(ids, [own]);
     let mut problems = Vec::new();
     for id in [hidden, hidden + 77] {
         let get = v1::GetTaskRequest { task: task_ref(id) };
-        let error = cluster
-            .scheduler()
-            .get_task(request_with_token(&ann, get))
-            .await
-            .unwrap_err();
-        let trigger = v1::TriggerRequest {
-            request: new_request_key(),
-            task: task_ref(id),
-            params: Vec::new(),
-        };
-        let change = cluster
-            .scheduler()
-            .trigger(request_with_token(&ann, trigger))
-            .await
-            .unwrap_err();
+        let error = cluster.call_as(&ann, get).await.unwrap_err();
+        let trigger = trigger_request(id, Vec::new());
+        let change = cluster.call_as(&ann, trigger).await.unwrap_err();
         assert_eq!((error.code(), change.code()), (Code::NotFound, Code::NotFound));
         problems.push([error, change].map(|error| error.message().replace(&id.to_string(), "N")));
     }
     assert_eq!(problems[0], problems[1], "worded as for a task that does not exist");
-    let status = cluster
-        .scheduler()
-        .status(request_with_token(&ann, v1::StatusRequest {}))
-        .await;
-    assert!(status.unwrap().into_inner().counts_hidden);
+    let status = cluster.call_as(&ann, v1::StatusRequest {}).await;
+    assert!(status.unwrap().counts_hidden);
     cluster.one.node.stop().await;
 }
 
@@ -232,13 +207,9 @@ async fn open_calls_end_when_their_token_is_revoked() {
     let img = cluster.create_token("worker", None).await;
     let task = cluster.submit(&ann, "shop").await.unwrap();
 
-    let wait = v1::WaitRequest {
-        subject: Some(v1::wait_request::Subject::Task(task_ref(task).unwrap())),
-        timeout_ms: 30_000,
-    };
     let mut scheduler = cluster.scheduler();
     let waiting = tokio::spawn({
-        let request = request_with_token(&ann, wait);
+        let request = request_with_token(&ann, wait_task_request(task));
         async move { scheduler.wait(request).await }
     });
     let (_requests, open) = tokio::sync::mpsc::channel(1);

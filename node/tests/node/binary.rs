@@ -13,6 +13,11 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+/// Runs `schednode` in a folder until it exits.
+fn run_schednode(dir: &Path, arguments: &[&str]) -> Output {
+    schednode(dir).args(arguments).output().unwrap()
+}
+
 #[track_caller]
 fn assert_refused(output: Output, code: i32, part: &str) {
     let stderr = text(&output.stderr);
@@ -98,20 +103,14 @@ fn a_stateful_set_needs_the_name_and_the_address_of_a_pod() {
 #[test]
 fn the_printed_configuration_is_a_valid_settings_file() {
     let dir = tempfile::tempdir().unwrap();
-    let first = schednode(dir.path())
-        .args(["config", "--data-dir", "d"])
-        .output()
-        .unwrap();
+    let first = run_schednode(dir.path(), &["config", "--data-dir", "d"]);
     let printed = text(&first.stdout);
     assert!(
         printed.contains("# --data-dir, SCHED_DATA_DIR\ndata_dir = \"d\""),
         "{printed}"
     );
     std::fs::write(dir.path().join("n.toml"), &printed).unwrap();
-    let again = schednode(dir.path())
-        .args(["config", "--config", "n.toml"])
-        .output()
-        .unwrap();
+    let again = run_schednode(dir.path(), &["config", "--config", "n.toml"]);
     assert_eq!(text(&again.stdout), printed, "{}", text(&again.stderr));
 }
 
@@ -142,10 +141,7 @@ fn invalid_settings_are_rejected_before_anything_is_opened() {
     assert_refused(run(&["--slots", "many"]), 2, "many");
     assert_refused(run(&["--no-such-flag"]), 2, "--no-such-flag");
     assert!(!dir.path().join("d").exists(), "no folder was created");
-    let check = schednode(dir.path())
-        .args(["check", "--data-dir", "d"])
-        .output()
-        .unwrap();
+    let check = run_schednode(dir.path(), &["check", "--data-dir", "d"]);
     assert_refused(check, 2, "is not a data folder");
 }
 
@@ -153,8 +149,9 @@ fn invalid_settings_are_rejected_before_anything_is_opened() {
 fn new_node_fails_without_cluster_setting_or_free_port() {
     let dir = tempfile::tempdir().unwrap();
     let run = |listen: &str| {
-        schednode(dir.path())
-            .args([
+        run_schednode(
+            dir.path(),
+            &[
                 "run",
                 "--data-dir",
                 "d",
@@ -162,9 +159,8 @@ fn new_node_fails_without_cluster_setting_or_free_port() {
                 listen,
                 "--peer-listen",
                 "127.0.0.1:0",
-            ])
-            .output()
-            .unwrap()
+            ],
+        )
     };
     let alone = run("127.0.0.1:0");
     assert_eq!(alone.status.code(), Some(2));
@@ -197,7 +193,7 @@ fn a_cluster_on_several_machines_needs_a_key() {
         "--initial-cluster",
         "n1.example.org:7500",
     ];
-    let without = schednode(dir.path()).args(arguments).output().unwrap();
+    let without = run_schednode(dir.path(), &arguments);
     assert_refused(without, 2, "schednode key > cluster.key");
 
     let path = dir.path().join("cluster.key");
@@ -240,7 +236,7 @@ fn nodes_of_a_user_on_one_machine_share_a_key() {
 fn help_has_an_example_for_every_command() {
     let dir = tempfile::tempdir().unwrap();
     for verb in ["run", "dev", "config", "key", "check"] {
-        let output = schednode(dir.path()).args([verb, "--help"]).output().unwrap();
+        let output = run_schednode(dir.path(), &[verb, "--help"]);
         let help = text(&output.stdout);
         assert!(
             output.status.success() && help.contains("Example") && help.contains(&format!("schednode {verb}")),

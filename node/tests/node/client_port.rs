@@ -26,7 +26,7 @@ async fn post(address: &str, path: &str, headers: &[(&str, &str)]) -> u16 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_of_other_sites_cannot_submit_tasks() {
-    let mut one = TestNode::start().await;
+    let one = TestNode::start().await;
     let address = one.address.clone();
     let path = "/sched.v1.Scheduler/Submit";
     for kind in [
@@ -79,14 +79,7 @@ async fn pages_of_other_sites_cannot_submit_tasks() {
             .contains("\"example.org:7400\" is not a name of this node"),
         "{refused}"
     );
-    let tasks = one
-        .client
-        .list_tasks(v1::ListTasksRequest::default())
-        .await
-        .unwrap()
-        .into_inner()
-        .tasks;
-    assert_eq!(tasks, []);
+    assert_eq!(one.list_tasks().await, []);
     one.node.stop().await;
 }
 

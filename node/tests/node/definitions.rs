@@ -1,19 +1,10 @@
 //! Task definitions, history and settings, over gRPC.
 
-use super::one_node::{TestNode, WAIT_TIMEOUT, new_request_key, shell, task_ref};
+use super::one_node::{TestNode, WAIT_TIMEOUT, manual, new_request_key, now, shell, task_ref, trigger_request};
 use sched_proto::v1::{self, schedule::Form};
 use tonic::Code;
 
-fn manual() -> Form {
-    Form::Manual(v1::ManualSchedule {})
-}
-
 impl TestNode {
-    async fn task(&mut self, id: u64) -> v1::Task {
-        let request = v1::GetTaskRequest { task: task_ref(id) };
-        self.client.get_task(request).await.unwrap().into_inner().task.unwrap()
-    }
-
     async fn set_config(&mut self, pairs: &[(&str, &str)], unset: &[&str]) -> Result<v1::ConfigReply, tonic::Status> {
         let param = |(key, value): &(&str, &str)| v1::Param::new(*key, *value);
         let request = v1::SetConfigRequest {
@@ -26,12 +17,7 @@ impl TestNode {
 
     /// Triggers a run and waits for its end.
     async fn run_once(&mut self, id: u64, number: u64) -> v1::Run {
-        let trigger = v1::TriggerRequest {
-            request: new_request_key(),
-            task: task_ref(id),
-            params: Vec::new(),
-        };
-        self.client.trigger(trigger).await.unwrap();
+        self.call(trigger_request(id, Vec::new())).await.unwrap();
         self.wait_run(id, number).await
     }
 }
@@ -50,12 +36,7 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
         .set_config(&[("tries", "3"), ("priority", "7"), ("time_limit", "1h")], &[])
         .await
         .unwrap();
-    let read = one
-        .client
-        .get_config(v1::GetConfigRequest {})
-        .await
-        .unwrap()
-        .into_inner();
+    let read = one.call(v1::GetConfigRequest {}).await.unwrap();
     assert_eq!(read, reply, "acknowledged settings are read back");
     let after = one.submit(shell(manual(), "true")).await.unwrap().id;
     let mut own = shell(manual(), "true");
@@ -161,11 +142,7 @@ async fn history_is_deleted_by_age_and_outcome() {
     let id = one.submit(task).await.unwrap().id;
     let mut last = v1::Run::default();
     for (number, code) in [(1, "0"), (2, "1"), (3, "0"), (4, "1")] {
-        let trigger = v1::TriggerRequest {
-            request: new_request_key(),
-            task: task_ref(id),
-            params: vec![v1::Param::new("CODE", code)],
-        };
+        let trigger = trigger_request(id, vec![v1::Param::new("CODE", code)]);
         one.client.trigger(trigger).await.unwrap();
         last = one.wait_run(id, number).await;
     }
@@ -175,19 +152,11 @@ async fn history_is_deleted_by_age_and_outcome() {
         before_unix_ms,
         state: state.into(),
     };
-    let finished = one
-        .client
-        .delete_history(delete(None, v1::RunState::Finished))
-        .await
-        .unwrap();
-    assert_eq!(finished.into_inner().runs, 2);
+    let finished = one.call(delete(None, v1::RunState::Finished)).await.unwrap();
+    assert_eq!(finished.runs, 2);
     let older = delete(last.ended_at_unix_ms, v1::RunState::Unspecified);
     assert_eq!(one.client.delete_history(older).await.unwrap().into_inner().runs, 1);
-    let refused = one
-        .client
-        .delete_history(delete(None, v1::RunState::Lost))
-        .await
-        .unwrap_err();
+    let refused = one.call(delete(None, v1::RunState::Lost)).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
     let request = v1::ListRunsRequest {
         task: task_ref(id),
@@ -205,17 +174,12 @@ async fn the_number_of_ended_tasks_is_limited() {
     one.set_config(&[("keep_ended_tasks", "3")], &[]).await.unwrap();
     let mut last = 0;
     for _ in 0..8 {
-        last = one
-            .submit(shell(Form::Now(v1::NowSchedule {}), "true"))
-            .await
-            .unwrap()
-            .id;
+        last = one.submit(shell(now(), "true")).await.unwrap().id;
         one.wait_run(last, 1).await;
     }
     let until = std::time::Instant::now() + super::one_node::WAIT_TIMEOUT;
     loop {
-        let request = v1::ListTasksRequest::default();
-        let tasks = one.client.list_tasks(request).await.unwrap().into_inner().tasks;
+        let tasks = one.list_tasks().await;
         assert!(tasks.len() >= 3, "{} tasks are left", tasks.len());
         if tasks.len() == 3 {
             assert!(
@@ -233,7 +197,7 @@ async fn the_number_of_ended_tasks_is_limited() {
 #[tokio::test(flavor = "multi_thread")]
 async fn run_awaiting_retry_hides_start_time_and_exit_code_of_last_attempt() {
     let mut one = TestNode::start().await;
-    let mut spec = shell(Form::Now(v1::NowSchedule {}), "exit 3");
+    let mut spec = shell(now(), "exit 3");
     spec.policy = vec![v1::Param::new("tries", "2"), v1::Param::new("retry_delay", "1h")];
     let task = one.submit(spec).await.unwrap().id;
     let id = Some(v1::RunId { task, number: 1 });
@@ -249,11 +213,7 @@ async fn run_awaiting_retry_hides_start_time_and_exit_code_of_last_attempt() {
     };
     assert_eq!((run.started_at_unix_ms, run.ran_ms, run.exit_code), (None, None, None));
     assert!(run.reason.contains("exit code 3"), "{run:?}");
-    let cancel = v1::CancelRequest {
-        request: new_request_key(),
-        run: id,
-    };
-    one.client.cancel(cancel).await.unwrap();
+    one.call(v1::CancelRequest { request: None, run: id }).await.unwrap();
     let run = one.wait_run(task, 1).await;
     assert!(run.started_at_unix_ms.is_some() && run.exit_code == Some(3), "{run:?}");
     assert!(run.ran_ms.is_some_and(|ms| ms < 30_000), "{run:?}");
@@ -282,8 +242,7 @@ async fn next_run_of_a_paused_task_is_after_its_pause() {
             note: String::new(),
         };
         let told = next(one.client.pause(pause).await.unwrap().into_inner().next_run);
-        let list = one.client.list_tasks(v1::ListTasksRequest::default()).await.unwrap();
-        let [listed] = &list.into_inner().tasks[..] else {
+        let [listed] = &one.list_tasks().await[..] else {
             panic!("one task")
         };
         assert_eq!(

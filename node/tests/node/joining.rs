@@ -1,14 +1,13 @@
 //! New nodes with a join token.
 
-use super::one_node::{CLUSTER_KEY, TestNode, WAIT_TIMEOUT, admin_channel, new_request_key, try_start_in};
+use super::one_node::{CLUSTER_KEY, TestNode, WAIT_TIMEOUT, new_request_key, try_start_in};
 use sched_proto::v1::CreateTokenRequest;
-use sched_proto::v1::access_client::AccessClient;
 use sched_trust::{ClusterKey, Secret, Token, paths};
 use schednode::config::Settings;
 use tokio::time::timeout;
 
 /// Creates a join token that works once.
-async fn join_token(address: &str) -> Token {
+async fn join_token(one: &TestNode) -> Token {
     let secret = Secret::generate().unwrap();
     let request = CreateTokenRequest {
         request: new_request_key(),
@@ -19,16 +18,14 @@ async fn join_token(address: &str) -> Token {
         lifetime_ms: Some(3_600_000),
         ..CreateTokenRequest::default()
     };
-    let created = AccessClient::new(admin_channel(address).await)
-        .create_token(request)
-        .await;
-    Token::new(CLUSTER_KEY.fingerprint(), created.unwrap().into_inner().id, secret)
+    let created = one.call(request).await.unwrap();
+    Token::new(CLUSTER_KEY.fingerprint(), created.id, secret)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_use_join_token_admits_only_one_node() {
     let one = TestNode::start().await;
-    let token = join_token(&one.address).await;
+    let token = join_token(&one).await;
     let join = one.node.config().peer_advertise.clone();
     let joining = |settings: &mut Settings| {
         settings.initial_cluster = None;

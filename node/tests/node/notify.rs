@@ -1,7 +1,7 @@
 //! Notifications by webhook and mail, also while the receiver fails.
 
-use super::one_node::{TestNode, WAIT_TIMEOUT, new_request_key, shell, task_ref};
-use sched_proto::v1::{self, schedule::Form};
+use super::one_node::{TestNode, WAIT_TIMEOUT, manual, now, shell, trigger_request};
+use sched_proto::v1;
 use sched_worker::executors::SmtpTls;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -44,18 +44,14 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut one = TestNode::start().await;
     let (url, mut received) = start_webhook_server(["500 Broken", "200 OK", "204 No Content"]).await;
-    let mut task = shell(Form::Manual(v1::ManualSchedule {}), "exit $SCHED_PARAM_CODE");
+    let mut task = shell(manual(), "exit $SCHED_PARAM_CODE");
     let notify = |event: &str| v1::Param::new("notify", format!("{event}={url}"));
     task.policy = vec![notify("failure"), notify("recovery")];
     let id = one.submit(task).await.unwrap().id;
     let mut notifications = Vec::new();
     // The first run causes no notification. The failure is sent twice, because the first response is an error.
     for (number, code, requests) in [(1, "0", 0), (2, "3", 2), (3, "0", 1)] {
-        let trigger = v1::TriggerRequest {
-            request: new_request_key(),
-            task: task_ref(id),
-            params: vec![v1::Param::new("CODE", code)],
-        };
+        let trigger = trigger_request(id, vec![v1::Param::new("CODE", code)]);
         one.client.trigger(trigger).await.unwrap();
         one.wait_run(id, number).await;
         for _ in 0..requests {
@@ -120,13 +116,13 @@ async fn start_mail_relay() -> (String, UnboundedReceiver<Vec<String>>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn mails_are_sent_for_a_failure_and_for_every_end() {
     let (address, mut received) = start_mail_relay().await;
-    let mut one = TestNode::start_with(|settings| {
+    let one = TestNode::start_with(|settings| {
         settings.common.smtp_relay = Some(address);
         settings.common.smtp_tls = Some(SmtpTls::None);
         settings.common.smtp_from = Some("sched@example.org".into());
     })
     .await;
-    let mut task = shell(Form::Now(v1::NowSchedule {}), "exit 3");
+    let mut task = shell(now(), "exit 3");
     task.name = Some("books".into());
     task.policy = ["failure=mailto:ann", "end=mailto:bob", "recovery=mailto:nobody"]
         .map(|to| v1::Param::new("notify", format!("{to}@example.org")))

@@ -1,8 +1,8 @@
 //! What a node tells monitoring services and collectors, while runs start and end.
 
-use super::one_node::{TestNode, WAIT_TIMEOUT, new_request_key, shell};
+use super::one_node::{TestNode, WAIT_TIMEOUT, now, shell, submit_request};
 use sched_core::trace::TraceContext;
-use sched_proto::v1::{self, schedule::Form};
+use sched_proto::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -59,9 +59,9 @@ async fn next_request(received: &mut UnboundedReceiver<ReceivedRequest>) -> Rece
 #[tokio::test(flavor = "multi_thread")]
 async fn monitoring_service_is_pinged_at_start_and_end_of_each_run() {
     let (url, mut received) = start_http_server().await;
-    let mut one = TestNode::start().await;
+    let one = TestNode::start().await;
     for (script, end) in [("true", "/check?"), ("exit 3", "/check/fail?")] {
-        let mut task = shell(Form::Now(v1::NowSchedule {}), script);
+        let mut task = shell(now(), script);
         task.policy = vec![v1::Param::new("heartbeat_url", format!("{url}/check"))];
         let id = one.submit(task).await.unwrap().id;
         let (start, _) = next_request(&mut received).await;
@@ -88,23 +88,13 @@ async fn a_run_and_its_command_continue_the_trace_of_the_caller() {
     let (url, mut received) = start_http_server().await;
     let mut one = TestNode::start_with(|settings| settings.common.otlp_endpoint = Some(url)).await;
     let caller = TraceContext::new(b"caller", true);
-    let mut request = Request::new(v1::SubmitRequest {
-        request: new_request_key(),
-        task: Some(shell(Form::Now(v1::NowSchedule {}), "echo $TRACEPARENT")),
-        late_ok: false,
-        document: None,
-    });
+    let mut request = Request::new(submit_request(shell(now(), "echo $TRACEPARENT")));
     let value = caller.to_string().parse().unwrap();
     request.metadata_mut().insert("traceparent", value);
     let id = one.client.submit(request).await.unwrap().into_inner().id;
     one.wait_run(id, 1).await;
     let run = Some(v1::RunId { task: id, number: 1 });
-    let reply = one
-        .client
-        .get_run(v1::GetRunRequest { run })
-        .await
-        .unwrap()
-        .into_inner();
+    let reply = one.call(v1::GetRunRequest { run }).await.unwrap();
     let output = String::from_utf8(reply.output_tail.to_vec()).unwrap();
     let of_command: TraceContext = output.trim().parse().unwrap();
     assert_eq!(of_command.trace, caller.trace);

@@ -4,6 +4,7 @@
 use rustls::ClientConfig;
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
+use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form, wait_request};
 use sched_trust::{CLUSTER_NAME, ClusterKey, TrustAnchor};
@@ -47,6 +48,7 @@ pub(crate) struct TestNode {
     pub(crate) node: Node,
     pub(crate) client: SchedulerClient<AuthenticatedChannel>,
     pub(crate) address: String,
+    channel: AuthenticatedChannel,
     _dir: TempDir,
 }
 
@@ -59,23 +61,34 @@ impl TestNode {
     pub(crate) async fn start_with(more: impl FnOnce(&mut Settings)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (node, address) = start_in(&dir, more).await;
-        let client = connect(&address).await;
+        let channel = admin_channel(&address).await;
         Self {
             node,
-            client,
+            client: SchedulerClient::new(channel.clone()),
             address,
+            channel,
             _dir: dir,
         }
     }
 
-    pub(crate) async fn submit(&mut self, spec: v1::TaskSpec) -> Result<v1::SubmitReply, Status> {
-        let request = v1::SubmitRequest {
-            request: new_request_key(),
-            task: Some(spec),
-            late_ok: false,
-            document: None,
-        };
-        self.client.submit(request).await.map(|reply| reply.into_inner())
+    /// Makes a call as the admin. Adds a new request key if the call takes one and has none.
+    pub(crate) async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Status> {
+        let request = Request::new(request.with_key(|| new_request_key().unwrap()));
+        let reply = Stub::new(self.channel.clone()).unary(request).await;
+        reply.map(|reply| reply.into_inner())
+    }
+
+    pub(crate) async fn task(&self, id: u64) -> v1::Task {
+        let request = v1::GetTaskRequest { task: task_ref(id) };
+        self.call(request).await.unwrap().task.unwrap()
+    }
+
+    pub(crate) async fn list_tasks(&self) -> Vec<v1::Task> {
+        self.call(v1::ListTasksRequest::default()).await.unwrap().tasks
+    }
+
+    pub(crate) async fn submit(&self, spec: v1::TaskSpec) -> Result<v1::SubmitReply, Status> {
+        self.call(submit_request(spec)).await
     }
 
     pub(crate) async fn wait_run(&mut self, task: u64, number: u64) -> v1::Run {
@@ -97,13 +110,8 @@ impl TestNode {
         }
     }
 
-    async fn wait_task(&mut self, task: u64) -> v1::WaitReply {
-        let subject = Some(wait_request::Subject::Task(task_ref(task).unwrap()));
-        let request = v1::WaitRequest {
-            subject,
-            timeout_ms: 30_000,
-        };
-        let reply = self.client.wait(request).await.unwrap().into_inner();
+    async fn wait_task(&self, task: u64) -> v1::WaitReply {
+        let reply = self.call(wait_task_request(task)).await.unwrap();
         assert!(reply.ended, "{reply:?}");
         reply
     }
@@ -115,7 +123,7 @@ pub(crate) fn endpoint(address: &str) -> Endpoint {
 }
 
 /// Connects with the rights of an admin.
-pub(crate) async fn admin_channel(address: &str) -> AuthenticatedChannel {
+async fn admin_channel(address: &str) -> AuthenticatedChannel {
     let bearer = Bearer(CLUSTER_KEY.admin_token().to_authorization());
     InterceptedService::new(endpoint(address).connect().await.unwrap(), bearer)
 }
@@ -191,6 +199,30 @@ pub(crate) fn task_ref(id: u64) -> Option<v1::TaskRef> {
     })
 }
 
+pub(crate) fn submit_request(spec: v1::TaskSpec) -> v1::SubmitRequest {
+    v1::SubmitRequest {
+        request: new_request_key(),
+        task: Some(spec),
+        late_ok: false,
+        document: None,
+    }
+}
+
+pub(crate) fn wait_task_request(task: u64) -> v1::WaitRequest {
+    v1::WaitRequest {
+        subject: task_ref(task).map(wait_request::Subject::Task),
+        timeout_ms: 30_000,
+    }
+}
+
+pub(crate) fn trigger_request(task: u64, params: Vec<v1::Param>) -> v1::TriggerRequest {
+    v1::TriggerRequest {
+        request: new_request_key(),
+        task: task_ref(task),
+        params,
+    }
+}
+
 fn spec(form: Form, kind: v1::action::Kind) -> v1::TaskSpec {
     v1::TaskSpec {
         schedule: Some(v1::Schedule { form: Some(form) }),
@@ -207,7 +239,11 @@ fn sample(form: Form) -> v1::TaskSpec {
     spec(form, v1::action::Kind::Sample(sample))
 }
 
-fn now() -> Form {
+pub(crate) fn manual() -> Form {
+    Form::Manual(v1::ManualSchedule {})
+}
+
+pub(crate) fn now() -> Form {
     Form::Now(v1::NowSchedule {})
 }
 
@@ -237,12 +273,7 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
     assert_eq!(run.state(), v1::RunState::Finished);
     assert!((0..5000).contains(&run.late_ms.unwrap()), "{run:?}");
 
-    let items = (0..20).map(|_| v1::SubmitRequest {
-        request: new_request_key(),
-        task: Some(sample(now())),
-        late_ok: false,
-        document: None,
-    });
+    let items = (0..20).map(|_| submit_request(sample(now())));
     let many = v1::SubmitManyRequest { items: items.collect() };
     for result in one.client.submit_many(many).await.unwrap().into_inner().results {
         let Some(v1::submit_result::Result::Accepted(accepted)) = result.result else {
@@ -272,12 +303,7 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
         status.confirmed && status.workers == 1 && status.slots == 8 && status.finished == 21,
         "{status:?}"
     );
-    let check = one
-        .client
-        .check(v1::CheckRequest::default())
-        .await
-        .unwrap()
-        .into_inner();
+    let check = one.call(v1::CheckRequest::default()).await.unwrap();
     let broken: Vec<_> = check.findings.iter().filter(|finding| finding.area != "disk").collect();
     assert!(broken.is_empty() && check.complete, "{check:?}");
     one.node.stop().await;
@@ -300,14 +326,8 @@ async fn output_is_read_and_followed_while_a_command_runs() {
     let mut logs = one.client.logs(request).await.unwrap().into_inner();
     let mut text = Vec::new();
     while !text.ends_with(b"begin\n") {
-        text.extend(
-            timeout(WAIT_TIMEOUT, logs.message())
-                .await
-                .unwrap()
-                .unwrap()
-                .unwrap()
-                .data,
-        );
+        let chunk = timeout(WAIT_TIMEOUT, logs.message()).await.unwrap().unwrap();
+        text.extend(chunk.unwrap().data);
     }
     std::fs::write(one.node.config().data_dir.join("worker/work/go"), b"").unwrap();
     while let Some(chunk) = timeout(WAIT_TIMEOUT, logs.message()).await.unwrap().unwrap() {
@@ -321,16 +341,8 @@ async fn output_is_read_and_followed_while_a_command_runs() {
         tail: Some(4),
         ..v1::LogsRequest::default()
     };
-    let chunk = one
-        .client
-        .logs(request)
-        .await
-        .unwrap()
-        .into_inner()
-        .message()
-        .await
-        .unwrap()
-        .unwrap();
+    let mut logs = one.client.logs(request).await.unwrap().into_inner();
+    let chunk = logs.message().await.unwrap().unwrap();
     assert_eq!(chunk.data, b"end\n".as_slice());
     one.node.stop().await;
 }
@@ -387,84 +399,45 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
         ..v1::PauseRequest::default()
     };
     one.client.pause(pause).await.unwrap();
-    let get = v1::GetTaskRequest { task: task_ref(every) };
-    let task = one.client.get_task(get).await.unwrap().into_inner().task.unwrap();
+    let task = one.task(every).await;
     assert!(task.pause.is_some());
-    one.client
-        .resume(v1::ResumeRequest {
-            request: new_request_key(),
-            task: task_ref(every),
-        })
-        .await
-        .unwrap();
-    one.wait_run(every, task.runs_created + 2).await;
-    one.client
-        .dequeue(v1::DequeueRequest {
-            request: new_request_key(),
-            task: task_ref(every),
-            kill: true,
-        })
-        .await
-        .unwrap();
-
-    let manual = one
-        .submit(shell(Form::Manual(v1::ManualSchedule {}), "sleep 600"))
-        .await
-        .unwrap()
-        .id;
-    let trigger = v1::TriggerRequest {
+    let resume = v1::ResumeRequest {
         request: new_request_key(),
-        task: task_ref(manual),
-        params: Vec::new(),
+        task: task_ref(every),
     };
-    let run = one.client.trigger(trigger).await.unwrap().into_inner().run;
-    one.client
-        .cancel(v1::CancelRequest {
-            request: new_request_key(),
-            run,
-        })
-        .await
-        .unwrap();
+    one.call(resume).await.unwrap();
+    one.wait_run(every, task.runs_created + 2).await;
+    let dequeue = v1::DequeueRequest {
+        request: new_request_key(),
+        task: task_ref(every),
+        kill: true,
+    };
+    one.call(dequeue).await.unwrap();
+
+    let manual = one.submit(shell(manual(), "sleep 600")).await.unwrap().id;
+    let run = one.call(trigger_request(manual, Vec::new())).await.unwrap().run;
+    one.call(v1::CancelRequest { request: None, run }).await.unwrap();
     assert_eq!(one.wait_run(manual, 1).await.state(), v1::RunState::Terminated);
     one.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operations_stay_in_the_spool_during_a_shutdown() {
-    let mut one = TestNode::start().await;
+    let one = TestNode::start().await;
     let before = one.submit(sample(after_delay(1500))).await.unwrap();
-    one.client
-        .shutdown(v1::ShutdownRequest {
-            request: new_request_key(),
-            message: "service".into(),
-        })
-        .await
-        .unwrap();
+    let shutdown = v1::ShutdownRequest {
+        request: new_request_key(),
+        message: "service".into(),
+    };
+    one.call(shutdown).await.unwrap();
     let spooled = one.submit(sample(now())).await.unwrap();
     assert_eq!(spooled.state(), v1::TaskState::Spooled);
-    let show = one
-        .client
-        .show_spool(v1::ShowSpoolRequest::default())
-        .await
-        .unwrap()
-        .into_inner();
+    let show = one.call(v1::ShowSpoolRequest::default()).await.unwrap();
     assert_eq!(show.ops.len(), 1);
-    let cleared = one
-        .client
-        .clear_spool(v1::ClearSpoolRequest {
-            request: new_request_key(),
-        })
-        .await
-        .unwrap()
-        .into_inner();
+    let cleared = one.call(v1::ClearSpoolRequest::default()).await.unwrap();
     assert_eq!(cleared.removed, 1);
     let spooled = one.submit(sample(now())).await.unwrap();
-    one.client
-        .start(v1::StartRequest {
-            request: new_request_key(),
-        })
-        .await
-        .unwrap();
+    one.call(v1::StartRequest::default()).await.unwrap();
     one.wait_task(spooled.id).await;
     one.wait_task(before.id).await;
     one.node.stop().await;
@@ -513,11 +486,7 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
             "{e}"
         );
     }
-    let e = one
-        .client
-        .get_task(v1::GetTaskRequest { task: task_ref(99) })
-        .await
-        .unwrap_err();
+    let e = one.call(v1::GetTaskRequest { task: task_ref(99) }).await.unwrap_err();
     assert_eq!(e.code(), Code::NotFound);
     one.submit(named("taken".into())).await.unwrap();
     assert_eq!(
@@ -526,20 +495,13 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
     );
     let status = one.client.status(v1::StatusRequest {}).await.unwrap();
     assert_eq!(status.metadata().get("sched-leader").unwrap(), one.address.as_str());
-    let tasks = one
-        .client
-        .list_tasks(v1::ListTasksRequest::default())
-        .await
-        .unwrap()
-        .into_inner()
-        .tasks;
-    assert_eq!(tasks.len(), 1);
+    assert_eq!(one.list_tasks().await.len(), 1);
     one.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_closes_the_connection_but_not_the_node() {
-    let mut one = TestNode::start().await;
+    let one = TestNode::start().await;
     let nothing = b"\x00\xff\x13\x37 nothing that anybody speaks, longer than a preface".as_slice();
     let bad_frame = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\xff\xff\xff\xff\xff\xff".as_slice();
     for garbage in [nothing, bad_frame] {
@@ -579,20 +541,11 @@ async fn garbage_closes_the_connection_but_not_the_node() {
 async fn queued_tasks_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (node, address) = start_in(&dir, |_| {}).await;
-    let request = v1::SubmitRequest {
-        request: new_request_key(),
-        task: Some(sample(after_delay(1000))),
-        late_ok: false,
-        document: None,
-    };
+    let request = submit_request(sample(after_delay(1000)));
     let id = connect(&address).await.submit(request).await.unwrap().into_inner().id;
     node.stop().await;
     let (node, address) = start_in(&dir, |_| {}).await;
-    let subject = Some(wait_request::Subject::Task(task_ref(id).unwrap()));
-    let request = v1::WaitRequest {
-        subject,
-        timeout_ms: 30_000,
-    };
+    let request = wait_task_request(id);
     let reply = connect(&address).await.wait(request).await.unwrap().into_inner();
     assert!(reply.ended);
     assert_eq!(reply.run.unwrap().state(), v1::RunState::Finished);
