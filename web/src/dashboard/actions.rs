@@ -10,7 +10,7 @@ use super::items::{task_name, task_ref_by_id};
 use super::output::parse_run_id;
 use super::runs::{self, group_hash, parse_instant};
 use super::session::{FormKey, with_cookie};
-use super::task::task_ref;
+use super::task::fetch_task;
 use super::visit::{Content, PageRequest, ZONE_COOKIE, read_form};
 use super::{Ui, error_page_response, redirect, tasks};
 use crate::problem::Problem;
@@ -540,11 +540,7 @@ struct ConfirmPage<'a> {
 
 /// Returns the task, by its name.
 async fn fetch_task_name(visit: &PageRequest, task: &str) -> String {
-    let request = v1::GetTaskRequest {
-        task: Some(task_ref(visit, task)),
-    };
-    let reply = visit.scheduler().get_task(visit.local_request(request)).await;
-    let found = reply.ok().and_then(|reply| reply.into_inner().task);
+    let found = fetch_task(visit, task).await.ok().and_then(|reply| reply.task);
     found.as_ref().map_or_else(|| format!("task {task}"), task_name)
 }
 

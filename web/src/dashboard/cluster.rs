@@ -3,11 +3,9 @@
 use super::format::{Clock, escape, format_count, format_duration, format_number};
 use super::now::fetch_status;
 use super::visit::{Content, PageRequest};
-use crate::backend::Transport;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_proto::rpc::Stub;
 use sched_proto::v1::{self, FailureKind, NodeRole, Severity, WorkerState};
 
 /// Rows of each table. The command line has the rest.
@@ -252,8 +250,7 @@ async fn groups_table(visit: &PageRequest) -> Result<Table, Problem> {
         limit: ROWS_MAX,
         ..v1::ListGroupsRequest::default()
     };
-    let reply = visit.scheduler().list_groups(visit.local_request(request)).await?;
-    let groups = reply.into_inner().groups;
+    let groups = visit.read_local(request).await?.groups;
     let rows = groups.iter().map(|group| {
         [
             escape(&group.name),
@@ -276,11 +273,7 @@ async fn spool_table(visit: &PageRequest) -> Result<Table, Problem> {
         limit: ROWS_MAX,
         ..v1::ShowSpoolRequest::default()
     };
-    let reply = visit
-        .scheduler()
-        .show_spool(visit.local_request(request))
-        .await?
-        .into_inner();
+    let reply = visit.read_local(request).await?;
     let clock = &visit.clock;
     let rows = reply.ops.iter().map(|op| {
         let name = op.task_name.clone().unwrap_or_else(|| format!("task {}", op.task));
@@ -305,8 +298,7 @@ async fn spool_table(visit: &PageRequest) -> Result<Table, Problem> {
 }
 
 async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let request = visit.local_request(v1::ListCalendarsRequest::default());
-    let calendars = visit.scheduler().list_calendars(request).await?.into_inner().calendars;
+    let calendars = visit.read_local(v1::ListCalendarsRequest::default()).await?.calendars;
     let clock = &visit.clock;
     let rows = calendars.iter().map(|calendar| {
         [
@@ -338,8 +330,7 @@ async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
 }
 
 async fn settings_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let request = visit.local_request(v1::GetConfigRequest {});
-    let settings = visit.scheduler().get_config(request).await?.into_inner().settings;
+    let settings = visit.read_local(v1::GetConfigRequest {}).await?.settings;
     let rows = settings.iter().map(|setting| {
         let value = escape(&setting.value);
         [
@@ -358,11 +349,7 @@ async fn audit_table(visit: &PageRequest, clock: &Clock) -> Result<Table, Proble
         limit: ROWS_MAX,
         ..v1::AuditRequest::default()
     };
-    let lines = Stub::new(Transport::new(&visit.ui.node, &visit.parts))
-        .unary(visit.local_request(request))
-        .await?
-        .into_inner()
-        .lines;
+    let lines = visit.read_local(request).await?.lines;
     let rows = lines.iter().rev().map(|line| {
         let call = escape(&line.call);
         [

@@ -3,7 +3,8 @@
 use super::format::format_number;
 use super::items::{task_name, task_ref_by_id};
 use super::session::FormKey;
-use super::task::{definition_yaml, task_ref};
+use super::task::{definition_yaml, fetch_task};
+use super::timeline::fetch_minutes;
 use super::visit::{Content, PageRequest, read_form};
 use super::{Ui, auth_failure_response, error_page_response};
 use crate::backend::{Transport, compute};
@@ -67,9 +68,7 @@ async fn fetch_stored_task(visit: &PageRequest) -> Result<StoredTask, Problem> {
     else {
         return Ok(None);
     };
-    let task = Some(task_ref(visit, &super::decode_path_segment(task)));
-    let request = visit.local_request(v1::GetTaskRequest { task });
-    Ok(visit.scheduler().get_task(request).await?.into_inner().task)
+    Ok(fetch_task(visit, &super::decode_path_segment(task)).await?.task)
 }
 
 fn build_page(visit: &PageRequest, stored: &StoredTask, document: String, generation: u64) -> Page {
@@ -246,14 +245,6 @@ async fn count_starts_in_minute(visit: &PageRequest, at: i64) -> Result<String, 
         return Ok(String::new());
     }
     let from = at - at.rem_euclid(MINUTE_MS);
-    let request = v1::MinutesRequest {
-        from_unix_ms: from,
-        to_unix_ms: from + MINUTE_MS,
-    };
-    let reply = visit
-        .scheduler()
-        .minutes(visit.local_request(request))
-        .await?
-        .into_inner();
+    let reply = fetch_minutes(visit, from, from + MINUTE_MS).await?;
     Ok(format_number(reply.ahead.iter().map(|minute| minute.starts).sum()))
 }

@@ -53,10 +53,10 @@ pub(super) async fn find_missed_starts(visit: &PageRequest) -> Result<Vec<Missed
 
 /// Returns the newest line about missed starts in the ledger of a task.
 async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
-    let request = visit.local_request(v1::GetTaskRequest {
+    let request = v1::GetTaskRequest {
         task: task_ref_by_id(task.id),
-    });
-    let ledger = visit.scheduler().get_task(request).await?.into_inner().ledger;
+    };
+    let ledger = visit.read_local(request).await?.ledger;
     let line = ledger.into_iter().find_map(|line| match line.fact {
         Some(Fact::Missed(line)) => Some(line),
         _ => None,
@@ -71,12 +71,12 @@ async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<
 /// Whether the last of the missed starts has a run by now.
 async fn is_backfilled(visit: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
     let last = missed.starts.last_unix_ms;
-    let request = visit.local_request(v1::ListRunsRequest {
+    let request = v1::ListRunsRequest {
         task: task_ref_by_id(missed.task.id),
         limit: 1,
         since_unix_ms: Some(last),
         until_unix_ms: Some(last.saturating_add(1)),
         ..v1::ListRunsRequest::default()
-    });
-    Ok(!visit.scheduler().list_runs(request).await?.into_inner().runs.is_empty())
+    };
+    Ok(!visit.read_local(request).await?.runs.is_empty())
 }

@@ -4,6 +4,7 @@ use super::charts::{Range, draw_history_strip, draw_starts_chart};
 use super::format::{Clock, escape, format_count, format_duration, format_number};
 use super::items::{display_name, failures_in_a_row, run_duration_ms, run_link, task_name};
 use super::missed::{MissedStarts, find_missed_starts};
+use super::timeline::fetch_minutes;
 use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -177,12 +178,12 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
 
 /// Returns the newest tasks of a list.
 pub(super) async fn fetch_tasks(visit: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
-    let request = visit.local_request(v1::ListTasksRequest {
+    let request = v1::ListTasksRequest {
         order: order.into(),
         limit: ROWS_MAX,
         ..v1::ListTasksRequest::default()
-    });
-    Ok(visit.scheduler().list_tasks(request).await?.into_inner().tasks)
+    };
+    Ok(visit.read_local(request).await?.tasks)
 }
 
 fn failing_table(visit: &PageRequest, tasks: &[v1::Task], all: u64) -> Table {
@@ -349,15 +350,7 @@ async fn draw_day_charts(visit: &PageRequest) -> Result<Option<(String, String, 
     }
     let clock = &visit.clock;
     let minute = clock.now - clock.now.rem_euclid(MINUTE_MS);
-    let request = v1::MinutesRequest {
-        from_unix_ms: minute - DAY_MS,
-        to_unix_ms: minute + DAY_MS,
-    };
-    let reply = visit
-        .scheduler()
-        .minutes(visit.local_request(request))
-        .await?
-        .into_inner();
+    let reply = fetch_minutes(visit, minute - DAY_MS, minute + DAY_MS).await?;
     let range = |from, to| Range { from, to };
     let (past, ahead) = (reply.past, reply.ahead);
     let peak = ahead.iter().map(|minute| (minute.starts, minute.begins_unix_ms)).max();

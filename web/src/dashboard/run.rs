@@ -151,11 +151,7 @@ fn run_link(visit: &PageRequest, run: v1::RunId) -> String {
 /// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
 async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
     let request = || v1::GetRunRequest { run: Some(run) };
-    let reply = visit
-        .scheduler()
-        .get_run(visit.local_request(request()))
-        .await?
-        .into_inner();
+    let reply = visit.read_local(request()).await?;
     if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)
         && let Ok(newer) = visit.scheduler().get_run(request()).await
     {
@@ -165,7 +161,7 @@ async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunRepl
 }
 
 /// Returns the newest runs of a task, in any state or in one.
-async fn fetch_newest_runs(
+pub(super) async fn fetch_newest_runs(
     visit: &PageRequest,
     task: u64,
     state: Option<RunState>,
@@ -177,13 +173,7 @@ async fn fetch_newest_runs(
         limit,
         ..v1::ListRunsRequest::default()
     };
-    let runs = visit
-        .scheduler()
-        .list_runs(visit.local_request(request))
-        .await?
-        .into_inner()
-        .runs;
-    Ok(runs)
+    Ok(visit.read_local(request).await?.runs)
 }
 
 /// Describes whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.

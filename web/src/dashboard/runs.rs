@@ -168,11 +168,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
     let (fields, clock) = (&visit.query, &visit.clock);
     let request = build_list_request(fields, clock)?;
     let (since_ms, is_first) = (request.since_unix_ms, request.cursor.is_empty());
-    let reply = visit
-        .scheduler()
-        .list_runs(visit.local_request(request))
-        .await?
-        .into_inner();
+    let reply = visit.read_local(request).await?;
     let chosen = fields.get("reason");
     let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
     for run in &reply.runs {

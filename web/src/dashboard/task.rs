@@ -6,6 +6,7 @@ use super::items::{
     RunRow, describe_schedule, non_default_namespace, run_duration_ms, run_link, state_label_and_class, task_name,
     task_ref_by_id,
 };
+use super::run::fetch_newest_runs;
 use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -66,23 +67,22 @@ struct HistoryLine {
 }
 
 /// Reads a task that is given by its id or its name. The link can name the namespace.
-pub(super) fn task_ref(visit: &PageRequest, task: &str) -> v1::TaskRef {
+fn task_ref(visit: &PageRequest, task: &str) -> v1::TaskRef {
     to_wire::task_ref(&TaskRef::parse(task, visit.query.get("namespace")))
 }
 
+/// Returns the task with an id or a name, and its ledger.
+pub(super) async fn fetch_task(visit: &PageRequest, task: &str) -> Result<v1::GetTaskReply, Problem> {
+    let task = Some(task_ref(visit, task));
+    visit.read_local(v1::GetTaskRequest { task }).await
+}
+
 pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<Content, Problem> {
-    let request = v1::GetTaskRequest {
-        task: Some(task_ref(visit, task)),
-    };
-    let reply = visit
-        .scheduler()
-        .get_task(visit.local_request(request))
-        .await?
-        .into_inner();
+    let reply = fetch_task(visit, task).await?;
     let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
     let (lines, runs, ahead) = tokio::try_join!(
         explain(visit, Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
-        fetch_runs(visit, task.id),
+        fetch_newest_runs(visit, task.id, None, RUNS_MAX),
         fetch_upcoming(visit, &task),
     )?;
     let marks = build_chart_marks(visit, &runs, &ledger, (&task, &ahead));
@@ -141,23 +141,9 @@ pub(super) fn definition_yaml(task: &v1::Task) -> Result<String, Problem> {
 
 /// Explains a task or run, with times in the viewer's zone.
 pub(super) async fn explain(visit: &PageRequest, subject: Subject) -> Result<Vec<String>, Problem> {
-    let request = visit.local_request(v1::ExplainRequest { subject: Some(subject) });
-    let lines = visit.scheduler().explain(request).await?.into_inner().lines;
+    let request = v1::ExplainRequest { subject: Some(subject) };
+    let lines = visit.read_local(request).await?.lines;
     Ok(lines.iter().map(|line| visit.clock.localize_instants(line)).collect())
-}
-
-async fn fetch_runs(visit: &PageRequest, task: u64) -> Result<Vec<v1::Run>, Problem> {
-    let request = v1::ListRunsRequest {
-        task: task_ref_by_id(task),
-        limit: RUNS_MAX,
-        ..v1::ListRunsRequest::default()
-    };
-    Ok(visit
-        .scheduler()
-        .list_runs(visit.local_request(request))
-        .await?
-        .into_inner()
-        .runs)
 }
 
 /// Returns the next occurrences.
@@ -169,12 +155,7 @@ async fn fetch_upcoming(visit: &PageRequest, task: &v1::Task) -> Result<Vec<i64>
         task: task_ref_by_id(task.id),
         ..v1::TimelineRequest::default()
     };
-    let tasks = visit
-        .scheduler()
-        .timeline(visit.local_request(request))
-        .await?
-        .into_inner()
-        .tasks;
+    let tasks = visit.read_local(request).await?.tasks;
     let soon = tasks
         .into_iter()
         .next()

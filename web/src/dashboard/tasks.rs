@@ -96,22 +96,16 @@ pub(super) fn build_list_request(fields: &Fields) -> v1::ListTasksRequest {
     }
 }
 
-async fn list(visit: &PageRequest, fields: &Fields) -> Result<v1::ListTasksReply, Problem> {
-    let request = visit.local_request(build_list_request(fields));
-    Ok(visit.scheduler().list_tasks(request).await?.into_inner())
-}
-
 pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
     let mut fields = visit.query.clone();
-    let mut reply = list(visit, &fields).await?;
+    let mut reply = visit.read_local(build_list_request(&fields)).await?;
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
     let by_beginning = is_search && fields.get("show").is_empty() && fields.get("within").is_empty();
     if by_beginning && reply.tasks.is_empty() && reply.cursor.is_empty() {
         fields = fields.with("within", "1");
-        reply = list(visit, &fields).await?;
+        reply = visit.read_local(build_list_request(&fields)).await?;
     }
-    let status = visit.local_request(v1::StatusRequest {});
-    let status = visit.scheduler().status(status).await?.into_inner();
+    let status = visit.read_local(v1::StatusRequest {}).await?;
     let rows: Vec<_> = reply.tasks.iter().map(|task| TaskRow::new(visit, task)).collect();
     let total = total(&fields, &status);
     let is_whole = reply.cursor.is_empty() && fields.get("cursor").is_empty();

@@ -82,19 +82,15 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
         limit: ROWS_MAX,
         ..v1::TimelineRequest::default()
     };
-    let reply = visit
-        .scheduler()
-        .timeline(visit.local_request(request))
-        .await?
-        .into_inner();
+    let reply = visit.read_local(request).await?;
     let may_count = visit.is_allowed(Call::Minutes);
     let minutes = match may_count {
-        true => draw_starts_chart(&fetch_minutes(visit, range).await?, range, clock, ""),
+        true => draw_starts_chart(&fetch_minutes(visit, range.from, range.to).await?, range, clock, ""),
         false => String::new(),
     };
     let wants_lateness = may_count && !fields.get("late").is_empty();
     let lateness = match wants_lateness {
-        true => hourly_lateness(&fetch_minutes(visit, last_week_range(clock)).await?, clock),
+        true => hourly_lateness(&fetch_minutes(visit, clock.now - 7 * DAY_MS, clock.now).await?, clock),
         false => Vec::new(),
     };
     let shown = reply.tasks.len() as u64;
@@ -134,12 +130,12 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
     Content::new("Timeline", &page)
 }
 
-async fn fetch_minutes(visit: &PageRequest, range: Range) -> Result<v1::MinutesReply, Problem> {
-    let request = visit.local_request(v1::MinutesRequest {
-        from_unix_ms: range.from,
-        to_unix_ms: range.to,
-    });
-    Ok(visit.scheduler().minutes(request).await?.into_inner())
+pub(super) async fn fetch_minutes(visit: &PageRequest, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
+    let request = v1::MinutesRequest {
+        from_unix_ms: from,
+        to_unix_ms: to,
+    };
+    visit.read_local(request).await
 }
 
 fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
@@ -196,13 +192,6 @@ fn night_range(clock: &Clock) -> (i64, i64) {
         return (at(clock.now - DAY_MS, "18:00"), morning);
     }
     (at(clock.now, "18:00"), at(clock.now + DAY_MS, "08:00"))
-}
-
-fn last_week_range(clock: &Clock) -> Range {
-    Range {
-        from: clock.now - 7 * DAY_MS,
-        to: clock.now,
-    }
 }
 
 /// Returns the 99th percentile of lateness for each hour of each day.

@@ -16,6 +16,7 @@ use jiff::tz::TimeZone;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_proto::metadata::{UNCONFIRMED_READ, set_local_read};
+use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{FailureKind, StatusReply, StatusRequest};
 use std::time::Duration;
@@ -165,6 +166,12 @@ impl PageRequest {
             .insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
         set_local_read(request.metadata_mut());
         request
+    }
+
+    /// Makes a [local request](Self::local_request), and returns its reply.
+    pub(super) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+        let stub = Stub::new(Transport::new(&self.ui.node, &self.parts));
+        Ok(stub.unary(self.local_request(message)).await?.into_inner())
     }
 
     /// Returns a call that the leader answers, which alone knows workers and the progress of runs. Without a quorum, this node does.
