@@ -12,11 +12,11 @@ use super::runs::{self, group_hash, parse_instant};
 use super::session::{FormKey, with_cookie};
 use super::task::fetch_task;
 use super::visit::{Content, PageRequest, ZONE_COOKIE, read_form};
-use super::{Ui, error_page_response, redirect, tasks};
+use super::{error_page_response, redirect, tasks};
 use crate::problem::Problem;
 use askama::Template;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use sched_document::view::format_run_id;
@@ -171,12 +171,7 @@ struct Action {
 }
 
 /// Carries out the action of a form.
-pub(super) async fn handle_action(State(ui): State<Ui>, request: Request) -> Response {
-    let (parts, body) = request.into_parts();
-    let visit = match PageRequest::authenticate(ui, parts).await {
-        Ok(visit) => visit,
-        Err(problem) => return problem.into_response(),
-    };
+pub(super) async fn handle_action(visit: PageRequest, body: Body) -> Response {
     let response = handle(&visit, body).await;
     response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
 }

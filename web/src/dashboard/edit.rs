@@ -1,20 +1,19 @@
 //! The task editor: the document of `schedcli enqueue -f`, with errors, the next starts, and other starts at the same time.
 
+use super::error_page_response;
 use super::format::format_number;
 use super::items::{task_name, task_ref_by_id};
 use super::session::FormKey;
 use super::task::{definition_yaml, fetch_task};
 use super::timeline::fetch_minutes;
 use super::visit::{Content, PageRequest, read_form};
-use super::{Ui, auth_failure_response, error_page_response};
 use crate::backend::{Transport, compute};
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
 use askama::Template;
 use axum::body::Body;
-use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use sched_core::call::Call;
 use sched_core::{Reject, Timestamp};
 use sched_document::{Context, Task};
@@ -102,13 +101,7 @@ fn build_page(visit: &PageRequest, stored: &StoredTask, document: String, genera
 }
 
 /// Shows the form.
-pub(super) async fn show(State(ui): State<Ui>, request: Request) -> Response {
-    let (parts, _) = request.into_parts();
-    let (method, uri) = (parts.method.clone(), parts.uri.clone());
-    let visit = match PageRequest::authenticate(ui, parts).await {
-        Ok(visit) => visit,
-        Err(problem) => return auth_failure_response(&problem, &method, &uri),
-    };
+pub(super) async fn show(visit: PageRequest) -> Response {
     let shown = async {
         let stored = fetch_stored_task(&visit).await?;
         let (document, generation) = match &stored {
@@ -125,12 +118,7 @@ pub(super) async fn show(State(ui): State<Ui>, request: Request) -> Response {
 }
 
 /// Checks or saves the submitted document.
-pub(super) async fn save(State(ui): State<Ui>, request: Request) -> Response {
-    let (parts, body) = request.into_parts();
-    let visit = match PageRequest::authenticate(ui, parts).await {
-        Ok(visit) => visit,
-        Err(problem) => return problem.into_response(),
-    };
+pub(super) async fn save(visit: PageRequest, body: Body) -> Response {
     let response = handle(&visit, body).await;
     response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
 }

@@ -38,8 +38,9 @@ use crate::backend::Backend;
 use crate::problem::Problem;
 use askama::Template;
 use axum::Router;
-use axum::extract::{Request, State};
-use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::extract::{FromRequestParts, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -109,14 +110,24 @@ async fn redirect_to_dashboard(State(ui): State<Ui>, request: Request) -> Respon
     }
 }
 
+/// Answers a request without a valid login: with the login page, or an error for a script or a form.
+impl FromRequestParts<Ui> for PageRequest {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, ui: &Ui) -> Result<Self, Response> {
+        match Self::authenticate(ui.clone(), parts.clone()).await {
+            Ok(visit) => Ok(visit),
+            Err(problem) if problem.status == StatusCode::UNAUTHORIZED && parts.method == Method::GET => {
+                let up = visit::relative_path_to_ui_root(parts.uri.path());
+                Err(redirect(&session::login_link(&parts.uri, &up)))
+            }
+            Err(problem) => Err(problem.into_response()),
+        }
+    }
+}
+
 /// Shows a page.
-async fn show_page(State(ui): State<Ui>, request: Request) -> Response {
-    let (parts, _) = request.into_parts();
-    let (method, uri) = (parts.method.clone(), parts.uri.clone());
-    let visit = match PageRequest::authenticate(ui, parts).await {
-        Ok(visit) => visit,
-        Err(problem) => return auth_failure_response(&problem, &method, &uri),
-    };
+async fn show_page(visit: PageRequest) -> Response {
     let change = *visit.ui.changes.borrow();
     // The viewer's own action is on the page that follows it.
     let rendered = if visit.has_message() {
@@ -136,14 +147,6 @@ async fn show_page(State(ui): State<Ui>, request: Request) -> Response {
         Ok(content) => visit.respond(&content),
         Err(problem) => error_page_response(&visit, &problem),
     }
-}
-
-/// Answers a request without a valid login: with the login page, or an error for a script.
-fn auth_failure_response(problem: &Problem, method: &Method, uri: &Uri) -> Response {
-    if problem.status == StatusCode::UNAUTHORIZED && method == Method::GET {
-        return redirect(&session::login_link(uri, &visit::relative_path_to_ui_root(uri.path())));
-    }
-    problem.clone().into_response()
 }
 
 #[derive(Template)]
