@@ -14,12 +14,11 @@ pub(crate) mod store;
 pub(crate) mod task;
 
 use crate::shared::{OrStop, Shared, cluster_id_hex, offload};
-use crate::state;
+use crate::{state, status};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use sched_core::Timestamp;
 use sched_core::codec::{self, Kind};
-use sched_proto::convert;
 use sched_proto::v1::maintenance_client::MaintenanceClient;
 use sched_proto::v1::{BackupChunk, BackupEnd, BackupRequest, FailureKind};
 use sched_raft::Member;
@@ -84,7 +83,7 @@ pub(crate) type ChunkStream = Pin<Box<dyn Stream<Item = Result<BackupChunk, Stat
 
 fn backup_error(problem: impl std::fmt::Display) -> Status {
     let text = format!("the backup was not made: {problem}");
-    convert::status_from_failure(&convert::failure(FailureKind::Internal, text))
+    status::failure(FailureKind::Internal, text)
 }
 
 /// Returns a backup. A leader lets another node make it, unless the call was already forwarded.
@@ -252,5 +251,5 @@ async fn export_keys(shared: &Shared, call: &BackupRequest) -> Result<StoredKeys
     });
     stored
         .await?
-        .map_err(|problem| convert::status_from_failure(&convert::failure(FailureKind::Invalid, problem)))
+        .map_err(|problem| status::failure(FailureKind::Invalid, problem))
 }

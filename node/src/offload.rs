@@ -1,6 +1,6 @@
 //! Moves blocking work off the async threads.
 
-use sched_proto::convert;
+use crate::status;
 use sched_proto::v1::FailureKind;
 use tonic::Status;
 
@@ -11,9 +11,6 @@ use tonic::Status;
 pub(crate) async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     sched_storage::offload(work).await.map_err(|e| {
         tracing::error!(error = %e, "offloaded work panicked");
-        convert::status_from_failure(&convert::failure(
-            FailureKind::Internal,
-            "internal error; see the node's log",
-        ))
+        status::failure(FailureKind::Internal, "internal error; see the node's log")
     })
 }

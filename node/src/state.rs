@@ -1,7 +1,7 @@
 //! Typed reads of records from a view of the tables.
 
 use sched_core::Fault;
-use sched_core::access::{AccessToken, ClusterKeyRecord};
+use sched_core::access::{AccessToken, ClusterKeyRecord, Secret};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::SpoolOp;
@@ -21,6 +21,9 @@ pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
 /// Scan limit, far above the number of a cluster's workers or of a worker's slots.
 const RECORDS_MAX: usize = 1 << 20;
 
+/// Secrets read at once. Each has up to 32 KiB.
+const SECRETS_PER_PAGE: usize = 100;
+
 /// Returns the state's counters and flags.
 pub(crate) fn meta(view: &impl View) -> Result<Meta, Fault> {
     Ok(read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default())
@@ -34,6 +37,24 @@ pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessTok
 /// Returns the record of cluster keys.
 pub(crate) fn trust(view: &impl View) -> Result<ClusterKeyRecord, Fault> {
     Ok(read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default())
+}
+
+/// Calls `visit` with the key and the record of each secret in a range of keys.
+pub(crate) fn for_each_secret(
+    view: &impl View,
+    (mut from, to): (Vec<u8>, Vec<u8>),
+    mut visit: impl FnMut(&[u8], Secret) -> Result<(), Fault>,
+) -> Result<(), Fault> {
+    loop {
+        let page = view.scan(Table::Access, &from, &to, SECRETS_PER_PAGE)?;
+        for (key, value) in &page {
+            visit(key, decode_record(Table::Access, key, Kind::Secret, value)?)?;
+        }
+        match page.last() {
+            Some((last, _)) if page.len() == SECRETS_PER_PAGE => from = [last.as_slice(), &[0]].concat(),
+            _ => return Ok(()),
+        }
+    }
 }
 
 /// Returns a task's definition.

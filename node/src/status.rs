@@ -51,6 +51,11 @@ pub(crate) fn to_failure(e: &ProposeError) -> Failure {
     }
 }
 
+/// Returns the status for a failure of a kind.
+pub(crate) fn failure(kind: FailureKind, text: impl Into<String>) -> Status {
+    convert::status_from_failure(&convert::failure(kind, text))
+}
+
 /// Returns the status for a failed proposal.
 pub(crate) fn from_propose_error(e: &ProposeError) -> Status {
     convert::status_from_failure(&to_failure(e))
@@ -62,7 +67,7 @@ pub(crate) fn no_quorum(e: &ProposeError) -> Status {
         ProposeError::Stopped => from_propose_error(e),
         _ => {
             let text = format!("no quorum confirmed that this node is up to date: {e}");
-            convert::status_from_failure(&convert::failure(FailureKind::NoQuorum, text))
+            failure(FailureKind::NoQuorum, text)
         }
     }
 }
@@ -85,7 +90,7 @@ pub(crate) fn invalid(field: &str, problem: impl Into<String>) -> Status {
 /// Returns the status for an internal error, and logs it.
 pub(crate) fn internal(text: &str) -> Status {
     tracing::error!(text, "internal error");
-    convert::status_from_failure(&convert::failure(FailureKind::Internal, text))
+    failure(FailureKind::Internal, text)
 }
 
 /// Returns the status for calls to a node that is stopping.

@@ -2,7 +2,7 @@
 //!
 //! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong address.
 
-use super::changes::{key_reused_error, propose_change, remembered};
+use super::changes::{key_reused_error, propose, remembered};
 use super::idempotency::RequestContext;
 use super::reads::read_barrier;
 use super::{ApiContext, redact};
@@ -61,7 +61,7 @@ pub(super) async fn set(
         calendar: Box::new(calendar),
         generation: call.generation,
     };
-    let reply = propose_change(api, &asked, command).await?;
+    let reply = propose(api, &asked, command).await?;
     build_set_reply(api, (&namespace, &name), &reply, warnings)
 }
 
@@ -138,7 +138,7 @@ pub(super) async fn delete(
         name,
         generation: call.generation,
     };
-    propose_change(api, &asked, command).await?;
+    propose(api, &asked, command).await?;
     Ok(DeleteCalendarReply {})
 }
 

@@ -40,14 +40,6 @@ pub(super) async fn propose(api: &ApiContext, asked: &RequestContext, command: C
         .unwrap_or(Err(ProposeError::Stopped))
 }
 
-pub(super) async fn propose_change(
-    api: &ApiContext,
-    asked: &RequestContext,
-    command: Command,
-) -> Result<Reply, ApiError> {
-    Ok(propose(api, asked, command).await?)
-}
-
 /// Returns the stored reply to an earlier call with the same request key.
 pub(super) fn stored_reply(view: &impl View, asked: &RequestContext) -> Option<StoredReply> {
     let key = Key::Request(asked.key.as_ref()?, asked.principal.request_owner());
@@ -84,7 +76,7 @@ pub(super) async fn dequeue(
 ) -> Result<TaskReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    task_reply(&propose_change(api, &asked, Command::Dequeue { task, kill: call.kill }).await?)
+    task_reply(&propose(api, &asked, Command::Dequeue { task, kill: call.kill }).await?)
 }
 
 pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
@@ -93,14 +85,14 @@ pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: Trigger
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::params(call.params);
     validate::params(&params).and_then(|()| check_params_not_redacted(&params))?;
-    run_reply(&propose_change(api, &asked, Command::Trigger { task, params }).await?)
+    run_reply(&propose(api, &asked, Command::Trigger { task, params }).await?)
 }
 
 pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, ApiError> {
     disk_guard::check(&api.leadership)?;
     let asked = RequestContext::from_request(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&propose_change(api, &asked, Command::Retry { run }).await?)
+    run_reply(&propose(api, &asked, Command::Retry { run }).await?)
 }
 
 pub(super) async fn resolve(api: &ApiContext, caller: &Caller, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
@@ -108,7 +100,7 @@ pub(super) async fn resolve(api: &ApiContext, caller: &Caller, mut call: Resolve
     let run = from_wire::run_id(call.run)?;
     let resolution = from_wire::resolution(call.resolution)?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
-    run_reply(&propose_change(api, &asked, Command::Resolve { run, resolution }).await?)
+    run_reply(&propose(api, &asked, Command::Resolve { run, resolution }).await?)
 }
 
 /// Sets the state's time back to leader time, which a majority's clocks confirm.
@@ -127,7 +119,7 @@ pub(super) async fn reset_clock(
         .into());
     };
     tracing::warn!(%to, "state's time set back by an operator");
-    propose_change(api, &asked, Command::ResetClock { to }).await?;
+    propose(api, &asked, Command::ResetClock { to }).await?;
     Ok(ResetClockReply {
         now_unix_ms: to.as_millis(),
     })
@@ -136,7 +128,7 @@ pub(super) async fn reset_clock(
 pub(super) async fn cancel(api: &ApiContext, caller: &Caller, mut call: CancelRequest) -> Result<RunReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&propose_change(api, &asked, Command::Cancel { run }).await?)
+    run_reply(&propose(api, &asked, Command::Cancel { run }).await?)
 }
 
 pub(super) async fn cancel_all(
@@ -146,7 +138,7 @@ pub(super) async fn cancel_all(
 ) -> Result<CancelAllReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let Reply::Runs(runs) = propose_change(api, &asked, Command::CancelAll { task }).await? else {
+    let Reply::Runs(runs) = propose(api, &asked, Command::CancelAll { task }).await? else {
         return Err(key_reused_error());
     };
     let runs = runs.into_iter().map(to_wire::run_id).collect();
@@ -162,7 +154,7 @@ pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequ
         .transpose()?;
     validate::text("note", &call.note)?;
     let note = call.note;
-    let reply = propose_change(api, &asked, Command::Pause { task, until, note }).await?;
+    let reply = propose(api, &asked, Command::Pause { task, until, note }).await?;
     Ok(adjust_reply_for_pause(api, task_reply(&reply)?).await?)
 }
 
@@ -173,14 +165,14 @@ pub(super) async fn shutdown(
 ) -> Result<ShutdownReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     validate::text("message", &call.message)?;
-    propose_change(api, &asked, Command::Shutdown { message: call.message })
-        .await
-        .map(|_| ShutdownReply {})
+    propose(api, &asked, Command::Shutdown { message: call.message }).await?;
+    Ok(ShutdownReply {})
 }
 
 pub(super) async fn start(api: &ApiContext, caller: &Caller, mut call: StartRequest) -> Result<StartReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
-    propose_change(api, &asked, Command::Start).await.map(|_| StartReply {})
+    propose(api, &asked, Command::Start).await?;
+    Ok(StartReply {})
 }
 
 pub(super) async fn drain_worker(
@@ -192,9 +184,8 @@ pub(super) async fn drain_worker(
     validate::name("worker", &call.worker)?;
     validate::text("note", &call.note)?;
     let (worker, note) = (call.worker, call.note);
-    propose_change(api, &asked, Command::DrainWorker { worker, note })
-        .await
-        .map(|_| DrainWorkerReply {})
+    propose(api, &asked, Command::DrainWorker { worker, note }).await?;
+    Ok(DrainWorkerReply {})
 }
 
 pub(super) async fn undrain_worker(
@@ -204,9 +195,8 @@ pub(super) async fn undrain_worker(
 ) -> Result<UndrainWorkerReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     validate::name("worker", &call.worker)?;
-    propose_change(api, &asked, Command::UndrainWorker { worker: call.worker })
-        .await
-        .map(|_| UndrainWorkerReply {})
+    propose(api, &asked, Command::UndrainWorker { worker: call.worker }).await?;
+    Ok(UndrainWorkerReply {})
 }
 
 /// Clears the spool in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues

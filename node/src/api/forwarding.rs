@@ -108,10 +108,7 @@ async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>
         Ok(Err(_)) => return Err(status::stopping()),
         Err(_) => {
             let text = "no leader is known: the cluster has no quorum, or an election is in progress";
-            return Err(convert::status_from_failure(&convert::failure(
-                FailureKind::NoQuorum,
-                text,
-            )));
+            return Err(status::failure(FailureKind::NoQuorum, text));
         }
     };
     if role.leading {
@@ -131,7 +128,7 @@ async fn forward(
     origin: Origin,
 ) -> Result<Response<Body>, Status> {
     api.counters.forwarded.add(1);
-    let unknown = |text: String| convert::status_from_failure(&convert::failure(FailureKind::OutcomeUnknown, text));
+    let unknown = |text: String| status::failure(FailureKind::OutcomeUnknown, text);
     let address = leader.client_address;
     let channel = match request.extensions().get::<Call>() {
         // Streams of workers last, and would use up those of the shared connection.

@@ -62,12 +62,7 @@ mod tests {
     #[test]
     fn content_hash_ignores_the_request_key() {
         let principal = Principal::Key { epoch: 0 };
-        let caller = Caller {
-            principal,
-            access: Access::read(&MemTables::new(), principal).unwrap().unwrap(),
-            address: None,
-            trace: None,
-        };
+        let caller = Caller::from_access(Access::read(&MemTables::new(), principal).unwrap().unwrap());
         let read = |key: &str, kill| {
             let key = v1::request_key::Key::Caller(v1::CallerKey {
                 namespace: String::new(),

@@ -12,7 +12,7 @@ use sched_core::call::Call;
 use sched_core::ids::RunId;
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use sched_core::run::Run;
-use sched_proto::convert::{self, from_wire, to_wire};
+use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::LOGS_CHUNK_BYTES_MAX;
 use sched_proto::v1::{FailureKind, LogsChunk, LogsRequest};
 use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus};
@@ -249,10 +249,7 @@ impl Reader {
                     OutputStatus::Busy => sleep(RETRY_DELAY).await,
                     OutputStatus::Failed | OutputStatus::Unspecified => {
                         let text = format!("the worker cannot read the output of run {}: {}", self.id, chunk.reason);
-                        return Err(convert::status_from_failure(&convert::failure(
-                            FailureKind::WorkerUnreachable,
-                            text,
-                        )));
+                        return Err(status::failure(FailureKind::WorkerUnreachable, text));
                     }
                 },
                 Err(OutputError::Busy) => sleep(RETRY_DELAY).await,
@@ -279,7 +276,7 @@ impl Reader {
                 self.id
             ),
         };
-        convert::status_from_failure(&convert::failure(FailureKind::WorkerUnreachable, text))
+        status::failure(FailureKind::WorkerUnreachable, text)
     }
 
     /// Waits briefly for a change of the task. New output does not cause one.

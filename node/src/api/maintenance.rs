@@ -1,7 +1,7 @@
 //! The gRPC service for backups and upgrades.
 
 use super::ApiContext;
-use super::changes::propose_change;
+use super::changes::propose;
 use super::idempotency::RequestContext;
 use super::overview::forwarded_request;
 use super::service::{RpcResult, admit_long_call};
@@ -93,6 +93,6 @@ async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) ->
     if level <= current {
         return Ok(already);
     }
-    propose_change(api, &asked, Command::Upgrade { level, now: true }).await?;
+    propose(api, &asked, Command::Upgrade { level, now: true }).await?;
     Ok(UpgradeReply { level, raised: true })
 }

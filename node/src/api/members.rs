@@ -113,7 +113,7 @@ fn raft_error_status(error: &RaftError) -> Status {
         RaftError::Stopped(_) => FailureKind::Stopping,
         _ => FailureKind::WrongState,
     };
-    convert::status_from_failure(&convert::failure(kind, error.to_string()))
+    status::failure(kind, error.to_string())
 }
 
 /// Plans the steps, given the members as the leader `this` sees them.

@@ -12,7 +12,7 @@ use crate::state;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::level::LEVEL;
-use sched_core::tables::{self, Meta, View};
+use sched_core::tables::{self, View};
 use sched_proto::metadata::{ADDRESS, is_forwarded, set_forwarded_for};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
@@ -101,57 +101,38 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
 
 fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
     let role = api.replica.roles().borrow().clone();
-    let Meta {
-        shutdown,
-        waiting,
-        ready,
-        running,
-        failed,
-        finished,
-        delayed,
-        lost,
-        missed,
-        skipped,
-        stale_reports,
-        failing,
-        paused,
-        tasks,
-        sessions,
-        slots,
-        now,
-        ..
-    } = state::meta(view).or_stop();
-    let spooled = state::meta(view).or_stop().spool_len();
-    let state = if shutdown.is_some() {
+    let meta = state::meta(view).or_stop();
+    let spooled = meta.spool_len();
+    let state = if meta.shutdown.is_some() {
         SchedulerState::Shutdown
     } else {
         SchedulerState::Running
     };
     let reply = StatusReply {
         state: state.into(),
-        shutdown_message: shutdown.unwrap_or_default(),
+        shutdown_message: meta.shutdown.unwrap_or_default(),
         leader: role.leader.as_ref().map(|leader| leader.node.0),
         term: role.term,
         nodes: members(api, &role),
         spooled,
-        waiting,
-        ready,
-        running,
-        failed,
-        finished,
+        waiting: meta.waiting,
+        ready: meta.ready,
+        running: meta.running,
+        failed: meta.failed,
+        finished: meta.finished,
         confirmed,
         node: api.replica.node().0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         zone_data: api.zones.version().to_string(),
         cluster: cluster_id_hex(&api.replica.bootstrap().borrow()),
         now_unix_ms: api.clock.now().as_millis(),
-        workers: u32::try_from(sessions).unwrap_or(u32::MAX),
-        slots: u32::try_from(slots).unwrap_or(u32::MAX),
-        delayed,
-        lost,
-        missed,
-        skipped,
-        stale_reports,
+        workers: u32::try_from(meta.sessions).unwrap_or(u32::MAX),
+        slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
+        delayed: meta.delayed,
+        lost: meta.lost,
+        missed: meta.missed,
+        skipped: meta.skipped,
+        stale_reports: meta.stale_reports,
         lateness: api
             .counters
             .lateness
@@ -161,10 +142,10 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
         clocks_apart: api.leadership.term().is_some_and(|term| term.has_clock_skew()),
         counts_hidden: false,
-        failing,
-        paused,
-        tasks,
-        state_unix_ms: now.as_millis(),
+        failing: meta.failing,
+        paused: meta.paused,
+        tasks: meta.tasks,
+        state_unix_ms: meta.now.as_millis(),
         problems: Vec::new(),
         replica: Some(replica_state(view)),
     };

@@ -402,12 +402,7 @@ mod tests {
         let (view, principal) = (MemTables::new(), Principal::Key { epoch: 0 });
         let access = Access::read(&view, principal).unwrap().unwrap();
         let basis = SubmitContext {
-            caller: Caller {
-                principal,
-                access,
-                address: None,
-                trace: None,
-            },
+            caller: Caller::from_access(access),
             now: Timestamp::from_millis(1_000_000_000),
             defaults: Policy::default(),
             view,

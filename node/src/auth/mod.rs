@@ -71,6 +71,16 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
+    /// Returns a caller without an address and a trace.
+    pub(crate) fn from_access(access: Access) -> Self {
+        Self {
+            principal: access.principal,
+            access,
+            address: None,
+            trace: None,
+        }
+    }
+
     /// Returns what the caller may do according to the tables that a call reads.
     ///
     /// # Errors
@@ -307,12 +317,7 @@ pub(crate) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Resul
 
 fn internal_caller(shared: &Shared) -> Result<Caller, Reject> {
     let access = cluster_key_access(&shared.replica.shared_view())?;
-    Ok(Caller {
-        principal: access.principal,
-        access,
-        address: None,
-        trace: None,
-    })
+    Ok(Caller::from_access(access))
 }
 
 /// Returns the rights of those who have the newest cluster key.

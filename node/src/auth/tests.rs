@@ -149,12 +149,7 @@ fn reads_are_authorized_against_current_tables_after_revocation() {
         };
         let token = state.create_token(rights, None);
         let access = identify_token_holder(&state.tables, &token).unwrap().access;
-        let caller = Caller {
-            principal: access.principal,
-            access,
-            address: None,
-            trace: None,
-        };
+        let caller = Caller::from_access(access);
         for call in Call::ALL {
             let expected = caller.access.check_call(*call, None).is_ok();
             assert_eq!(

@@ -348,9 +348,7 @@ impl Planner {
             calendars: CalendarCache::default(),
         }
     }
-}
 
-impl Planner {
     fn plan(&mut self, view: &impl View, heads: HeadsByPriority, now: Timestamp, held: bool) -> Result<Round, Fault> {
         let meta = state::meta(view)?;
         if meta.zone_data != self.zone_data {

@@ -1,7 +1,7 @@
 //! Rules of namespaces.
 
 use crate::api::ApiContext;
-use crate::api::changes::propose_change;
+use crate::api::changes::propose;
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::read_barrier;
 use crate::auth::Caller;
@@ -31,7 +31,7 @@ pub(super) async fn set(
         rules: Box::new(rules),
         generation: call.generation,
     };
-    propose_change(api, &asked, Command::Access(Box::new(set))).await?;
+    propose(api, &asked, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key, Kind::Namespace).or_stop();
     // It may have been deleted meanwhile.
@@ -47,7 +47,7 @@ pub(super) async fn delete(
 ) -> Result<DeleteNamespaceReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let delete = AccessChange::DeleteNamespace { namespace: call.name };
-    propose_change(api, &asked, Command::Access(Box::new(delete))).await?;
+    propose(api, &asked, Command::Access(Box::new(delete))).await?;
     Ok(DeleteNamespaceReply {})
 }
 

@@ -1,7 +1,7 @@
 //! Secrets. Their values are encrypted before they are proposed, and no call returns them.
 
 use crate::api::ApiContext;
-use crate::api::changes::{propose, propose_change, remembered};
+use crate::api::changes::{propose, remembered};
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::read_barrier;
 use crate::auth::Caller;
@@ -16,7 +16,7 @@ use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
-use sched_core::tables::{Key, Table, View, decode_record, decode_secret, read_record};
+use sched_core::tables::{Key, View, decode_secret, read_record};
 use sched_core::{Fault, Reject, hash, validate};
 use sched_proto::convert::access::{allow_list_from_wire, secret_to_wire};
 use sched_proto::v1::{
@@ -28,8 +28,6 @@ use sched_trust::ClusterKey;
 
 /// Attempts to set a secret while others change it.
 const CONFLICTS_MAX: usize = 5;
-/// Secrets read at once. Each has up to 32 KiB.
-const SECRETS_PER_PAGE: usize = 100;
 /// Bytes that encryption adds to a value.
 const TAG_BYTES: usize = 16;
 
@@ -140,7 +138,7 @@ pub(super) async fn delete(
         namespace: namespace_or_default(call.namespace),
         name: call.name,
     };
-    propose_change(api, &asked, Command::Access(Box::new(delete))).await?;
+    propose(api, &asked, Command::Access(Box::new(delete))).await?;
     Ok(DeleteSecretReply {})
 }
 
@@ -174,22 +172,16 @@ fn list_visible_secrets(
     namespace: Option<&str>,
     is_locked: impl Fn(&Secret) -> bool,
 ) -> Result<Vec<SecretInfo>, Fault> {
-    let (mut from, to) = namespace.map_or_else(Key::all_secrets_range, Key::secrets_range);
+    let range = namespace.map_or_else(Key::all_secrets_range, Key::secrets_range);
     let mut secrets = Vec::new();
-    loop {
-        let page = view.scan(Table::Access, &from, &to, SECRETS_PER_PAGE)?;
-        for (key, value) in &page {
-            let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
-            let (namespace, name) = decode_secret(key).ok_or_else(|| Fault::Inconsistent("key of a secret".into()))?;
-            if access.can_access_namespace(namespace) {
-                secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
-            }
+    state::for_each_secret(view, range, |key, secret| {
+        let (namespace, name) = decode_secret(key).ok_or_else(|| Fault::Inconsistent("key of a secret".into()))?;
+        if access.can_access_namespace(namespace) {
+            secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
         }
-        match page.last() {
-            Some((last, _)) if page.len() == SECRETS_PER_PAGE => from = [last.as_slice(), &[0]].concat(),
-            _ => return Ok(secrets),
-        }
-    }
+        Ok(())
+    })?;
+    Ok(secrets)
 }
 
 #[cfg(test)]

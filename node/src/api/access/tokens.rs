@@ -1,7 +1,7 @@
 //! Access tokens. The caller makes the secret of a token and sends only its hash.
 
 use crate::api::ApiContext;
-use crate::api::changes::{key_reused_error, propose_change};
+use crate::api::changes::{key_reused_error, propose};
 use crate::api::idempotency::RequestContext;
 use crate::api::lists::page_size;
 use crate::api::reads::read_barrier;
@@ -23,7 +23,7 @@ use sched_proto::v1::{
 
 /// Proposes a change and returns the id of the token that it created.
 async fn propose_new_token(api: &ApiContext, asked: &RequestContext, access: AccessChange) -> Result<u64, ApiError> {
-    match propose_change(api, asked, Command::Access(Box::new(access))).await? {
+    match propose(api, asked, Command::Access(Box::new(access))).await? {
         Reply::AccessToken { id } => Ok(id),
         _ => Err(key_reused_error()),
     }
@@ -47,7 +47,7 @@ pub(super) async fn revoke(
 ) -> Result<RevokeTokenReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let revoke = AccessChange::RevokeToken { id: call.id };
-    propose_change(api, &asked, Command::Access(Box::new(revoke))).await?;
+    propose(api, &asked, Command::Access(Box::new(revoke))).await?;
     Ok(RevokeTokenReply {})
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn logout(
         ))?);
     };
     let revoke = AccessChange::RevokeToken { id };
-    propose_change(api, &asked, Command::Access(Box::new(revoke))).await?;
+    propose(api, &asked, Command::Access(Box::new(revoke))).await?;
     Ok(LogoutReply {})
 }
 

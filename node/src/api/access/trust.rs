@@ -11,7 +11,7 @@
 //! invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the leader.
 
 use crate::api::ApiContext;
-use crate::api::changes::{propose_change, remembered};
+use crate::api::changes::{propose, remembered};
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::read_barrier;
 use crate::auth::Caller;
@@ -19,12 +19,11 @@ use crate::leader::reencrypt_secrets;
 use crate::shared::{OrStop, offload};
 use crate::status::ApiError;
 use crate::{state, status};
-use sched_core::access::{ClusterKeyRecord, Secret};
+use sched_core::access::ClusterKeyRecord;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
 use sched_core::limits::CLUSTER_KEYS_MAX;
-use sched_core::tables::{Key, Table, View, decode_record};
+use sched_core::tables::{Key, View};
 use sched_core::{Fault, NodeId, Reject};
 use sched_proto::v1::{ClusterKeyInfo, GetTrustRequest, RotateKeyRequest, TrustReply};
 use sched_trust::{ClusterKey, Fingerprint};
@@ -36,8 +35,6 @@ use tokio::time::{Instant, sleep};
 const KEY_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between looks at who has stored it.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Secrets read at once. Each has up to 32 KiB.
-const SECRETS_PER_PAGE: usize = 100;
 
 pub(super) async fn get(api: &ApiContext, caller: &Caller, _: GetTrustRequest) -> Result<TrustReply, ApiError> {
     read_barrier(api).await?;
@@ -67,19 +64,12 @@ fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply,
 
 /// Counts the secrets that are not encrypted with the key of this epoch.
 fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, Fault> {
-    let (mut from, to) = Key::all_secrets_range();
     let mut left = 0;
-    loop {
-        let page = view.scan(Table::Access, &from, &to, SECRETS_PER_PAGE)?;
-        for (key, value) in &page {
-            let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
-            left += u64::from(secret.value.epoch != epoch);
-        }
-        match page.last() {
-            Some((last, _)) if page.len() == SECRETS_PER_PAGE => from = [last.as_slice(), &[0]].concat(),
-            _ => return Ok(left),
-        }
-    }
+    state::for_each_secret(view, Key::all_secrets_range(), |_, secret| {
+        left += u64::from(secret.value.epoch != epoch);
+        Ok(())
+    })?;
+    Ok(left)
 }
 
 pub(super) async fn rotate(
@@ -117,9 +107,8 @@ async fn propose_add_key(
         fingerprint: fingerprint.0,
         alone,
     };
-    propose_change(api, asked, Command::Access(Box::new(add)))
-        .await
-        .map(|_| ())
+    propose(api, asked, Command::Access(Box::new(add))).await?;
+    Ok(())
 }
 
 /// Returns the fingerprint of a key that the leader has stored, and could not record yet.
