@@ -58,6 +58,8 @@ mod shared;
 mod state;
 pub mod stateful_set;
 mod status;
+#[cfg(test)]
+mod testing;
 mod voters;
 mod watchers;
 pub mod zones;

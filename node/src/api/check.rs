@@ -587,8 +587,9 @@ fn check_invariants(view: &impl View, meta: &Meta, findings: &mut Findings) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::submit_command;
     use sched_core::access::Principal;
-    use sched_core::command::{Command, Item};
+    use sched_core::command::Item;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
@@ -606,13 +607,7 @@ mod tests {
             searched_until: Timestamp::EPOCH,
         };
         let firsts = [NextRun::At(Timestamp::from_millis(1000)), gave_up, NextRun::Never];
-        let submit = |first: &NextRun| {
-            Item::internal(Command::Submit {
-                spec: Box::new(spec.clone()),
-                policy: Default::default(),
-                first: *first,
-            })
-        };
+        let submit = |first: &NextRun| Item::internal(submit_command(spec.clone(), Default::default(), *first));
         let items = firsts.iter().map(submit).collect();
         tables.apply(1, Timestamp::EPOCH, items).unwrap();
         let mut findings = Findings::default();

@@ -464,6 +464,7 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::testing::session_open_command;
     use sched_core::access::{AllowList, Principal, Rights, Role};
     use sched_core::command::{AssignItem, Command};
     use sched_core::ids::TaskRef;
@@ -537,17 +538,7 @@ pub(super) mod tests {
         let session = SessionId(token(2));
         let commands = [
             submit(spec),
-            Command::SessionOpen {
-                worker: "w".into(),
-                journal: 7,
-                node: None,
-                slots: 4,
-                labels: Default::default(),
-                held: Vec::new(),
-                queues: Default::default(),
-                position: None,
-                openings: Vec::new(),
-            },
+            session_open_command(),
             Command::Assign {
                 items: vec![AssignItem::new(run, session)],
             },
@@ -594,14 +585,8 @@ pub(super) mod tests {
             let page = list_all_runs(&*tables, &state_filter(states), below, 1, show_unredacted).unwrap();
             tasks.extend(page.runs.iter().map(|run| run.id.unwrap().task));
             if let (Some(task), 1) = (cancel, tasks.len()) {
-                apply(
-                    tables,
-                    60,
-                    60,
-                    Command::Cancel {
-                        run: first_run_id(task),
-                    },
-                );
+                let run = first_run_id(task);
+                apply(tables, 60, 60, Command::Cancel { run });
             }
             if page.cursor.is_empty() {
                 return tasks;

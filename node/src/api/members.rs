@@ -228,6 +228,10 @@ mod tests {
         Some(nodes.iter().copied().map(NodeId).collect())
     }
 
+    fn refusal_message(members: &[Member], change: Change) -> String {
+        plan_change(members, NodeId(1), change).unwrap_err().to_string()
+    }
+
     #[test]
     fn changes_take_as_few_steps_as_possible() {
         let replace = |old, new| Change::Replace(ReplaceMember { old, new });
@@ -277,7 +281,7 @@ mod tests {
     #[test]
     fn a_transfer_of_leadership_names_the_leader() {
         let unnamed = Change::HandOver(HandOver { from: 0 });
-        let error = plan_change(&members(), NodeId(1), unnamed).unwrap_err().to_string();
+        let error = refusal_message(&members(), unnamed);
         assert!(error.starts_with("from: is missing"), "{error}");
     }
 
@@ -295,25 +299,19 @@ mod tests {
             (replace(2, 2), "name two nodes"),
         ];
         for (change, why) in table {
-            let error = plan_change(&members(), NodeId(1), change).unwrap_err().to_string();
+            let error = refusal_message(&members(), change);
             assert!(error.contains(why), "{change:?}: {error}");
         }
         let alone = &members()[..1];
-        let error = plan_change(alone, NodeId(1), Change::Remove(1))
-            .unwrap_err()
-            .to_string();
+        let error = refusal_message(alone, Change::Remove(1));
         assert!(error.contains("no voter would be left"), "{error}");
         let mut new = members();
         new[3].lag_entries = None;
-        let error = plan_change(&new, NodeId(1), Change::Promote(4))
-            .unwrap_err()
-            .to_string();
+        let error = refusal_message(&new, Change::Promote(4));
         assert!(error.contains("without data"), "{error}");
         let mut down = members();
         down[3].reachable = Some(false);
-        let error = plan_change(&down, NodeId(1), Change::Promote(4))
-            .unwrap_err()
-            .to_string();
+        let error = refusal_message(&down, Change::Promote(4));
         assert!(error.contains("not reachable"), "{error}");
     }
 }

@@ -40,6 +40,13 @@ mod tests {
     };
     use sched_proto::redact::HIDDEN;
 
+    fn task_with_spec(spec: v1::TaskSpec) -> v1::Task {
+        v1::Task {
+            spec: Some(spec),
+            ..v1::Task::default()
+        }
+    }
+
     #[test]
     fn secret_values_are_redacted_for_viewers() {
         let canary = || "canary".to_owned();
@@ -86,13 +93,7 @@ mod tests {
                     }),
                     ..v1::TaskSpec::default()
                 };
-                let shown = redact_task(
-                    &access,
-                    v1::Task {
-                        spec: Some(spec),
-                        ..v1::Task::default()
-                    },
-                );
+                let shown = redact_task(&access, task_with_spec(spec));
                 let text = format!("{shown:?}");
                 assert_eq!(text.contains("canary"), role == Role::Submitter, "{text}");
                 assert_eq!(text.contains(HIDDEN), role == Role::Viewer, "{text}");
@@ -106,13 +107,7 @@ mod tests {
                 policy: policy.map(|(name, text)| v1::Param::new(name, text)).into(),
                 ..v1::TaskSpec::default()
             };
-            let shown = redact_task(
-                &access,
-                v1::Task {
-                    spec: Some(spec),
-                    ..v1::Task::default()
-                },
-            );
+            let shown = redact_task(&access, task_with_spec(spec));
             let shown = shown.spec.unwrap().policy;
             assert_eq!(
                 format!("{shown:?}").contains("canary"),

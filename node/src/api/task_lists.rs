@@ -568,6 +568,7 @@ fn missed_in_pause(
 mod tests {
     use super::*;
     use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
+    use crate::testing::fire_command;
     use sched_core::access::AllowList;
     use sched_core::command::{Command, FireItem};
     use sched_core::ids::TaskRef;
@@ -575,21 +576,17 @@ mod tests {
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 
+    fn list_page(seen: (&MemTables, &Access), wanted: &TaskQuery, position: Position, limit: usize) -> ListTasksReply {
+        let (zones, search) = (SystemZones::open(), expired_search_limit());
+        read_page(seen, &zones, wanted, position, limit, &search).unwrap()
+    }
+
     /// Returns the ids on all pages of a list.
     fn list_all_pages(tables: &MemTables, access: &Access, wanted: &TaskQuery, limit: usize) -> Vec<u64> {
-        let zones = SystemZones::open();
         let (mut ids, mut cursor) = (Vec::new(), String::new());
         loop {
             let position = decode_cursor(&cursor).unwrap();
-            let page = read_page(
-                (tables, access),
-                &zones,
-                wanted,
-                position,
-                limit,
-                &expired_search_limit(),
-            )
-            .unwrap();
+            let page = list_page((tables, access), wanted, position, limit);
             ids.extend(page.tasks.iter().map(|task| task.id));
             if page.cursor.is_empty() {
                 return ids;
@@ -638,10 +635,7 @@ mod tests {
         };
         let task = |id| TaskRef::Id(TaskId(id));
         for (index, command) in (10..).zip([
-            Command::Fire {
-                leader_since: Timestamp::EPOCH,
-                items: vec![fire],
-            },
+            fire_command(vec![fire]),
             Command::Dequeue {
                 task: task(3),
                 kill: false,
@@ -731,17 +725,9 @@ mod tests {
             };
             apply(&mut tables, id, 1, submit(spec));
         }
-        let (zones, everywhere) = (SystemZones::open(), access(AllowList::ANY));
+        let everywhere = access(AllowList::ANY);
         let first_page = |wanted: &TaskQuery| {
-            let page = read_page(
-                (&tables, &everywhere),
-                &zones,
-                wanted,
-                (0, Vec::new()),
-                10,
-                &expired_search_limit(),
-            )
-            .unwrap();
+            let page = list_page((&tables, &everywhere), wanted, (0, Vec::new()), 10);
             let ids: Vec<_> = page.tasks.iter().map(|task| task.id).collect();
             (ids, page.cursor.is_empty())
         };
@@ -765,17 +751,8 @@ mod tests {
         }
         // One that no list has given leads to the end.
         let far = (99, Vec::new());
-        let zones = SystemZones::open();
         let wanted = task_query(TaskOrder::Due, &[], "");
-        let page = read_page(
-            (&tables(), &access(AllowList::ANY)),
-            &zones,
-            &wanted,
-            far,
-            10,
-            &expired_search_limit(),
-        )
-        .unwrap();
+        let page = list_page((&tables(), &access(AllowList::ANY)), &wanted, far, 10);
         assert!(page.tasks.is_empty() && page.cursor.is_empty());
     }
 }

@@ -338,6 +338,7 @@ fn search_occurrences(
 mod tests {
     use super::*;
     use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
+    use crate::testing::fire_command;
     use sched_core::access::AllowList;
     use sched_core::command::{Command, FireItem};
     use sched_core::schedule::Schedule;
@@ -347,6 +348,18 @@ mod tests {
 
     fn at_second(second: i64) -> Timestamp {
         Timestamp::from_millis(second * 1000)
+    }
+
+    /// Returns a page as a viewer of all namespaces sees it.
+    fn build_page(
+        tables: &MemTables,
+        past: TimelineRows,
+        filter: &Filter,
+        range: (Timestamp, Timestamp),
+        limit: usize,
+    ) -> TimelineReply {
+        let (zones, access, search) = (SystemZones::open(), access(AllowList::ANY), expired_search_limit());
+        build_reply(tables, &zones, past, (&access, filter), range, limit, &search).unwrap()
     }
 
     #[test]
@@ -381,30 +394,15 @@ mod tests {
             closed: None,
             calendars: 0,
         };
-        let fire = Command::Fire {
-            leader_since: Timestamp::EPOCH,
-            items: vec![fire],
-        };
-        apply(&mut tables, 4, 100, fire);
+        apply(&mut tables, 4, 100, fire_command(vec![fire]));
         let cancel = Command::Cancel {
             run: RunId::new(TaskId(1), 1),
         };
         apply(&mut tables, 5, 101, cancel);
-        let zones = SystemZones::open();
         let read = |range, limit| {
             let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
             let past = past.with_due_tasks(&tables, range.1, &[]).unwrap();
-            let (access, filter) = (access(AllowList::ANY), Filter::default());
-            build_reply(
-                &tables,
-                &zones,
-                past,
-                (&access, &filter),
-                range,
-                limit,
-                &expired_search_limit(),
-            )
-            .unwrap()
+            build_page(&tables, past, &Filter::default(), range, limit)
         };
         let all = read((at_second(50), at_second(401)), 10);
         let names: Vec<_> = all.tasks.iter().map(|task| task.name.clone().unwrap()).collect();
@@ -430,17 +428,7 @@ mod tests {
             let past = TimelineRows::default()
                 .with_due_tasks(&tables, range.1, &after)
                 .unwrap();
-            let (access, filter) = (access(AllowList::ANY), Filter::default());
-            let page = build_reply(
-                &tables,
-                &zones,
-                past,
-                (&access, &filter),
-                range,
-                1,
-                &expired_search_limit(),
-            )
-            .unwrap();
+            let page = build_page(&tables, past, &Filter::default(), range, 1);
             found.extend(page.tasks.iter().map(|task| task.id));
             if page.cursor.is_empty() {
                 break;
@@ -464,25 +452,12 @@ mod tests {
             };
             apply(&mut tables, id, 5, submit(spec));
         }
-        let (zones, access, range) = (
-            SystemZones::open(),
-            access(AllowList::ANY),
-            (at_second(50), at_second(1000)),
-        );
+        let (access, range) = (access(AllowList::ANY), (at_second(50), at_second(1000)));
         let filter = Filter::new(None, BTreeMap::new(), "report").unwrap();
         let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
         let past = past.with_due_tasks(&tables, range.1, &[]).unwrap();
         let past = past.with_tasks_first(&find_by_name_prefix(&tables, &access, &filter, "report", 10).unwrap());
-        let found = build_reply(
-            &tables,
-            &zones,
-            past,
-            (&access, &filter),
-            range,
-            10,
-            &expired_search_limit(),
-        )
-        .unwrap();
+        let found = build_page(&tables, past, &filter, range, 10);
         let ids: Vec<_> = found.tasks.iter().map(|task| task.id).collect();
         assert_eq!(
             (ids, found.more),

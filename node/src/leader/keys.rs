@@ -170,49 +170,22 @@ fn reencrypt_page(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::Timestamp;
-    use sched_core::access::{AllowList, ClusterKeyRecord};
-    use sched_core::codec::encode;
-    use sched_core::tables::{Change, MemTables};
+    use crate::testing::{sealed_value, tables_with_secrets};
+    use sched_core::access::ClusterKeyRecord;
     use std::collections::BTreeMap;
 
     #[test]
     fn only_secrets_of_older_keys_are_encrypted_again() {
-        let put = |key: Key<'_>, value| Change::Put {
-            table: key.table(),
-            key: key.encode(),
-            value,
-        };
         let trust = ClusterKeyRecord {
             keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
             ..ClusterKeyRecord::default()
         };
-        let sealed = |epoch| SealedValue {
-            epoch,
-            salt: [0; 16],
-            ciphertext: Vec::new(),
-        };
         let count = SECRETS_PER_ROUND + 10;
-        let mut changes = vec![put(Key::Trust, encode(Kind::Trust, &trust))];
-        for n in 0..count {
-            let secret = Secret {
-                version: 3,
-                value: sealed(u32::from(n % 2 == 0)),
-                hosts: AllowList::ANY,
-                changed_at: Timestamp::EPOCH,
-                by: String::new(),
-            };
-            changes.push(put(
-                Key::Secret("shop", &format!("{n:03}")),
-                encode(Kind::Secret, &secret),
-            ));
-        }
-        let mut tables = MemTables::new();
-        tables.write(changes);
+        let tables = tables_with_secrets(&trust, (0..count).map(|n| u32::from(n % 2 == 0)));
         let (mut from, _) = Key::all_secrets_range();
         let mut names = Vec::new();
         loop {
-            let (items, next) = reencrypt_page(&tables, &from, |_, _| Some(sealed(1))).unwrap();
+            let (items, next) = reencrypt_page(&tables, &from, |_, _| Some(sealed_value(1))).unwrap();
             names.extend(items.into_iter().map(|item| match item.command {
                 Command::Access(change) => match *change {
                     AccessChange::SealAgain { name, version: 3, .. } => name,

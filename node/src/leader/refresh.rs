@@ -221,6 +221,7 @@ fn recompute_page(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::submit_command;
     use sched_core::command::Item;
     use sched_core::schedule::DstPolicy;
     use sched_core::tables::MemTables;
@@ -244,11 +245,8 @@ mod tests {
             ("UTC", at("2026-12-25T09:00:00Z")),
         ];
         let submit = |(zone, first): &(&str, NextRun)| {
-            Item::internal(Command::Submit {
-                spec: Box::new(TaskSpec::new(daily(zone), EncodedAction::default())),
-                policy: Default::default(),
-                first: *first,
-            })
+            let spec = TaskSpec::new(daily(zone), EncodedAction::default());
+            Item::internal(submit_command(spec, Default::default(), *first))
         };
         let mut tables = MemTables::new();
         let now = "2026-12-24T20:00:00Z".parse().unwrap();

@@ -145,6 +145,7 @@ fn span_attributes(run: RunId, task: &Task) -> Vec<KeyValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::submit_command;
     use sched_core::Timestamp;
     use sched_core::command::{Command, Item};
     use sched_core::ids::{TaskId, TaskRef};
@@ -161,11 +162,7 @@ mod tests {
         let mut tables = MemTables::new();
         let run = RunId::new(TaskId(1), 1);
         let spec = TaskSpec::new(schedule.clone(), EncodedAction::default());
-        let submit = Command::Submit {
-            spec: Box::new(spec),
-            policy: Box::new(Policy::default()),
-            first: NextRun::Never,
-        };
+        let submit = submit_command(spec, Policy::default(), NextRun::Never);
         let trigger = Command::Trigger {
             task: TaskRef::Id(run.task),
             params: Vec::new(),

@@ -85,8 +85,9 @@ fn last_success(view: &impl View, id: TaskId) -> Result<Option<(Labels, i64)>, F
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::submit_command;
     use sched_core::Timestamp;
-    use sched_core::command::{Command, Item};
+    use sched_core::command::Item;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, TaskSpec};
@@ -108,11 +109,7 @@ mod tests {
                 labels: [(label.to_owned(), value.to_owned())].into(),
                 ..TaskSpec::new(Schedule::Manual, EncodedAction::default())
             };
-            let submit = Command::Submit {
-                spec: Box::new(spec),
-                policy: Box::new(Policy::default()),
-                first: NextRun::Never,
-            };
+            let submit = submit_command(spec, Policy::default(), NextRun::Never);
             let outcome = tables.apply(index, Timestamp::from_millis(5000), vec![Item::internal(submit)]);
             assert!(outcome.as_ref().unwrap()[0].reply.is_ok(), "{outcome:?}");
         }

@@ -1,5 +1,6 @@
 use super::*;
 use crate::backup::encode_preamble;
+use crate::testing::session_open_command;
 use sched_core::check::check;
 use sched_core::command::AssignItem;
 use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
@@ -58,17 +59,7 @@ fn make_backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
         },
     };
     let tasks = ["at-most-once", "at-least-once"].map(|delivery| submit(&mut tables, delivery));
-    let opened = tables.apply(Command::SessionOpen {
-        worker: "w".into(),
-        journal: 7,
-        node: None,
-        slots: 4,
-        labels: Default::default(),
-        held: Vec::new(),
-        queues: Default::default(),
-        position: None,
-        openings: Vec::new(),
-    });
+    let opened = tables.apply(session_open_command());
     let Reply::Session { id: session, .. } = opened.unwrap() else {
         panic!("no session");
     };

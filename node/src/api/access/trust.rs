@@ -194,42 +194,17 @@ async fn wait_for_majority_to_store_key(api: &ApiContext) -> Result<(), ApiError
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::Timestamp;
-    use sched_core::access::{AllowList, SealedValue};
-    use sched_core::codec::encode;
-    use sched_core::tables::{Change, MemTables};
+    use crate::testing::tables_with_secrets;
     use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
     fn trust_reply_lists_members_and_secrets_pending_rotation() {
-        let put = |key: Key<'_>, value| Change::Put {
-            table: key.table(),
-            key: key.encode(),
-            value,
-        };
         let trust = ClusterKeyRecord {
             keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
             stored_by: BTreeSet::from([NodeId(7)]),
             ..ClusterKeyRecord::default()
         };
-        let mut changes = vec![put(Key::Trust, encode(Kind::Trust, &trust))];
-        for epoch in 0..=1 {
-            let secret = Secret {
-                version: 1,
-                value: SealedValue {
-                    epoch,
-                    salt: [0; 16],
-                    ciphertext: Vec::new(),
-                },
-                hosts: AllowList::ANY,
-                changed_at: Timestamp::EPOCH,
-                by: String::new(),
-            };
-            let name = epoch.to_string();
-            changes.push(put(Key::Secret("shop", &name), encode(Kind::Secret, &secret)));
-        }
-        let mut tables = MemTables::new();
-        tables.write(changes);
+        let tables = tables_with_secrets(&trust, 0..=1);
         let reply = build_trust_reply(&tables, &[NodeId(7), NodeId(8)]).unwrap();
         assert_eq!(reply.keys.iter().map(|key| key.epoch).collect::<Vec<_>>(), [0, 1]);
         assert_eq!((reply.waiting_for, reply.secrets_left), (vec![8], 1));

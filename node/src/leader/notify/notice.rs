@@ -163,6 +163,7 @@ fn task_display_name(name: Option<&str>, id: TaskId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{fire_command, session_open_command};
     use sched_core::Item;
     use sched_core::command::{AssignItem, Command, FireItem, MissedRange, Reply, Resolution};
     use sched_core::config::{ALARMS, Config};
@@ -171,6 +172,11 @@ mod tests {
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
     use std::collections::BTreeSet;
+
+    fn notice_numbers(tables: &MemTables, first: u64) -> Vec<u64> {
+        let page = read_notice_page(tables, first).unwrap();
+        page.into_iter().map(|(number, _)| number).collect()
+    }
 
     #[derive(Default)]
     struct Log {
@@ -186,11 +192,7 @@ mod tests {
             let items = vec![Item::internal(command)];
             let outcomes = self.tables.apply(self.index, Timestamp::from_millis(5000), items);
             let outcome = outcomes.unwrap().remove(0);
-            let numbers: Vec<u64> = read_notice_page(&self.tables, self.told)
-                .unwrap()
-                .into_iter()
-                .map(|(number, _)| number)
-                .collect();
+            let numbers: Vec<u64> = notice_numbers(&self.tables, self.told);
             self.told += numbers.len() as u64;
             let shown = |number: u64| {
                 let notice = read_notice(&self.tables, number).unwrap().unwrap();
@@ -215,20 +217,6 @@ mod tests {
                 (Reply::Task { id, .. }, _) => id,
                 other => panic!("{other:?}"),
             }
-        }
-    }
-
-    fn session_open_command() -> Command {
-        Command::SessionOpen {
-            worker: "w".into(),
-            journal: 7,
-            node: None,
-            slots: 4,
-            labels: Default::default(),
-            held: Vec::new(),
-            queues: Default::default(),
-            position: None,
-            openings: Vec::new(),
         }
     }
 
@@ -280,20 +268,11 @@ mod tests {
             closed: None,
             calendars: 0,
         };
-        let fire = Command::Fire {
-            leader_since: Timestamp::EPOCH,
-            items: vec![item],
-        };
-        assert_eq!(log.apply(fire).1, ["miss "]);
+        assert_eq!(log.apply(fire_command(vec![item])).1, ["miss "]);
         // What was sent is deleted, and the rest stays.
         let (reply, _) = log.apply(Command::NoticesDone { numbers: vec![0, 1, 1] });
         assert_eq!(reply, Reply::Count { count: 2, more: false });
-        let left: Vec<u64> = read_notice_page(&log.tables, 0)
-            .unwrap()
-            .into_iter()
-            .map(|(number, _)| number)
-            .collect();
-        assert_eq!(left, [2, 3]);
+        assert_eq!(notice_numbers(&log.tables, 0), [2, 3]);
         assert_eq!(state::meta(&log.tables).unwrap().notice_head, 2);
     }
 

@@ -1,4 +1,5 @@
 use super::*;
+use crate::testing::{fire_command, submit_command};
 use futures::FutureExt;
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{Bounds, DstPolicy, Interval, Schedule};
@@ -7,19 +8,13 @@ use sched_core::task::{EncodedAction, MissedRunPolicy, Policy, TaskSpec};
 use std::sync::atomic::AtomicI64;
 
 /// Tables that change by applying commands.
+#[derive(Default)]
 struct Cluster {
     tables: MemTables,
     index: u64,
 }
 
 impl Cluster {
-    fn new() -> Self {
-        Self {
-            tables: MemTables::new(),
-            index: 0,
-        }
-    }
-
     fn apply(&mut self, now: i64, command: Command) -> Reply {
         self.index += 1;
         let outcomes = self.tables.apply(self.index, at(now), vec![Item::internal(command)]);
@@ -35,14 +30,7 @@ impl Cluster {
             bounds,
             ..TaskSpec::new(schedule, EncodedAction::default())
         };
-        match self.apply(
-            now,
-            Command::Submit {
-                spec: Box::new(spec),
-                policy: Box::new(policy),
-                first: NextRun::At(at(first)),
-            },
-        ) {
+        match self.apply(now, submit_command(spec, policy, NextRun::At(at(first)))) {
             Reply::Task { id, .. } => id,
             other => panic!("{other:?}"),
         }
@@ -60,8 +48,7 @@ impl Cluster {
             closed: None,
             calendars: 0,
         };
-        let (leader_since, items) = (at(0), vec![fire]);
-        self.apply(1000, Command::Fire { leader_since, items });
+        self.apply(1000, fire_command(vec![fire]));
     }
 
     fn plan(&self, planner: &mut Planner, head: i64, now: i64) -> Round {
@@ -81,6 +68,13 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_millis(ms)
 }
 
+fn missed_policy(missed: MissedRunPolicy) -> Policy {
+    Policy {
+        missed,
+        ..Policy::default()
+    }
+}
+
 fn planner() -> Planner {
     Planner::new(Arc::new(SystemZones::open()))
 }
@@ -95,12 +89,9 @@ fn every(ms: u64) -> Schedule {
 /// Fires four rounds of hourly tasks that are due at once, at these times, and returns how many are missed. Each round has a new leader.
 fn missed_in_burst(rounds: [i64; 4]) -> u64 {
     const HOUR_MS: i64 = 3_600_000;
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     for _ in 0..4 * ROUND_ITEMS_MAX {
-        let policy = Policy {
-            missed: MissedRunPolicy::Skip,
-            ..Policy::default()
-        };
+        let policy = missed_policy(MissedRunPolicy::Skip);
         cluster.submit_with(0, every(HOUR_MS.unsigned_abs()), HOUR_MS, policy, Bounds::default());
     }
     for now in rounds.map(|seconds| HOUR_MS + 1000 * seconds) {
@@ -133,11 +124,8 @@ fn occurrences_are_missed_after_an_outage_but_not_within_a_burst() {
 
 /// Fires a task that is due every 10 s, after it has waited in a burst until `now`. Returns how many occurrences are missed.
 fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
-    let mut cluster = Cluster::new();
-    let mut policy = Policy {
-        missed: MissedRunPolicy::Skip,
-        ..Policy::default()
-    };
+    let mut cluster = Cluster::default();
+    let mut policy = missed_policy(MissedRunPolicy::Skip);
     policy.run.finish_within_ms = finish_within_ms;
     cluster.submit_with(0, every(10_000), 10_000, policy, Bounds::default());
     for time in (10_000..=now).step_by(10_000) {
@@ -149,8 +137,7 @@ fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
             assert!(round.fires.is_empty(), "the burst has ended too early");
             return state::meta(&cluster.tables).unwrap().missed;
         };
-        let (leader_since, items) = (at(0), round.fires);
-        cluster.apply(now, Command::Fire { leader_since, items });
+        cluster.apply(now, fire_command(round.fires));
         cluster.apply(now, burst);
     }
 }
@@ -168,7 +155,7 @@ fn a_frequent_task_catches_up_after_a_burst_within_limits() {
 
 #[test]
 fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     let once = cluster.submit(0, Schedule::At(at(1000)), 1000);
     let often = cluster.submit(0, every(1000), 1000);
     cluster.submit(0, Schedule::At(at(5000)), 5000);
@@ -181,13 +168,7 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
     assert_eq!(tasks, [once, often]);
     assert_eq!(round.first_runs.len(), 2, "both can be assigned in the same log entry");
     assert_eq!(round.next_due(), Some(at(5000)));
-    let fired = cluster.apply(
-        1000,
-        Command::Fire {
-            leader_since: at(0),
-            items: round.fires,
-        },
-    );
+    let fired = cluster.apply(1000, fire_command(round.fires));
     assert_eq!(
         fired,
         Reply::Fired {
@@ -213,7 +194,7 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
 
 #[test]
 fn a_round_is_bounded_and_the_next_one_continues() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     for n in 0..ROUND_ITEMS_MAX as i64 + 10 {
         cluster.submit(0, Schedule::At(at(n)), n);
     }
@@ -221,20 +202,14 @@ fn a_round_is_bounded_and_the_next_one_continues() {
     let round = cluster.plan(&mut planner, 0, 10_000);
     assert!(round.full && round.len() == ROUND_ITEMS_MAX);
     let last = round.next_due().unwrap();
-    cluster.apply(
-        10_000,
-        Command::Fire {
-            leader_since: at(0),
-            items: round.fires,
-        },
-    );
+    cluster.apply(10_000, fire_command(round.fires));
     let round = cluster.plan(&mut planner, last.as_millis(), 10_000);
     assert!(!round.full && round.len() == 10);
 }
 
 #[test]
 fn a_pause_ends_at_its_time() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     let id = cluster.submit(0, every(1000), 1000);
     let pause = Command::Pause {
         task: TaskRef::Id(id),
@@ -256,7 +231,7 @@ fn a_pause_ends_at_its_time() {
 
 #[test]
 fn a_search_that_gave_up_continues_later() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     let id = cluster.submit(0, every(1000), 1000);
     let next = NextRun::GaveUp {
         retry_at: at(7000),
@@ -273,7 +248,7 @@ fn a_search_that_gave_up_continues_later() {
 
 #[test]
 fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     cluster.submit(0, Schedule::At(at(1)), 1);
     let mut planner = planner();
     let held = planner
@@ -287,13 +262,8 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
 
 #[test]
 fn a_missing_time_zone_delays_the_search_but_not_the_run() {
-    let mut cluster = Cluster::new();
-    let cron = Schedule::Cron {
-        expr: "0 9 * * *".into(),
-        zone: "Mars/Olympus".into(),
-        dst: DstPolicy::Shift,
-    };
-    let id = cluster.submit(0, cron, 1000);
+    let mut cluster = Cluster::default();
+    let id = submit_with_missing_zone(&mut cluster, Policy::default());
     let round = cluster.plan(&mut planner(), 0, 1500);
     assert_eq!(round.fires[0].task, id);
     assert_eq!(round.fires[0].runs, [at(1000)]);
@@ -302,7 +272,7 @@ fn a_missing_time_zone_delays_the_search_but_not_the_run() {
 
 #[test]
 fn a_higher_priority_overtakes_a_burst() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     let mut submit = |priority, due| {
         let mut policy = Policy::default();
         policy.run.priority = priority;
@@ -370,12 +340,8 @@ fn missed_policy_applies_when_the_schedule_does_not_compile() {
         (MissedRunPolicy::Skip, 20_000, false),
         (MissedRunPolicy::Latest, 4_000_000, false),
     ] {
-        let mut cluster = Cluster::new();
-        let policy = Policy {
-            missed,
-            ..Policy::default()
-        };
-        let id = submit_with_missing_zone(&mut cluster, policy);
+        let mut cluster = Cluster::default();
+        let id = submit_with_missing_zone(&mut cluster, missed_policy(missed));
         let round = cluster.plan(&mut planner(), 0, 1000 + late_ms);
         let item = &round.fires[0];
         assert_eq!(
@@ -390,23 +356,15 @@ fn missed_policy_applies_when_the_schedule_does_not_compile() {
 
 #[test]
 fn refused_occurrences_are_not_counted() {
-    let mut cluster = Cluster::new();
-    let policy = Policy {
-        missed: MissedRunPolicy::Skip,
-        ..Policy::default()
-    };
+    let mut cluster = Cluster::default();
+    let policy = missed_policy(MissedRunPolicy::Skip);
     cluster.submit_with(0, every(10_000), 10_000, policy, Bounds::default());
     let items = cluster.plan(&mut planner(), 0, 100_000).fires;
     let missed = items[0].missed.as_ref().unwrap().count;
     let counters = Counters::default();
     // The plan is proposed again, as after a lost answer.
     for refused in [0, 1] {
-        let leader_since = at(0);
-        let fire = Command::Fire {
-            leader_since,
-            items: items.clone(),
-        };
-        let reply = cluster.apply(100_000, fire);
+        let reply = cluster.apply(100_000, fire_command(items.clone()));
         assert_eq!(record_fire_result(&counters, 1, items.len(), Some(Ok(reply))), refused);
         assert_eq!(counters.missed.get(), missed);
     }
@@ -414,7 +372,7 @@ fn refused_occurrences_are_not_counted() {
 
 #[test]
 fn a_search_is_repeated_even_after_a_shutdown() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     let id = cluster.submit(0, every(1000), 1000);
     let next = NextRun::GaveUp {
         retry_at: at(7000),
@@ -439,7 +397,7 @@ fn a_search_is_repeated_even_after_a_shutdown() {
 
 #[test]
 fn a_changed_calendar_applies_to_run_times_computed_earlier() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::default();
     let set = |from: i64, to: i64| Command::SetCalendar {
         namespace: "default".into(),
         name: "holidays".into(),
@@ -465,11 +423,7 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
     assert_eq!(open.fires[0].runs, [at(1000)]);
     // The calendar changes between the plan and its log entry: the plan is rejected and computed again.
     cluster.apply(1000, set(1000, 3000));
-    let fire = |items| Command::Fire {
-        leader_since: at(0),
-        items,
-    };
-    let refused = cluster.apply(1000, fire(open.fires));
+    let refused = cluster.apply(1000, fire_command(open.fires));
     assert_eq!(
         refused,
         Reply::Fired {
@@ -481,7 +435,7 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
     );
     let closed = cluster.plan(&mut planner, 0, 2500);
     assert!(closed.first_runs.is_empty() && closed.fires[0].runs.is_empty());
-    let recorded = cluster.apply(2500, fire(closed.fires));
+    let recorded = cluster.apply(2500, fire_command(closed.fires));
     assert!(matches!(recorded, Reply::Fired { closed: 2, .. }), "{recorded:?}");
     // The calendar reopens early: the next occurrence runs.
     cluster.apply(2600, set(1000, 2900));

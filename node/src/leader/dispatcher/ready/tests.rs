@@ -1,6 +1,7 @@
 use super::*;
 use crate::leader::link::Link;
 use crate::leader::registry::{Registry, SessionParams};
+use crate::testing::submit_command;
 use sched_core::Effect;
 use sched_core::access::AllowList;
 use sched_core::command::{Command, Item};
@@ -79,12 +80,8 @@ impl Leader {
             queue: Some(queue.to_owned()),
             ..EncodedAction::default()
         };
-        let submit = Command::Submit {
-            spec: Box::new(TaskSpec::new(Schedule::Now, action)),
-            policy: Box::new(policy),
-            first: NextRun::At(now),
-        };
-        self.apply(submit);
+        let spec = TaskSpec::new(Schedule::Now, action);
+        self.apply(submit_command(spec, policy, NextRun::At(now)));
     }
 
     fn apply(&mut self, command: Command) {
