@@ -7,9 +7,9 @@ use crate::command::{Effect, Reply, SpoolAction};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::run::RunOrigin;
-use crate::schedule::{RequiredOutcome, Schedule};
+use crate::schedule::Schedule;
 use crate::tables::{Key, View};
-use crate::task::{NextRun, Policy, RecentActivity, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::task::{NextRun, Policy, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;
@@ -49,7 +49,7 @@ pub(super) fn submit<V: View>(
     for (label, value) in &spec.labels {
         ctx.put_key(&Key::Label(&spec.namespace, label, value, id));
     }
-    let mut status = new_status(spec, policy, first);
+    let mut status = TaskStatus::new(spec, policy, first);
     ctx.require_calendars(&spec.namespace, &spec.bounds)?;
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
         ctx.find_parents(&mut status, parents, *on)?;
@@ -62,41 +62,6 @@ pub(super) fn submit<V: View>(
         ctx.set_status(id, None, Some(&status))?;
     }
     Ok(task_reply(id, spec.name.clone(), &status))
-}
-
-fn new_status(spec: &TaskSpec, policy: &Policy, next: NextRun) -> TaskStatus {
-    TaskStatus {
-        state: TaskState::Spooled,
-        generation: 1,
-        kind: ScheduleKind::from_schedule(&spec.schedule),
-        policy: policy.clone(),
-        bounds: spec.bounds.clone(),
-        namespace: spec.namespace.clone(),
-        occurrences: 0,
-        waits_for: Vec::new(),
-        waits_on: RequiredOutcome::default(),
-        fail_reason: None,
-        to_follow: 0,
-        dependents: 0,
-        next,
-        pause: None,
-        last_scheduled: None,
-        runs_created: 0,
-        live: Vec::new(),
-        deferred: Vec::new(),
-        lost: Vec::new(),
-        finished: 0,
-        failed: 0,
-        recent: RecentActivity::default(),
-        finished_kept: 0,
-        failed_kept: 0,
-        oldest: [None; 2],
-        ledger_lines: 0,
-        ended_at: None,
-        turn: None,
-        caught_up_at: None,
-        queue: spec.action.queue.clone(),
-    }
 }
 
 /// Moves a task into the waiting queue, or creates its run if it is due now. The caller writes `status`.

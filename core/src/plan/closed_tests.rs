@@ -1,9 +1,10 @@
 //! Plans with calendars, and the search limit of a plan.
 
-use super::tests::{NoZones, every, seconds, status, t};
+use super::tests::{NoZones, compile, every, missed_policy, missed_seconds, seconds, status, t};
 use super::*;
 use crate::calendar::CalendarSpec;
 use crate::schedule::{ClosedTimes, DstPolicy};
+use crate::task::MissedRunPolicy::{All, Latest, Skip};
 use std::sync::Arc;
 
 /// Builds one calendar per list of `from..to`, in seconds.
@@ -16,35 +17,20 @@ fn calendars(lists: &[(&str, &[(i64, i64)])]) -> Calendars {
         let spec = CalendarSpec::new(String::new(), "UTC".into(), Vec::new(), intervals.collect());
         Arc::new(ClosedTimes::compile(&spec, &NoZones).expect("compiles"))
     };
-    Calendars::new(
-        lists
-            .iter()
-            .map(|(name, list)| ((*name).to_owned(), closed(list)))
-            .collect(),
-        7,
-    )
+    let named = lists.iter().map(|(name, list)| ((*name).to_owned(), closed(list)));
+    Calendars::new(named.collect(), 7)
 }
 
 /// Formats the decisions: `run 100`, `missed 100..120/3`, `closed a 100..110/2`.
 fn format_decisions(item: &FireItem) -> Vec<String> {
     let s = |at: Timestamp| at.as_millis() / 1000;
     let mut lines = Vec::new();
-    if let Some(missed) = &item.missed {
-        lines.push(format!(
-            "missed {}..{}/{}",
-            s(missed.first),
-            s(missed.last),
-            missed.count
-        ));
+    if let Some((first, last, count)) = missed_seconds(item) {
+        lines.push(format!("missed {first}..{last}/{count}"));
     }
     if let Some(closed) = &item.closed {
-        lines.push(format!(
-            "closed {} {}..{}/{}",
-            closed.calendar,
-            s(closed.first),
-            s(closed.last),
-            closed.count
-        ));
+        let (first, last) = (s(closed.first), s(closed.last));
+        lines.push(format!("closed {} {first}..{last}/{}", closed.calendar, closed.count));
     }
     lines.extend(seconds(&item.runs).iter().map(|at| format!("run {at}")));
     lines
@@ -83,44 +69,32 @@ fn closed_occurrences_are_listed_apart_from_missed_ones() {
         Option<u64>,
         &'static [&'static str],
     );
-    let three = MissedRunPolicy::All { max: 3 };
+    let three = All { max: 3 };
     let rows: Vec<Row> = vec![
-        (&[], 100, MissedRunPolicy::Latest, None, &["run 100"]),
-        (
-            &[(100, 101)],
-            100,
-            MissedRunPolicy::Latest,
-            None,
-            &["closed a 100..100/1"],
-        ),
+        (&[], 100, Latest, None, &["run 100"]),
+        (&[(100, 101)], 100, Latest, None, &["closed a 100..100/1"]),
         // The end is exclusive.
-        (&[(90, 100)], 100, MissedRunPolicy::Latest, None, &["run 100"]),
-        (
-            &[(95, 115)],
-            112,
-            MissedRunPolicy::Latest,
-            None,
-            &["closed a 100..110/2"],
-        ),
+        (&[(90, 100)], 100, Latest, None, &["run 100"]),
+        (&[(95, 115)], 112, Latest, None, &["closed a 100..110/2"]),
         // After an outage, the latest open occurrence runs unless a later open one came due.
         (
             &[(150, 300)],
             200,
-            MissedRunPolicy::Latest,
+            Latest,
             None,
             &["missed 100..130/4", "run 140", "closed a 150..200/6"],
         ),
         (
             &[(150, 190)],
             200,
-            MissedRunPolicy::Latest,
+            Latest,
             None,
             &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"],
         ),
         (
             &[(150, 190)],
             200,
-            MissedRunPolicy::Skip,
+            Skip,
             None,
             &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"],
         ),
@@ -162,17 +136,13 @@ fn closed_occurrences_are_listed_apart_from_missed_ones() {
         (
             &[(110, 115)],
             500,
-            MissedRunPolicy::Latest,
+            Latest,
             Some(3),
             &["missed 100..100/1", "closed a 110..110/1", "run 120"],
         ),
     ];
     for (closed, now, missed, count, expected) in rows {
-        let policy = Policy {
-            missed,
-            ..Policy::default()
-        };
-        let mut status = status(ScheduleKind::Periodic, t(100), policy);
+        let mut status = status(ScheduleKind::Periodic, t(100), missed_policy(missed));
         status.bounds.count = count;
         let calendars = calendars(&[("a", closed)]);
         let (found, next) = plan_all_due(status, &every(10).1, &calendars, now);
@@ -223,7 +193,7 @@ fn outdated_calendars_are_reported() {
 fn one_shot_in_closed_time_is_refused_or_missed() {
     let calendars = calendars(&[("a", &[(50, 60)])]);
     let schedule = Schedule::At(t(50));
-    let recurrence = Recurrence::compile(&schedule, "t", &NoZones).expect("compiles");
+    let recurrence = compile(&schedule);
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let first = |now, late_ok| first_run(&schedule, &occurrences, &Policy::default(), late_ok, t(now));
     let refused = first(10, false).expect_err("closed").to_string();
@@ -262,14 +232,14 @@ fn plan_at_search_limit_decides_one_occurrence() {
         zone: "UTC".into(),
         dst: DstPolicy::Shift,
     };
-    let recurrence = Recurrence::compile(&schedule, "t", &NoZones).expect("compiles");
+    let recurrence = compile(&schedule);
     let none = Calendars::default();
     let now = t(3_000_000_000);
     for (missed, grace_ms, runs) in [
-        (MissedRunPolicy::Latest, 1, 0),
-        (MissedRunPolicy::Latest, u64::MAX, 1),
-        (MissedRunPolicy::Skip, u64::MAX, 0),
-        (MissedRunPolicy::All { max: 1000 }, u64::MAX, 1),
+        (Latest, 1, 0),
+        (Latest, u64::MAX, 1),
+        (Skip, u64::MAX, 0),
+        (All { max: 1000 }, u64::MAX, 1),
     ] {
         let policy = Policy {
             missed,
@@ -279,11 +249,8 @@ fn plan_at_search_limit_decides_one_occurrence() {
         let status = status(ScheduleKind::Periodic, t(1), policy);
         let mut due = Occurrences::new(&recurrence, &none);
         let item = plan_fire(TaskId(1), &status, &mut due, now).expect("due");
-        assert!(
-            due.steps_taken() <= crate::schedule::DECISION_STEPS_MAX,
-            "{}",
-            due.steps_taken()
-        );
+        let steps = due.steps_taken();
+        assert!(steps <= crate::schedule::DECISION_STEPS_MAX, "{steps}");
         if due.hit_step_limit() {
             assert_eq!(
                 (item.runs.len(), item.missed.is_none()),

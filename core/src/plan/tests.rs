@@ -1,6 +1,7 @@
 use super::*;
-use crate::schedule::{Bounds, Jitter, RequiredOutcome, Zones};
-use crate::task::{Policy, RecentActivity, ScheduleKind, TaskState};
+use crate::schedule::{Bounds, Jitter, Zones};
+use crate::task::MissedRunPolicy::{All, Latest, Skip};
+use crate::task::{EncodedAction, Policy, ScheduleKind, TaskSpec, TaskState};
 
 pub(super) struct NoZones;
 impl Zones for NoZones {
@@ -11,12 +12,8 @@ impl Zones for NoZones {
 
 /// Plans without calendars.
 fn plan_fire(id: TaskId, status: &TaskStatus, recurrence: &Recurrence, now: Timestamp) -> Option<FireItem> {
-    super::plan_fire(
-        id,
-        status,
-        &mut Occurrences::new(recurrence, &Calendars::default()),
-        now,
-    )
+    let none = Calendars::default();
+    super::plan_fire(id, status, &mut Occurrences::new(recurrence, &none), now)
 }
 
 pub(super) fn t(s: i64) -> Timestamp {
@@ -24,38 +21,34 @@ pub(super) fn t(s: i64) -> Timestamp {
 }
 
 pub(super) fn status(kind: ScheduleKind, cursor: Timestamp, policy: Policy) -> TaskStatus {
+    let spec = TaskSpec::new(Schedule::Manual, EncodedAction::default());
     TaskStatus {
         state: TaskState::Queued,
         generation: 4,
         kind,
-        policy,
-        bounds: Bounds::default(),
-        namespace: "default".into(),
-        occurrences: 0,
-        waits_for: vec![],
-        waits_on: RequiredOutcome::default(),
-        fail_reason: None,
-        to_follow: 0,
-        dependents: 0,
-        next: NextRun::At(cursor),
-        pause: None,
-        last_scheduled: None,
-        runs_created: 0,
-        live: vec![],
-        deferred: vec![],
-        lost: vec![],
-        finished: 0,
-        failed: 0,
-        recent: RecentActivity::default(),
-        finished_kept: 0,
-        failed_kept: 0,
-        oldest: [None; 2],
-        ledger_lines: 0,
-        ended_at: None,
-        turn: None,
-        caught_up_at: None,
-        queue: None,
+        ..TaskStatus::new(&spec, &policy, NextRun::At(cursor))
     }
+}
+
+pub(super) fn missed_policy(missed: MissedRunPolicy) -> Policy {
+    Policy {
+        missed,
+        ..Policy::default()
+    }
+}
+
+/// Returns the first and last missed occurrence in seconds, and their number.
+pub(super) fn missed_seconds(item: &FireItem) -> Option<(i64, i64, u64)> {
+    let missed = item.missed.as_ref()?;
+    Some((
+        missed.first.as_millis() / 1000,
+        missed.last.as_millis() / 1000,
+        missed.count,
+    ))
+}
+
+pub(super) fn compile(schedule: &Schedule) -> Recurrence {
+    Recurrence::compile(schedule, "t", &NoZones).expect("compiles")
 }
 
 pub(super) fn every(s: u64) -> (Schedule, Recurrence) {
@@ -63,7 +56,7 @@ pub(super) fn every(s: u64) -> (Schedule, Recurrence) {
         every_ms: s * 1000,
         anchor: Timestamp::EPOCH,
     };
-    let recurrence = Recurrence::compile(&schedule, "t", &NoZones).expect("compiles");
+    let recurrence = compile(&schedule);
     (schedule, recurrence)
 }
 
@@ -76,41 +69,17 @@ pub(super) fn seconds(times: &[Timestamp]) -> Vec<i64> {
 fn periodic_tasks_follow_missed_run_policy_after_outage() {
     type Row = (i64, i64, MissedRunPolicy, u64, Vec<i64>, Option<(i64, i64, u64)>, i64);
     let rows: Vec<Row> = vec![
-        (100, 100, MissedRunPolicy::Latest, 3600, vec![100], None, 110),
+        (100, 100, Latest, 3600, vec![100], None, 110),
         // Less than fifteen seconds late: all run.
-        (100, 114, MissedRunPolicy::Skip, 3600, vec![100, 110], None, 120),
-        (
-            100,
-            115,
-            MissedRunPolicy::Skip,
-            3600,
-            vec![110],
-            Some((100, 100, 1)),
-            120,
-        ),
+        (100, 114, Skip, 3600, vec![100, 110], None, 120),
+        (100, 115, Skip, 3600, vec![110], Some((100, 100, 1)), 120),
         // The policy applies to older occurrences; recent ones run.
+        (100, 200, Skip, 3600, vec![190, 200], Some((100, 180, 9)), 210),
+        (100, 200, Latest, 3600, vec![190, 200], Some((100, 180, 9)), 210),
         (
             100,
             200,
-            MissedRunPolicy::Skip,
-            3600,
-            vec![190, 200],
-            Some((100, 180, 9)),
-            210,
-        ),
-        (
-            100,
-            200,
-            MissedRunPolicy::Latest,
-            3600,
-            vec![190, 200],
-            Some((100, 180, 9)),
-            210,
-        ),
-        (
-            100,
-            200,
-            MissedRunPolicy::All { max: 3 },
+            All { max: 3 },
             3600,
             vec![160, 170, 180, 190, 200],
             Some((100, 150, 6)),
@@ -119,7 +88,7 @@ fn periodic_tasks_follow_missed_run_policy_after_outage() {
         (
             100,
             200,
-            MissedRunPolicy::All { max: 30 },
+            All { max: 30 },
             3600,
             (100..=200).step_by(10).collect(),
             None,
@@ -129,7 +98,7 @@ fn periodic_tasks_follow_missed_run_policy_after_outage() {
         (
             100,
             200,
-            MissedRunPolicy::All { max: 30 },
+            All { max: 30 },
             50,
             vec![150, 160, 170, 180, 190, 200],
             Some((100, 140, 5)),
@@ -147,10 +116,7 @@ fn periodic_tasks_follow_missed_run_policy_after_outage() {
         let item = plan_fire(TaskId(1), &status, &recurrence, t(now)).expect("due");
         let what = format!("cursor {cursor}, now {now}, {missed:?}, grace {grace}");
         assert_eq!(seconds(&item.runs), runs, "{what}");
-        let actual = item
-            .missed
-            .map(|m| (m.first.as_millis() / 1000, m.last.as_millis() / 1000, m.count));
-        assert_eq!(actual, range, "{what}");
+        assert_eq!(missed_seconds(&item), range, "{what}");
         assert_eq!(item.next, NextRun::At(t(next)), "{what}");
         assert_eq!((item.generation, item.cursor), (4, t(cursor)), "{what}");
     }
@@ -159,10 +125,7 @@ fn periodic_tasks_follow_missed_run_policy_after_outage() {
 #[test]
 fn policy_latest_runs_newest_missed_occurrence_if_none_is_on_time() {
     let (_, recurrence) = every(100);
-    let policy = Policy {
-        missed: MissedRunPolicy::Latest,
-        ..Policy::default()
-    };
+    let policy = missed_policy(Latest);
     let status = status(ScheduleKind::Periodic, t(100), policy);
     let item = plan_fire(TaskId(1), &status, &recurrence, t(480)).expect("due");
     assert_eq!(seconds(&item.runs), [400]);
@@ -174,10 +137,7 @@ fn policy_latest_runs_newest_missed_occurrence_if_none_is_on_time() {
 #[test]
 fn many_due_occurrences_need_several_plans() {
     let (_, recurrence) = every(1);
-    let policy = Policy {
-        missed: MissedRunPolicy::All { max: 200 },
-        ..Policy::default()
-    };
+    let policy = missed_policy(All { max: 200 });
     let mut status = status(ScheduleKind::Periodic, t(1000), policy);
     let mut all = Vec::new();
     let mut rounds = 0;
@@ -195,57 +155,30 @@ fn many_due_occurrences_need_several_plans() {
 fn overdue_one_shot_runs_or_is_missed_by_policy_and_grace() {
     let (_, recurrence) = every(1);
     for (late_s, missed, runs) in [
-        (0, MissedRunPolicy::Skip, true),
-        (14, MissedRunPolicy::Skip, true),
-        (15, MissedRunPolicy::Skip, false),
-        (15, MissedRunPolicy::Latest, true),
-    ]
-    .into_iter()
-    .chain([
-        (3600, MissedRunPolicy::Latest, true),
-        (3601, MissedRunPolicy::Latest, false),
-    ]) {
-        let policy = Policy {
-            missed,
-            ..Policy::default()
-        };
-        let item = plan_fire(
-            TaskId(1),
-            &status(ScheduleKind::OneShot, t(50), policy),
-            &recurrence,
-            t(50 + late_s),
-        )
-        .expect("due");
+        (0, Skip, true),
+        (14, Skip, true),
+        (15, Skip, false),
+        (15, Latest, true),
+        (3600, Latest, true),
+        (3601, Latest, false),
+    ] {
+        let status = status(ScheduleKind::OneShot, t(50), missed_policy(missed));
+        let item = plan_fire(TaskId(1), &status, &recurrence, t(50 + late_s)).expect("due");
         assert_eq!(!item.runs.is_empty(), runs, "{late_s} s late, {missed:?}");
         assert_eq!(item.missed.is_none(), runs);
         assert_eq!(item.next, NextRun::Never);
     }
-    assert!(
-        plan_fire(
-            TaskId(1),
-            &status(ScheduleKind::OneShot, t(50), Policy::default()),
-            &recurrence,
-            t(49)
-        )
-        .is_none()
-    );
+    let status = status(ScheduleKind::OneShot, t(50), Policy::default());
+    assert!(plan_fire(TaskId(1), &status, &recurrence, t(49)).is_none());
 }
 
 #[test]
 fn first_run_in_the_past_requires_grace_period_or_late_ok() {
-    let at = |s| {
-        let schedule = Schedule::At(t(s));
-        let recurrence = Recurrence::compile(&schedule, "t", &NoZones).expect("compiles");
-        (schedule, recurrence)
-    };
+    let at = |s| (Schedule::At(t(s)), compile(&Schedule::At(t(s))));
+    let none = Calendars::default();
     let first = |(schedule, recurrence): (Schedule, Recurrence), policy: Policy, late_ok| {
-        first_run(
-            &schedule,
-            &Occurrences::new(&recurrence, &Calendars::default()),
-            &policy,
-            late_ok,
-            t(10_000),
-        )
+        let occurrences = Occurrences::new(&recurrence, &none);
+        first_run(&schedule, &occurrences, &policy, late_ok, t(10_000))
     };
     assert_eq!(first(at(10_001), Policy::default(), false), Ok(NextRun::At(t(10_001))));
     // Late, but within the grace period of an hour.
@@ -296,16 +229,12 @@ fn count_includes_occurrences_that_do_not_run() {
         status.bounds.count = Some(count);
         status.occurrences = decided;
         let item = plan_fire(TaskId(1), &status, &recurrence, t(now)).expect("due");
-        let range = item
-            .missed
-            .as_ref()
-            .map(|m| (m.first.as_millis() / 1000, m.last.as_millis() / 1000, m.count));
         let shown = match item.next {
             NextRun::At(at) => Some(at.as_millis() / 1000),
             _ => None,
         };
         assert_eq!(
-            (seconds(&item.runs), range, shown),
+            (seconds(&item.runs), missed_seconds(&item), shown),
             (runs, missed, next),
             "count {count}, {decided} before, {now}"
         );

@@ -1,7 +1,8 @@
-//! Queries on a task's status about its runs.
+//! A task's status: its initial value, and queries about its runs.
 
-use super::{ExecutionSite, NextRun, Overlap, ScheduleKind, TaskState, TaskStatus};
+use super::{ExecutionSite, NextRun, Overlap, Policy, RecentActivity, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::lease;
+use crate::schedule::RequiredOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +39,42 @@ impl RetentionCursor {
 }
 
 impl TaskStatus {
+    /// Returns the status of a task that was just accepted.
+    pub(crate) fn new(spec: &TaskSpec, policy: &Policy, next: NextRun) -> Self {
+        Self {
+            state: TaskState::Spooled,
+            generation: 1,
+            kind: ScheduleKind::from_schedule(&spec.schedule),
+            policy: policy.clone(),
+            bounds: spec.bounds.clone(),
+            namespace: spec.namespace.clone(),
+            occurrences: 0,
+            waits_for: Vec::new(),
+            waits_on: RequiredOutcome::default(),
+            fail_reason: None,
+            to_follow: 0,
+            dependents: 0,
+            next,
+            pause: None,
+            last_scheduled: None,
+            runs_created: 0,
+            live: Vec::new(),
+            deferred: Vec::new(),
+            lost: Vec::new(),
+            finished: 0,
+            failed: 0,
+            recent: RecentActivity::default(),
+            finished_kept: 0,
+            failed_kept: 0,
+            oldest: [None; 2],
+            ledger_lines: 0,
+            ended_at: None,
+            turn: None,
+            caught_up_at: None,
+            queue: spec.action.queue.clone(),
+        }
+    }
+
     /// Returns the bounds of the kept runs with an outcome. They exist at least while such runs do.
     pub fn retention_cursor_mut(&mut self, outcome: RunOutcome) -> &mut Option<RetentionCursor> {
         &mut self.oldest[usize::from(outcome == RunOutcome::Failed)]
