@@ -140,16 +140,17 @@ impl State {
         task
     }
 
+    /// Adds a task that follows any outcome of `parent`: once, or after each of its runs.
+    fn add_dependent(&mut self, parent: TaskId, each: bool) {
+        let (parents, on) = (vec![TaskRef::Id(parent)], RequiredOutcome::Any);
+        self.submit(Schedule::After { parents, on, each }, Policy::default(), NextRun::Never);
+    }
+
     /// Adds a task with 320 runs that are ready, and tasks that follow each of them.
     fn add_task_with_dependents(&mut self, finish_within_ms: Option<u64>, followers: usize) -> Vec<RunId> {
         let task = self.add_recurring_task(finish_within_ms);
         for _ in 0..followers {
-            let schedule = Schedule::After {
-                parents: vec![TaskRef::Id(task)],
-                on: RequiredOutcome::Any,
-                each: true,
-            };
-            self.submit(schedule, Policy::default(), NextRun::Never);
+            self.add_dependent(task, true);
         }
         let mut runs = Vec::new();
         for _ in 0..5 {
@@ -204,6 +205,14 @@ impl State {
         attempts
     }
 
+    /// Returns the command that releases the oldest operations of the spool.
+    fn drain_command(&self, items_max: usize, generation: u64) -> Command {
+        let (meta, next) = (self.meta(), NextRun::Never);
+        let oldest = (meta.spool_head..meta.spool_tail).take(items_max);
+        let items = oldest.map(|seq| DrainItem { seq, generation, next }).collect();
+        Command::Drain { items }
+    }
+
     fn check(&self) {
         assert_eq!(check(&self.tables).unwrap(), Vec::<String>::new());
     }
@@ -230,6 +239,30 @@ fn fire(items: Vec<FireItem>) -> Command {
     }
 }
 
+fn expire(session: SessionId, bound: AttemptToken, silent_ms: u64) -> Command {
+    Command::SessionExpire {
+        session,
+        bound,
+        silent_ms,
+    }
+}
+
+/// The report of an attempt that started and succeeded at `at`.
+fn report_success(run: RunId, token: AttemptToken, session: SessionId, at: Timestamp) -> Item {
+    Item::internal(Command::Complete {
+        run,
+        token,
+        session,
+        position: None,
+        result: Box::new(RunResult::new(Verdict::Success, at, at)),
+    })
+}
+
+#[track_caller]
+fn assert_changes_at_most(changes: usize, changes_max: usize) {
+    assert!(changes <= changes_max, "{changes} changes in one entry");
+}
+
 fn dequeue(task: TaskId) -> Command {
     Command::Dequeue {
         task: TaskRef::Id(task),
@@ -242,7 +275,7 @@ fn repeat_until_done(state: &mut State, command: &Command, changes_max: usize) -
     let (mut done, mut entries) = (0, 0);
     loop {
         let (reply, changes) = state.apply_one(command.clone());
-        assert!(changes <= changes_max, "{changes} changes in one entry");
+        assert_changes_at_most(changes, changes_max);
         let Reply::Count { count, more } = reply else {
             panic!("{reply:?}");
         };
@@ -287,10 +320,7 @@ fn tasks_that_are_due_with_many_runs_are_fired_in_several_entries() {
     let mut created = 0;
     for is_first in [true, false] {
         let (reply, changes) = state.apply_one(fire(items.clone()));
-        assert!(
-            changes <= ROUND_CHANGES_MAX + ITEM_CHANGES_MAX,
-            "{changes} changes in one entry"
-        );
+        assert_changes_at_most(changes, ROUND_CHANGES_MAX + ITEM_CHANGES_MAX);
         let Reply::Fired { runs, refused, .. } = reply else {
             panic!("{reply:?}");
         };
@@ -310,13 +340,7 @@ fn a_spool_with_large_operations_is_released_in_several_entries() {
         state.apply_one(dequeue(task));
     }
     state.apply_one(Command::Start);
-    let meta = state.meta();
-    let items = (meta.spool_head..meta.spool_tail).map(|seq| DrainItem {
-        seq,
-        generation: 0,
-        next: NextRun::Never,
-    });
-    let drain = Command::Drain { items: items.collect() };
+    let drain = state.drain_command(usize::MAX, 0);
     let (done, entries) = repeat_until_done(&mut state, &drain, ROUND_CHANGES_MAX + TASK_CHANGES_MAX);
     assert!(done == 8 && entries > 1, "{done} in {entries}");
     state.check();
@@ -328,28 +352,11 @@ fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
     let parent = state.submit(Schedule::Now, Policy::default(), NextRun::At(at_ms(1000)));
     state.apply_one(Command::Shutdown { message: String::new() });
     for _ in 0..=DEPENDENTS_MAX {
-        let (parents, on) = (vec![TaskRef::Id(parent)], RequiredOutcome::Any);
-        state.submit(
-            Schedule::After {
-                parents,
-                on,
-                each: false,
-            },
-            Policy::default(),
-            NextRun::Never,
-        );
+        state.add_dependent(parent, false);
     }
     state.apply_one(Command::Start);
     for _ in 0..DEPENDENTS_MAX.div_ceil(ROUND_ITEMS_MAX as u32) {
-        let meta = state.meta();
-        let items = (meta.spool_head..meta.spool_tail)
-            .take(ROUND_ITEMS_MAX)
-            .map(|seq| DrainItem {
-                seq,
-                generation: 1,
-                next: NextRun::Never,
-            });
-        state.apply_one(Command::Drain { items: items.collect() });
+        state.apply_one(state.drain_command(ROUND_ITEMS_MAX, 1));
     }
     assert_eq!(state.meta().waiting, 1, "the last one is due, in order to fail");
     state.apply_one(dequeue(parent));
@@ -364,10 +371,7 @@ fn overdue_runs_with_many_dependents_are_stopped_in_several_entries() {
     state.now += 10_000;
     let due = Command::Due { runs: runs.clone() };
     let (reply, changes) = state.apply_one(due.clone());
-    assert!(
-        changes <= ROUND_CHANGES_MAX + ITEM_CHANGES_MAX,
-        "{changes} changes in one entry"
-    );
+    assert_changes_at_most(changes, ROUND_CHANGES_MAX + ITEM_CHANGES_MAX);
     let Reply::Count {
         count: first,
         more: true,
@@ -391,11 +395,7 @@ fn session_expiry_with_many_dependents_spans_several_entries() {
     state.assign(&runs, session);
     let cancel = runs.iter().map(|run| Item::internal(Command::Cancel { run: *run }));
     state.apply(cancel.collect());
-    let expire = Command::SessionExpire {
-        session,
-        bound,
-        silent_ms: u64::MAX,
-    };
+    let expire = expire(session, bound, u64::MAX);
     let (done, entries) = repeat_until_done(&mut state, &expire, ROUND_CHANGES_MAX + ITEM_CHANGES_MAX);
     assert!(done == runs.len() as u64 && entries > 1, "{done} in {entries}");
     state.check();
@@ -406,7 +406,7 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let mut state = State::new();
     let policy = Policy {
         lease_ms: Some(60_000),
-        overlap: crate::task::Overlap::Allow,
+        overlap: Overlap::Allow,
         ..Policy::default()
     };
     let task = state.submit(Schedule::Manual, policy, NextRun::Never);
@@ -431,11 +431,6 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
         })
     };
     state.apply(held[..granted].iter().map(grant).collect());
-    let expire = |silent_ms| Command::SessionExpire {
-        session,
-        bound,
-        silent_ms,
-    };
     let (first, rest) = (EXPIRE_RUNS_MAX as u64, (runs.len() - granted) as u64);
     // The leases end between the two parts of the second pass, so a third one follows.
     for (silent_ms, count, more) in [
@@ -445,7 +440,8 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
         (62_000, 10, true),
         (62_000, first, false),
     ] {
-        assert_eq!(state.apply_one(expire(silent_ms)).0, Reply::Count { count, more });
+        let (reply, _) = state.apply_one(expire(session, bound, silent_ms));
+        assert_eq!(reply, Reply::Count { count, more });
     }
     state.check();
 }
@@ -457,11 +453,7 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
     let (session, bound, _) = state.open_session(&[]);
     let held = state.assign(&runs, session);
-    let expire = Command::SessionExpire {
-        session,
-        bound,
-        silent_ms: u64::MAX,
-    };
+    let expire = expire(session, bound, u64::MAX);
     let (Reply::Count { more: true, .. }, _) = state.apply_one(expire.clone()) else {
         panic!("expired in one entry");
     };
@@ -483,40 +475,18 @@ fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
     let mut state = State::new();
     let runs = state.add_task_with_dependents(None, 400);
     let (session, ..) = state.open_session(&[]);
-    let report = |(run, token)| {
-        Item::internal(Command::Complete {
-            run,
-            token,
-            session,
-            position: None,
-            result: Box::new(RunResult {
-                verdict: Verdict::Success,
-                exit_code: None,
-                started_at: at_ms(1000),
-                ended_at: at_ms(1000),
-                output_tail: Vec::new(),
-                result: Vec::new(),
-            }),
-        })
-    };
+    let report = |(run, token)| report_success(run, token, session, at_ms(1000));
     let mut reports: Vec<Item> = state.assign(&runs, session).into_iter().map(report).collect();
     let (replies, _) = state.apply(reports.clone());
     let recorded = replies.iter().take_while(|reply| reply.is_ok()).count();
     assert!(recorded > 0 && recorded < runs.len(), "{recorded} in one entry");
-    let refused = &replies[recorded..];
-    assert!(
-        refused
-            .iter()
-            .all(|reply| matches!(reply, Err(Reject::Overloaded { .. }))),
-        "{refused:?}"
-    );
+    for reply in &replies[recorded..] {
+        assert!(matches!(reply, Err(Reject::Overloaded { .. })), "{reply:?}");
+    }
     let (replies, _) = state.apply(reports.split_off(recorded));
-    assert!(
-        replies
-            .iter()
-            .all(|reply| *reply == Ok(Reply::Completed { current: true })),
-        "{replies:?}"
-    );
+    for reply in replies {
+        assert_eq!(reply, Ok(Reply::Completed { current: true }));
+    }
     assert_eq!(state.meta().running, 0);
     state.check();
 }
@@ -536,10 +506,7 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
         })
         .collect();
     let (replies, changes) = state.apply(requests.clone());
-    assert!(
-        changes <= ENTRY_CHANGES_MAX + TASK_CHANGES_MAX,
-        "{changes} changes in one entry"
-    );
+    assert_changes_at_most(changes, ENTRY_CHANGES_MAX + TASK_CHANGES_MAX);
     let refused: Vec<&Reject> = replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
     assert!(!refused.is_empty() && refused.len() < tasks.len());
     assert!(
@@ -575,15 +542,8 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
         let Some(Ok(Reply::Assigned(tokens))) = replies.pop() else {
             panic!("not assigned");
         };
-        let complete = |(run, token): (RunId, Option<AttemptToken>)| {
-            Item::internal(Command::Complete {
-                run,
-                token: token.unwrap(),
-                session,
-                position: None,
-                result: Box::new(RunResult::new(Verdict::Success, at_ms(now), at_ms(now))),
-            })
-        };
+        let complete =
+            |(run, token): (RunId, Option<AttemptToken>)| report_success(run, token.unwrap(), session, at_ms(now));
         let (_, ended) = state.apply(runs.into_iter().zip(tokens).map(complete).collect());
         let (gets, scans) = state.reads.get();
         cost = ((gets / TASKS, scans), (started + ended) / TASKS);
