@@ -202,6 +202,11 @@ mod tests {
         }
     }
 
+    fn compile_days(zone: &str, days: Vec<i32>) -> Option<ClosedTimes> {
+        let spec = CalendarSpec::new(String::new(), zone.into(), days, Vec::new());
+        ClosedTimes::compile(&spec, &BundledZones).ok()
+    }
+
     #[test]
     fn touching_intervals_are_joined() {
         let parts = vec![
@@ -303,8 +308,7 @@ mod tests {
             let date: jiff::civil::Date = day.parse().expect("a date");
             let epoch = jiff::civil::date(1970, 1, 1);
             let days = date.since((jiff::Unit::Day, epoch)).expect("days").get_days();
-            let spec = CalendarSpec::new(String::new(), zone.into(), vec![days], Vec::new());
-            let closed = ClosedTimes::compile(&spec, &BundledZones).expect("compiles");
+            let closed = compile_days(zone, vec![days]).expect("compiles");
             let expected = Interval {
                 from: from.parse().expect("an instant"),
                 to: to.parse().expect("an instant"),
@@ -312,20 +316,12 @@ mod tests {
             assert_eq!(closed.0, [expected], "{zone} {day}");
         }
         // Apia skipped 30 December 2011. Consecutive days are one interval. The first and the last supported day compile like any other.
-        let apia = |days| CalendarSpec::new(String::new(), "Pacific/Apia".into(), days, Vec::new());
-        assert_eq!(
-            ClosedTimes::compile(&apia(vec![15_338]), &BundledZones),
-            Ok(ClosedTimes(Vec::new()))
-        );
-        let row = ClosedTimes::compile(&apia((15_330..15_345).collect()), &BundledZones).expect("compiles");
+        let apia = |days| compile_days("Pacific/Apia", days);
+        assert_eq!(apia(vec![15_338]), Some(ClosedTimes(Vec::new())));
+        let row = apia((15_330..15_345).collect()).expect("compiles");
         assert_eq!(row.0.len(), 1);
-        let ends = ClosedTimes::compile(
-            &apia(vec![*SUPPORTED_DAYS.start(), *SUPPORTED_DAYS.end()]),
-            &BundledZones,
-        )
-        .expect("compiles");
+        let ends = apia(vec![*SUPPORTED_DAYS.start(), *SUPPORTED_DAYS.end()]).expect("compiles");
         assert_eq!(ends.0.len(), 2);
-        let nowhere = CalendarSpec::new(String::new(), "Mars/Olympus".into(), vec![1], Vec::new());
-        assert!(ClosedTimes::compile(&nowhere, &BundledZones).is_err());
+        assert!(compile_days("Mars/Olympus", vec![1]).is_none());
     }
 }

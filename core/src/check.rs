@@ -180,16 +180,14 @@ fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
 /// Counters equal the numbers of records.
 fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     let runs = |wanted: fn(&RunState) -> bool| state.runs.values().filter(|run| wanted(&run.state)).count() as u64;
-    let waiting = state
-        .statuses
-        .iter()
-        .filter(|(id, status)| matches!(task_index_key(**id, status), Some(Key::Waiting(..))))
-        .count() as u64;
-    let ended = state
-        .statuses
-        .iter()
-        .filter(|(id, status)| matches!(task_index_key(**id, status), Some(Key::EndedTask(..))))
-        .count() as u64;
+    let task_keys = || {
+        state
+            .statuses
+            .iter()
+            .filter_map(|(id, status)| task_index_key(*id, status))
+    };
+    let waiting = task_keys().filter(|key| matches!(key, Key::Waiting(..))).count() as u64;
+    let ended = task_keys().filter(|key| matches!(key, Key::EndedTask(..))).count() as u64;
     let meta = &state.meta;
     let counts = [
         ("ended tasks", meta.ended_tasks, ended),
@@ -336,6 +334,7 @@ fn due_runs_of_paused_tasks_are_paused(state: &State, findings: &mut Vec<String>
 /// A task is RUNNING exactly while it has a live run. It has an end time exactly if it has ended.
 fn task_states_fit_their_runs(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
+        let name = status.state.as_str();
         let alive = status.is_busy();
         let fits = match status.state {
             TaskState::Running => alive,
@@ -343,18 +342,10 @@ fn task_states_fit_their_runs(state: &State, findings: &mut Vec<String>) {
             TaskState::Queued | TaskState::Spooled | TaskState::Failed | TaskState::Finished => !alive,
         };
         if !fits {
-            findings.push(format!(
-                "task {id} is {} with live runs {:?}",
-                status.state.as_str(),
-                status.live
-            ));
+            findings.push(format!("task {id} is {name} with live runs {:?}", status.live));
         }
         if status.state.is_ended() != status.ended_at.is_some() {
-            findings.push(format!(
-                "task {id} is {} with end time {:?}",
-                status.state.as_str(),
-                status.ended_at
-            ));
+            findings.push(format!("task {id} is {name} with end time {:?}", status.ended_at));
         }
         if !state.tasks.contains_key(id) {
             findings.push(format!("task {id} has a state but no definition"));
@@ -461,12 +452,7 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
         }
     }
     let (from, to) = Key::all_dependents_range();
-    let listed = state
-        .index(Table::Groups)
-        .range(from..to)
-        .cloned()
-        .collect::<BTreeSet<_>>();
-    if listed != expected {
+    if !state.index(Table::Groups).range(from..to).eq(&expected) {
         findings.push("the index of waiting tasks differs from the tasks".to_owned());
     }
     for (id, status) in &state.statuses {
@@ -493,8 +479,7 @@ fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
         }
     }
     let (from, to) = Key::all_calendar_uses_range();
-    let listed: BTreeSet<_> = state.index(Table::Calendars).range(from..to).cloned().collect();
-    if listed != uses {
+    if !state.index(Table::Calendars).range(from..to).eq(&uses) {
         findings.push("the index of calendar users differs from the tasks".to_owned());
     }
     let mut counts: BTreeMap<Vec<u8>, u64> = BTreeMap::new();

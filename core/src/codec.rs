@@ -256,20 +256,15 @@ mod tests {
     #[test]
     fn every_damaged_byte_is_detected() {
         let bytes = encode(Kind::NameEntry, &(7u64, "abc".to_owned()));
-        assert_eq!(
-            decode::<(u64, String)>(Kind::NameEntry, &bytes),
-            Ok((7, "abc".to_owned()))
-        );
+        let decode_pair = |bytes: &[u8]| decode::<(u64, String)>(Kind::NameEntry, bytes);
+        assert_eq!(decode_pair(&bytes), Ok((7, "abc".to_owned())));
         for i in 0..bytes.len() {
             let mut bad = bytes.clone();
             bad[i] ^= 0x10;
-            assert!(decode::<(u64, String)>(Kind::NameEntry, &bad).is_err(), "byte {i}");
+            assert!(decode_pair(&bad).is_err(), "byte {i}");
         }
         for len in 0..bytes.len() {
-            assert!(
-                decode::<(u64, String)>(Kind::NameEntry, &bytes[..len]).is_err(),
-                "length {len}"
-            );
+            assert!(decode_pair(&bytes[..len]).is_err(), "length {len}");
         }
     }
 

@@ -17,96 +17,53 @@ fn rules_of_a_namespace_limit_its_tasks() {
         ..NamespaceRules::default()
     };
     let command = |program, user| ActionSummary::Command { program, user };
-    // (rules, activity, part of the refusal)
-    for (rules, activity, refusal) in [
-        (&rules, command("/usr/bin/backup", None), None),
-        (&rules, command("/usr/bin/backup", Some("www")), None),
-        (
-            &rules,
-            command("/usr/bin/backup", Some("db")),
-            Some("user \"db\", only root, www"),
-        ),
-        (
-            &rules,
-            command("/usr/bin/backup", Some("root")),
-            Some("never run as root"),
-        ),
-        (&rules, command("/usr/bin/backup", Some("0")), Some("never run as root")),
-        (
-            &rules,
-            command("/bin/sh", None),
-            Some("program \"/bin/sh\", only /usr/bin/backup"),
-        ),
-        (&rules, ActionSummary::Http { host: "example.org" }, None),
-        (
-            &rules,
-            ActionSummary::Http { host: "10.0.0.1" },
-            Some("rule is http public"),
-        ),
-        (
-            &rules,
-            ActionSummary::Mail {
-                to: &["a@example.org", "b@EXAMPLE.org"],
-            },
-            None,
-        ),
-        (
-            &rules,
-            ActionSummary::Mail {
-                to: &["a@example.org", "b@example.com"],
-            },
-            Some("\"example.com\", only to example.org"),
-        ),
-        (&rules, ActionSummary::Worker, None),
-        (
-            &rules,
-            ActionSummary::Container {
-                image: "ghcr.io/acme/backup:1.4",
-            },
-            None,
-        ),
-        (
-            &rules,
-            ActionSummary::Kubernetes {
-                images: &["ghcr.io/acme/backup", "alpine"],
-            },
-            Some("image \"alpine\", only ghcr.io/acme/"),
-        ),
-        (&only_http, ActionSummary::Worker, Some("action \"worker\", only http")),
-        (
-            &only_http,
-            command("/bin/sh", None),
-            Some("action \"command\", only http"),
-        ),
-        // Without commands, private addresses are out of reach by default.
-        (
-            &only_http,
-            ActionSummary::Http { host: "127.0.0.1" },
-            Some("rule is http public"),
-        ),
-        (
-            &NamespaceRules::default(),
-            ActionSummary::Http { host: "127.0.0.1" },
-            None,
-        ),
-        (
-            &NamespaceRules::default(),
-            ActionSummary::Http {
-                host: "169.254.169.254",
-            },
-            Some("link-local"),
-        ),
-        (&NamespaceRules::default(), command("/bin/sh", None), None),
-        (
-            &NamespaceRules::default(),
-            command("/bin/sh", Some("www")),
-            Some("user \"www\", only none"),
-        ),
+    let (backup, default) = ("/usr/bin/backup", NamespaceRules::default());
+    let http = |host| ActionSummary::Http { host };
+    let mail = |to| ActionSummary::Mail { to };
+    let container = |image| ActionSummary::Container { image };
+    let kubernetes = |images| ActionSummary::Kubernetes { images };
+    for (rules, activity) in [
+        (&rules, command(backup, None)),
+        (&rules, command(backup, Some("www"))),
+        (&rules, http("example.org")),
+        (&rules, mail(&["a@example.org", "b@EXAMPLE.org"])),
+        (&rules, ActionSummary::Worker),
+        (&rules, container("ghcr.io/acme/backup:1.4")),
+        (&default, http("127.0.0.1")),
+        (&default, command("/bin/sh", None)),
     ] {
-        match (rules.check(activity), refusal) {
-            (Ok(()), None) => {}
-            (Err(Reject::Denied { problem }), Some(part)) if problem.contains(part) => {}
-            (found, _) => panic!("{activity:?}: {found:?}, expected {refusal:?}"),
+        assert_eq!(rules.check(activity), Ok(()), "{activity:?}");
+    }
+    for (rules, activity, part) in [
+        (&rules, command(backup, Some("db")), "user \"db\", only root, www"),
+        (&rules, command(backup, Some("root")), "never run as root"),
+        (&rules, command(backup, Some("0")), "never run as root"),
+        (
+            &rules,
+            command("/bin/sh", None),
+            "program \"/bin/sh\", only /usr/bin/backup",
+        ),
+        (&rules, http("10.0.0.1"), "rule is http public"),
+        (
+            &rules,
+            mail(&["a@example.org", "b@example.com"]),
+            "\"example.com\", only to example.org",
+        ),
+        (
+            &rules,
+            kubernetes(&["ghcr.io/acme/backup", "alpine"]),
+            "image \"alpine\", only ghcr.io/acme/",
+        ),
+        (&only_http, ActionSummary::Worker, "action \"worker\", only http"),
+        (&only_http, command("/bin/sh", None), "action \"command\", only http"),
+        // Without commands, private addresses are out of reach by default.
+        (&only_http, http("127.0.0.1"), "rule is http public"),
+        (&default, http("169.254.169.254"), "link-local"),
+        (&default, command("/bin/sh", Some("www")), "user \"www\", only none"),
+    ] {
+        match rules.check(activity) {
+            Err(Reject::Denied { problem }) if problem.contains(part) => {}
+            found => panic!("{activity:?}: {found:?}, expected {part:?}"),
         }
     }
 }

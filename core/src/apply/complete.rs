@@ -239,14 +239,8 @@ fn snooze<V: View>(
         );
         return ctx.end_run(status, old, new, RunState::Failed, reason);
     }
-    requeue(
-        ctx,
-        status,
-        old,
-        new,
-        delay,
-        format!("snoozed for {}: {reason}", format_duration(delay)),
-    )
+    let reason = format!("snoozed for {}: {reason}", format_duration(delay));
+    requeue(ctx, status, old, new, delay, reason)
 }
 
 /// Requeues a run after a delay.
@@ -339,14 +333,8 @@ pub(super) fn handle_worker_loss<V: View>(
     end_attempt(&mut new, token, AttemptEnd::WorkerLost);
     mark_try_as_followed(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
-    requeue(
-        ctx,
-        status,
-        old,
-        new,
-        0,
-        format!("continues, and waits for a worker to follow it: {reason}"),
-    )
+    let reason = format!("continues, and waits for a worker to follow it: {reason}");
+    requeue(ctx, status, old, new, 0, reason)
 }
 
 /// Handles an attempt whose outcome is unknown. Losses are counted and limited apart from tries.
@@ -377,14 +365,8 @@ fn handle_unknown_outcome<V: View>(
         return mark_run_lost(ctx, status, old, new, token, reason);
     }
     if find_attempt(old, token).is_some_and(|attempt| attempt.is_prefetched) {
-        return requeue(
-            ctx,
-            status,
-            old,
-            new,
-            0,
-            format!("worker lost after it prefetched the run: {reason}"),
-        );
+        let reason = format!("worker lost after it prefetched the run: {reason}");
+        return requeue(ctx, status, old, new, 0, reason);
     }
     new.losses += 1;
     if new.losses >= limits::WORKER_LOSSES_MAX && old.stopping.is_none() {

@@ -206,18 +206,12 @@ fn rule_entries_allow_only_their_own_ranges() {
     for (rule, (allowed, refused)) in rules {
         let reach: EgressRule = rule.parse().expect(rule);
         assert_eq!(reach.to_string().parse(), Ok(reach.clone()), "{rule}");
+        let check = |address: &str| reach.check(address.parse().expect(address));
         for address in allowed {
-            assert_eq!(
-                reach.check(address.parse().expect(address)),
-                Ok(()),
-                "{rule}: {address}"
-            );
+            assert_eq!(check(address), Ok(()), "{rule}: {address}");
         }
         for address in refused {
-            assert!(
-                reach.check(address.parse().expect(address)).is_err(),
-                "{rule}: {address}"
-            );
+            assert!(check(address).is_err(), "{rule}: {address}");
         }
     }
 }

@@ -124,12 +124,8 @@ mod tests {
             assert!(month_start(month_from_day(day)) <= day && day < month_start(month_from_day(day) + 1));
         }
         assert_eq!(
-            (
-                year_from_day(FIRST_DAY),
-                year_from_day(LAST_DAY),
-                year_from_day(LAST_DAY + 1)
-            ),
-            (1, 9999, 10_000)
+            [FIRST_DAY, LAST_DAY, LAST_DAY + 1].map(year_from_day),
+            [1, 9999, 10_000]
         );
     }
 

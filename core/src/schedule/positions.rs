@@ -71,18 +71,9 @@ mod tests {
         );
         let some = Positions::new(vec![-1, 2, -4, 9]);
         assert_eq!(
-            (some.next(4, 0), some.next(4, 1), some.next(4, 2), some.next(4, 4)),
-            (Some(0), Some(1), Some(3), None)
+            [0, 1, 2, 4].map(|from| some.next(4, from)),
+            [Some(0), Some(1), Some(3), None]
         );
-        assert_eq!(
-            (
-                some.count(4),
-                some.count(1),
-                some.count(2),
-                some.count(0),
-                some.count(10)
-            ),
-            (3, 1, 1, 0, 4)
-        );
+        assert_eq!([4, 1, 2, 0, 10].map(|length| some.count(length)), [3, 1, 1, 0, 4]);
     }
 }

@@ -122,23 +122,16 @@ mod tests {
 
     #[test]
     fn matches_a_second_by_second_loop() {
+        let times = |hours, minutes, seconds| TimesOfDay {
+            hours,
+            minutes,
+            seconds,
+        };
         for times in [
             TimesOfDay::ALL,
-            TimesOfDay {
-                hours: 1 << 23,
-                minutes: 1 << 59,
-                seconds: 1 << 59,
-            },
-            TimesOfDay {
-                hours: 0b1000_0001,
-                minutes: 1 | 1 << 30,
-                seconds: 0b11,
-            },
-            TimesOfDay {
-                hours: ALL_HOURS,
-                minutes: 1 << 7,
-                seconds: 1 << 40 | 1,
-            },
+            times(1 << 23, 1 << 59, 1 << 59),
+            times(0b1000_0001, 1 | 1 << 30, 0b11),
+            times(ALL_HOURS, 1 << 7, 1 << 40 | 1),
         ] {
             let each: Vec<i64> = (0..86_400)
                 .filter(|s| {

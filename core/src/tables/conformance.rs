@@ -96,6 +96,12 @@ fn dump(view: &impl View, table: Table) -> Result<Vec<Pair>, Fault> {
     view.scan(table, b"", END_KEY, 1_000_000)
 }
 
+#[track_caller]
+fn assert_pairs(view: &impl View, expected: &[(&str, &str)], case: &str) -> Result<(), Fault> {
+    assert_eq!(dump(view, TABLE)?, pairs(expected), "{case}");
+    Ok(())
+}
+
 fn empty_tables_return_nothing(store: impl Store) -> Result<(), Fault> {
     let view = store.view()?;
     for table in Table::ALL {
@@ -112,13 +118,9 @@ fn keys_are_set_replaced_and_removed(mut store: impl Store) -> Result<(), Fault>
     let view = store.view()?;
     assert_eq!(view.get(TABLE, b"a")?, Some(b"3".to_vec()), "replaced");
     assert_eq!(view.get(TABLE, b"b")?, None, "removed");
-    assert_eq!(dump(&view, TABLE)?, pairs(&[("a", "3")]), "remaining keys");
+    assert_pairs(&view, &[("a", "3")], "remaining keys")?;
     store.write(Changes::new())?;
-    assert_eq!(
-        dump(&store.view()?, TABLE)?,
-        pairs(&[("a", "3")]),
-        "an empty batch changes nothing"
-    );
+    assert_pairs(&store.view()?, &[("a", "3")], "an empty batch changes nothing")?;
     Ok(())
 }
 
@@ -143,12 +145,7 @@ fn tables_are_independent(mut store: impl Store) -> Result<(), Fault> {
 }
 
 fn scans_keep_order_bounds_and_limit(mut store: impl Store) -> Result<(), Fault> {
-    store.write(
-        ["c", "a", "e", "b", "d"]
-            .iter()
-            .map(|k| put(k.as_bytes(), b"v"))
-            .collect(),
-    )?;
+    store.write(["c", "a", "e", "b", "d"].map(|k| put(k.as_bytes(), b"v")).to_vec())?;
     let view = store.view()?;
     let keys = |found: Vec<Pair>| {
         String::from_utf8_lossy(&found.into_iter().flat_map(|(k, _)| k).collect::<Vec<_>>()).into_owned()
@@ -166,16 +163,9 @@ fn scans_keep_order_bounds_and_limit(mut store: impl Store) -> Result<(), Fault>
         ("f", "z", 9, "", ""),
     ] {
         let (from, to) = (from.as_bytes(), to.as_bytes());
-        assert_eq!(
-            keys(view.scan(TABLE, from, to, limit)?),
-            up,
-            "scan {from:?}..{to:?}, {limit}"
-        );
-        assert_eq!(
-            keys(view.scan_back(TABLE, from, to, limit)?),
-            down,
-            "scan back {from:?}..{to:?}, {limit}"
-        );
+        let case = format!("{from:?}..{to:?}, {limit}");
+        assert_eq!(keys(view.scan(TABLE, from, to, limit)?), up, "scan {case}");
+        assert_eq!(keys(view.scan_back(TABLE, from, to, limit)?), down, "scan back {case}");
     }
     Ok(())
 }
@@ -208,36 +198,19 @@ fn changes_of_a_batch_apply_in_order(mut store: impl Store) -> Result<(), Fault>
         delete(b"x"),
         put(b"x", b"2"),
     ])?;
-    assert_eq!(
-        dump(&store.view()?, TABLE)?,
-        pairs(&[("b", "2"), ("d", "1"), ("x", "2")]),
-        "in order"
-    );
+    assert_pairs(&store.view()?, &[("b", "2"), ("d", "1"), ("x", "2")], "in order")?;
     store.write(vec![delete_range(b"", END_KEY), put(b"c", b"9")])?;
-    assert_eq!(
-        dump(&store.view()?, TABLE)?,
-        pairs(&[("c", "9")]),
-        "set after its range was removed"
-    );
+    assert_pairs(&store.view()?, &[("c", "9")], "set after its range was removed")?;
     Ok(())
 }
 
 fn range_deletions_exclude_their_end(mut store: impl Store) -> Result<(), Fault> {
-    store.write(
-        ["a", "b", "b\0", "c", "d"]
-            .iter()
-            .map(|k| put(k.as_bytes(), b"v"))
-            .collect(),
-    )?;
+    store.write(["a", "b", "b\0", "c", "d"].map(|k| put(k.as_bytes(), b"v")).to_vec())?;
     store.write(vec![delete_range(b"b", b"c")])?;
-    let left = pairs(&[("a", "v"), ("c", "v"), ("d", "v")]);
-    assert_eq!(dump(&store.view()?, TABLE)?, left, "start removed, end kept");
+    let left = [("a", "v"), ("c", "v"), ("d", "v")];
+    assert_pairs(&store.view()?, &left, "start removed, end kept")?;
     store.write(vec![delete_range(b"d", b"a"), delete_range(b"c", b"c")])?;
-    assert_eq!(
-        dump(&store.view()?, TABLE)?,
-        left,
-        "empty and inverted ranges remove nothing"
-    );
+    assert_pairs(&store.view()?, &left, "empty and inverted ranges remove nothing")?;
     Ok(())
 }
 
@@ -247,17 +220,9 @@ fn views_are_snapshots(mut store: impl Store) -> Result<(), Fault> {
     store.write(vec![put(b"a", b"2"), delete(b"b"), put(b"c", b"2")])?;
     let between = store.view()?;
     store.write(vec![delete_range(b"", END_KEY)])?;
-    assert_eq!(
-        dump(&before, TABLE)?,
-        pairs(&[("a", "1"), ("b", "1")]),
-        "the older view"
-    );
+    assert_pairs(&before, &[("a", "1"), ("b", "1")], "the older view")?;
     assert_eq!(before.get(TABLE, b"c")?, None, "the older view");
-    assert_eq!(
-        dump(&between, TABLE)?,
-        pairs(&[("a", "2"), ("c", "2")]),
-        "the newer view"
-    );
+    assert_pairs(&between, &[("a", "2"), ("c", "2")], "the newer view")?;
     assert_eq!(dump(&store.view()?, TABLE)?, [], "now");
     Ok(())
 }

@@ -3,6 +3,7 @@
 use super::{Change, Changes, Pair, Table, View};
 use crate::error::Fault;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Range;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -44,18 +45,11 @@ impl MemTables {
 
     /// Returns every pair of a table, in order.
     pub fn dump(&self, table: Table) -> Vec<Pair> {
-        self.tables
-            .get(&table)
-            .map(|t| t.iter().map(|(k, v)| (k.clone(), v.clone())).collect())
-            .unwrap_or_default()
+        let pairs = self.tables.get(&table).into_iter().flat_map(|pairs| pairs.iter());
+        pairs.map(to_owned_pair).collect()
     }
 
-    fn range<'a>(
-        &'a self,
-        table: Table,
-        from: &'a [u8],
-        to: &'a [u8],
-    ) -> Option<std::collections::btree_map::Range<'a, Vec<u8>, Vec<u8>>> {
+    fn range<'a>(&'a self, table: Table, from: &'a [u8], to: &'a [u8]) -> Option<Range<'a, Vec<u8>, Vec<u8>>> {
         if from >= to {
             return None;
         }
@@ -74,16 +68,12 @@ impl View for MemTables {
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
-        Ok(self
-            .range(table, from, to)
-            .map(|r| r.take(limit).map(to_owned_pair).collect())
-            .unwrap_or_default())
+        let pairs = self.range(table, from, to).unwrap_or_default();
+        Ok(pairs.take(limit).map(to_owned_pair).collect())
     }
 
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
-        Ok(self
-            .range(table, from, to)
-            .map(|r| r.rev().take(limit).map(to_owned_pair).collect())
-            .unwrap_or_default())
+        let pairs = self.range(table, from, to).unwrap_or_default();
+        Ok(pairs.rev().take(limit).map(to_owned_pair).collect())
     }
 }
