@@ -275,12 +275,8 @@ impl Model {
 
 /// Returns at most `most` occurrences in `start + 1..=end`.
 fn occurrences_in_range(recurrence: &Recurrence, start: i64, end: i64, most: usize) -> Vec<i64> {
-    let mut all: Vec<i64> = occurrences_after(recurrence, from_unix_second(start), most)
-        .into_iter()
-        .map(to_unix_second)
-        .collect();
-    all.retain(|at| *at <= end);
-    all
+    let all = occurrences_after(recurrence, from_unix_second(start), most);
+    all.into_iter().map(to_unix_second).filter(|at| *at <= end).collect()
 }
 
 fn check(rng: &mut Rng, seconds: bool) {

@@ -292,12 +292,24 @@ struct Times {
 }
 
 impl Times {
+    const fn daily(hours: &'static [i64], minutes: &'static [i64]) -> Self {
+        Self {
+            hours: Some(hours),
+            minutes,
+        }
+    }
+
     /// Whether a minute of local time, counted from 1970, is one of them.
     fn has(self, local: i64) -> bool {
         self.hours
             .is_none_or(|hours| hours.contains(&local.div_euclid(60).rem_euclid(24)))
             && self.minutes.contains(&local.rem_euclid(60))
     }
+}
+
+fn bundled_zone(name: &str) -> TimeZone {
+    let zone = BundledZones::new().zone(name);
+    zone.unwrap_or_else(|| panic!("{name} is in the bundled data"))
 }
 
 /// Returns the minutes around a clock change as (instant, local time), in minutes.
@@ -375,41 +387,17 @@ fn occurrences_between(recurrence: &Recurrence, from: i64, to: i64) -> Vec<i64> 
 
 /// Cron expressions, and equivalent rules that start at [`WALL_CLOCK_RULE_START`].
 const WALL_CLOCK_CASES: [(&str, Times); 5] = [
-    (
-        "0 0 * * *",
-        Times {
-            hours: Some(&[0]),
-            minutes: &[0],
-        },
-    ),
-    (
-        "*/15 2 * * *",
-        Times {
-            hours: Some(&[2]),
-            minutes: &[0, 15, 30, 45],
-        },
-    ),
-    (
-        "30 1,23 * * *",
-        Times {
-            hours: Some(&[1, 23]),
-            minutes: &[30],
-        },
-    ),
+    ("0 0 * * *", Times::daily(&[0], &[0])),
+    ("*/15 2 * * *", Times::daily(&[2], &[0, 15, 30, 45])),
+    ("30 1,23 * * *", Times::daily(&[1, 23], &[30])),
     (
         "FREQ=DAILY;BYHOUR=2;BYMINUTE=5,55;BYSECOND=0",
-        Times {
-            hours: Some(&[2]),
-            minutes: &[5, 55],
-        },
+        Times::daily(&[2], &[5, 55]),
     ),
     (
         "FREQ=MONTHLY;BYMONTHDAY=1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19,20,21,22,23,24,25,26,27,28,29,30,31;\
          BYHOUR=0,3;BYMINUTE=30;BYSECOND=0",
-        Times {
-            hours: Some(&[0, 3]),
-            minutes: &[30],
-        },
+        Times::daily(&[0, 3], &[30]),
     ),
 ];
 
@@ -425,12 +413,9 @@ fn compile_wall_clock_rule(rule: &str, zone: &str, dst: DstPolicy) -> Recurrence
 
 #[test]
 fn occurrences_around_clock_changes_match_the_model() {
-    let zones = BundledZones::new();
     let (mut compared, mut number) = (0, 0);
     for name in ZONES {
-        let zone = zones
-            .zone(name)
-            .unwrap_or_else(|| panic!("{name} is in the bundled data"));
+        let zone = bundled_zone(name);
         let mut wall = Vec::new();
         for (rule, times) in WALL_CLOCK_CASES {
             for (dst, _) in DstPolicy::ALL {
@@ -458,6 +443,7 @@ fn occurrences_around_clock_changes_match_the_model() {
                 continue;
             };
             let (from, to) = (clock[0].0, clock[clock.len() - 1].0);
+            let place = format!("{name} at {}", from_unix_second(change));
             // The instants at which the clock shows each time.
             let mut shown: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
             for (instant, local) in &clock {
@@ -469,12 +455,8 @@ fn occurrences_around_clock_changes_match_the_model() {
             let tested = [DstPolicy::Shift, DstPolicy::Skip, others];
             for (recurrence, times, dst) in wall.iter().filter(|(.., dst)| tested.contains(dst)) {
                 let expected = expected_instants(&clock, &shown, *times, *dst);
-                assert_eq!(
-                    occurrences_between(recurrence, from, to),
-                    expected,
-                    "{name} at {} {dst:?} {times:?}",
-                    from_unix_second(change)
-                );
+                let found = occurrences_between(recurrence, from, to);
+                assert_eq!(found, expected, "{place} {dst:?} {times:?}");
                 compared += 1;
             }
             let when = |passes: &dyn Fn(i64, i64) -> bool| -> Vec<i64> {
@@ -485,19 +467,9 @@ fn occurrences_around_clock_changes_match_the_model() {
                     .collect()
             };
             let expected = when(&|_, local| local % 20 == 0);
-            assert_eq!(
-                occurrences_between(&stepped, from, to),
-                expected,
-                "{name} at {}",
-                from_unix_second(change)
-            );
+            assert_eq!(occurrences_between(&stepped, from, to), expected, "{place}");
             let expected = when(&|at, local| at % 20 == 0 && (1..=2).contains(&local.div_euclid(60).rem_euclid(24)));
-            assert_eq!(
-                occurrences_between(&filtered, from, to),
-                expected,
-                "{name} at {}",
-                from_unix_second(change)
-            );
+            assert_eq!(occurrences_between(&filtered, from, to), expected, "{place}");
         }
     }
     assert!(compared > 20_000 / stride(), "{compared} changes compared");
@@ -505,11 +477,8 @@ fn occurrences_around_clock_changes_match_the_model() {
 
 #[test]
 fn daily_cron_occurs_once_per_day_from_1970_to_2100() {
-    let zones = BundledZones::new();
     for name in ZONES.into_iter().step_by(stride()) {
-        let zone = zones
-            .zone(name)
-            .unwrap_or_else(|| panic!("{name} is in the bundled data"));
+        let zone = bundled_zone(name);
         let recurrence = compile_valid(&cron_in("30 2 * * *", name, DstPolicy::Shift));
         let (mut days, mut shifted) = (0, 0);
         let mut at = from_unix_second(0);

@@ -224,6 +224,12 @@ fn other_schedule_forms_are_explained_in_english() {
         zone: "UTC".to_owned(),
         dst: DstPolicy::Shift,
     };
+    let parents = [42, 7].map(|id| TaskRef::Id(TaskId(id)));
+    let after = |on, each| Schedule::After {
+        parents: parents.to_vec(),
+        on,
+        each,
+    };
     let every = |every_ms, anchor| Schedule::Every { every_ms, anchor };
     for (schedule, expected) in [
         (Schedule::Now, "once, at once"),
@@ -231,19 +237,11 @@ fn other_schedule_forms_are_explained_in_english() {
         (Schedule::In { delay_ms: 90_000 }, "once, 1m30s after it is accepted"),
         (Schedule::At(t(START)), "once, at 2026-01-15T10:30:40Z"),
         (
-            Schedule::After {
-                parents: vec![TaskRef::Id(TaskId(42)), TaskRef::Id(TaskId(7))],
-                on: RequiredOutcome::Failure,
-                each: false,
-            },
+            after(RequiredOutcome::Failure, false),
             "once, when all of these have failed: task 42, task 7",
         ),
         (
-            Schedule::After {
-                parents: vec![TaskRef::Id(TaskId(42)), TaskRef::Id(TaskId(7))],
-                on: RequiredOutcome::Success,
-                each: true,
-            },
+            after(RequiredOutcome::Success, true),
             "after each run of task 42 or task 7 that succeeds",
         ),
         (

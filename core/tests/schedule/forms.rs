@@ -1,8 +1,10 @@
 //! Forms of schedules: text, errors and queries.
 
-use crate::support::{compile, compile_valid, cron_in, format_instants, occurrences_after, rrule, rrule_in, t};
+use crate::support::{compile, compile_valid, cron_in, format_occurrences_after, rrule, rrule_in, t};
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, NextOccurrence, Schedule};
+
+const START: &str = "2026-01-01T00:00:00Z";
 
 fn every(every_ms: u64, anchor: Timestamp) -> Schedule {
     Schedule::Every { every_ms, anchor }
@@ -12,7 +14,7 @@ fn every(every_ms: u64, anchor: Timestamp) -> Schedule {
 fn schedules_display_as_one_line() {
     let dates = Schedule::Rrule {
         rules: vec!["RRULE:FREQ=DAILY".to_owned(), "FREQ=WEEKLY;BYDAY=SU".to_owned()],
-        dtstart: t("2026-01-01T00:00:00Z"),
+        dtstart: t(START),
         rdates: vec![t("2026-01-02T00:00:00Z")],
         exdates: vec![t("2026-01-03T00:00:00Z"), t("2026-01-04T00:00:00Z")],
         zone: "Asia/Tokyo".to_owned(),
@@ -20,11 +22,11 @@ fn schedules_display_as_one_line() {
     };
     let table = [
         (Schedule::Now, "now"),
-        (Schedule::At(t("2026-01-01T00:00:00Z")), "at 2026-01-01T00:00:00.000Z"),
+        (Schedule::At(t(START)), "at 2026-01-01T00:00:00.000Z"),
         (Schedule::In { delay_ms: 5_400_000 }, "in 1h30m"),
         (
             Schedule::Before {
-                event: t("2026-01-01T00:00:00Z"),
+                event: t(START),
                 before_ms: 900_000,
             },
             "15m before 2026-01-01T00:00:00.000Z",
@@ -40,7 +42,7 @@ fn schedules_display_as_one_line() {
         ),
         (cron_in("@daily", "UTC", DstPolicy::Skip), "cron @daily dst=skip"),
         (
-            rrule("FREQ=DAILY", "2026-01-01T00:00:00Z"),
+            rrule("FREQ=DAILY", START),
             "rrule FREQ=DAILY from 2026-01-01T00:00:00.000Z",
         ),
         (
@@ -56,7 +58,7 @@ fn schedules_display_as_one_line() {
 
 #[test]
 fn one_shot_schedules_occur_once_at_their_instant() {
-    let now = t("2026-01-01T00:00:00Z");
+    let now = t(START);
     let late = t("2025-01-01T00:00:00Z");
     let table = [
         (Schedule::Now, NextOccurrence::At(now), false),
@@ -75,26 +77,16 @@ fn one_shot_schedules_occur_once_at_their_instant() {
         assert_eq!(recurrence.is_periodic(), periodic, "{schedule}");
         assert_eq!(schedule.is_periodic(), periodic, "{schedule}");
     }
-    assert_eq!(
-        compile_valid(&Schedule::At(now)).next_after(now),
-        NextOccurrence::Exhausted
-    );
-    assert_eq!(
-        compile_valid(&Schedule::At(now)).next_after(late),
-        NextOccurrence::At(now)
-    );
-    let alarm = Schedule::Before {
+    let once = compile_valid(&Schedule::At(now));
+    assert_eq!(once.next_after(now), NextOccurrence::Exhausted);
+    assert_eq!(once.next_after(late), NextOccurrence::At(now));
+    let alarm = compile_valid(&Schedule::Before {
         event: now,
         before_ms: 1500,
-    };
-    assert_eq!(
-        compile_valid(&alarm).first_from(now),
-        NextOccurrence::At(now.plus_millis(-1500))
-    );
-    assert_eq!(
-        compile_valid(&alarm).next_after(now.plus_millis(-1500)),
-        NextOccurrence::Exhausted
-    );
+    });
+    let rings_at = now.plus_millis(-1500);
+    assert_eq!(alarm.first_from(now), NextOccurrence::At(rings_at));
+    assert_eq!(alarm.next_after(rings_at), NextOccurrence::Exhausted);
     assert_eq!(
         Schedule::In { delay_ms: 5 }.resolve_delay(now),
         Schedule::At(now.plus_millis(5))
@@ -112,14 +104,9 @@ fn interval_schedule_counts_from_its_anchor() {
     let anchor = t("2026-01-01T00:00:07.500Z");
     let recurrence = compile_valid(&every(60_000, anchor));
     assert_eq!(recurrence.next_after(Timestamp::MIN), NextOccurrence::At(anchor));
-    assert_eq!(
-        recurrence.next_after(anchor),
-        NextOccurrence::At(anchor.plus_millis(60_000))
-    );
-    assert_eq!(
-        recurrence.next_after(anchor.plus_millis(59_999)),
-        NextOccurrence::At(anchor.plus_millis(60_000))
-    );
+    let second = NextOccurrence::At(anchor.plus_millis(60_000));
+    assert_eq!(recurrence.next_after(anchor), second);
+    assert_eq!(recurrence.next_after(anchor.plus_millis(59_999)), second);
     assert_eq!(recurrence.next_after(Timestamp::MAX), NextOccurrence::Exhausted);
     for wrong in [0, 9, u64::MAX, 101 * 366 * 86_400_000] {
         let error = compile(&every(wrong, anchor)).expect_err("out of bounds").to_string();
@@ -130,11 +117,8 @@ fn interval_schedule_counts_from_its_anchor() {
 #[test]
 fn range_queries_return_count_and_latest_occurrence() {
     let hourly = compile_valid(&rrule("FREQ=HOURLY", "2026-01-01T00:30:00Z"));
-    let burst = compile_valid(&rrule(
-        "FREQ=YEARLY;BYHOUR=1;BYMINUTE=2;BYSECOND=3,4,5",
-        "2026-01-01T00:00:00Z",
-    ));
-    let minutes = compile_valid(&every(60_000, t("2026-01-01T00:00:00Z")));
+    let burst = compile_valid(&rrule("FREQ=YEARLY;BYHOUR=1;BYMINUTE=2;BYSECOND=3,4,5", START));
+    let minutes = compile_valid(&every(60_000, t(START)));
     let table = [
         (
             &hourly,
@@ -182,7 +166,7 @@ fn range_queries_return_count_and_latest_occurrence() {
             10,
             Some("2026-01-01T00:10:00Z"),
         ),
-        (&minutes, "2025-01-01T00:00:00Z", "2026-01-01T00:00:00Z", 0, None),
+        (&minutes, "2025-01-01T00:00:00Z", START, 0, None),
     ];
     for (recurrence, from, to, count, latest) in table {
         assert_eq!(recurrence.count_in(t(from), t(to), 1000), count, "{from} {to}");
@@ -199,11 +183,7 @@ fn rdates_add_and_exdates_remove_occurrences() {
             "RRULE:freq=daily;interval=2;count=3".to_owned(),
         ],
         dtstart: t("2026-01-01T09:00:00.250Z"),
-        rdates: vec![
-            t("2026-01-01T00:00:00Z"),
-            t("2026-01-02T12:00:00Z"),
-            t("2026-01-02T12:00:00Z"),
-        ],
+        rdates: vec![t(START), t("2026-01-02T12:00:00Z"), t("2026-01-02T12:00:00Z")],
         exdates: vec![t("2026-01-03T09:00:00Z"), t("2027-01-01T00:00:00Z")],
         zone: "UTC".to_owned(),
         dst: DstPolicy::Shift,
@@ -216,25 +196,19 @@ fn rdates_add_and_exdates_remove_occurrences() {
         "2026-01-04T09:00:00Z",
         "2026-01-05T09:00:00Z",
     ];
-    assert_eq!(
-        format_instants(&occurrences_after(&compile_valid(&schedule), Timestamp::MIN, 20)),
-        expected
-    );
+    assert_eq!(format_occurrences_after(&schedule, Timestamp::MIN, 20), expected);
 }
 
 #[test]
 fn weekdays_with_and_without_ordinal_are_combined() {
-    let recurrence = compile_valid(&rrule("FREQ=MONTHLY;BYDAY=SU,2TU", "2026-01-01T00:00:00Z"));
+    let schedule = rrule("FREQ=MONTHLY;BYDAY=SU,2TU", START);
     let expected = [
         "2026-01-04T00:00:00Z",
         "2026-01-11T00:00:00Z",
         "2026-01-13T00:00:00Z",
         "2026-01-18T00:00:00Z",
     ];
-    assert_eq!(
-        format_instants(&occurrences_after(&recurrence, Timestamp::MIN, 4)),
-        expected
-    );
+    assert_eq!(format_occurrences_after(&schedule, Timestamp::MIN, 4), expected);
 }
 
 #[test]
@@ -250,12 +224,8 @@ fn early_january_days_belong_to_last_week_of_previous_year() {
             ["2027-01-02T00:00:00Z", "2033-01-01T00:00:00Z"],
         ),
     ] {
-        let recurrence = compile_valid(&rrule(rule, "2021-06-01T00:00:00Z"));
-        assert_eq!(
-            format_instants(&occurrences_after(&recurrence, Timestamp::MIN, 2)),
-            expected,
-            "{rule}"
-        );
+        let found = format_occurrences_after(&rrule(rule, "2021-06-01T00:00:00Z"), Timestamp::MIN, 2);
+        assert_eq!(found, expected, "{rule}");
     }
 }
 
@@ -269,7 +239,7 @@ fn rules_with_large_count_end_at_the_correct_occurrence() {
         ("FREQ=MINUTELY;BYSECOND=40;COUNT=1000001", "2027-11-26T10:40:40Z"),
     ];
     for (rule, last) in table {
-        let recurrence = compile_valid(&rrule(rule, "2026-01-01T00:00:00Z"));
+        let recurrence = compile_valid(&rrule(rule, START));
         assert_eq!(
             recurrence.next_after(t(last).plus_millis(-1)),
             NextOccurrence::At(t(last)),
@@ -279,7 +249,7 @@ fn rules_with_large_count_end_at_the_correct_occurrence() {
     }
     let plain = compile_valid(&rrule_in(
         "FREQ=HOURLY;COUNT=100000",
-        "2026-01-01T00:00:00Z",
+        START,
         "Europe/Zurich",
         DstPolicy::Shift,
     ));
@@ -334,40 +304,24 @@ fn errors_name_the_part_the_value_and_an_example() {
         (&long, "4096"),
     ];
     for (rule, expected) in table {
-        let error = compile(&rrule(rule, "2026-01-01T00:00:00Z"))
-            .expect_err(rule)
-            .to_string();
+        let error = compile(&rrule(rule, START)).expect_err(rule).to_string();
         assert!(error.contains(expected), "{rule:?}: {error}");
         assert!(error.len() < 400, "{error}");
     }
-    let unknown = cron_in("@daily", "Mars/Olympus", DstPolicy::Shift);
-    assert!(
-        compile(&unknown)
-            .expect_err("no such zone")
-            .to_string()
-            .contains("\"Mars/Olympus\"")
-    );
-    let none = Schedule::Rrule {
-        rules: Vec::new(),
+    let daily_rules = |count, rdates| Schedule::Rrule {
+        rules: vec!["FREQ=DAILY".to_owned(); count],
         dtstart: Timestamp::EPOCH,
-        rdates: vec![Timestamp::EPOCH],
+        rdates,
         exdates: Vec::new(),
         zone: "UTC".to_owned(),
         dst: DstPolicy::Shift,
     };
-    assert!(
-        compile(&none)
-            .expect_err("no rule")
-            .to_string()
-            .contains("at least one")
-    );
-    let many = Schedule::Rrule {
-        rules: vec!["FREQ=DAILY".to_owned(); 17],
-        dtstart: Timestamp::EPOCH,
-        rdates: Vec::new(),
-        exdates: Vec::new(),
-        zone: "UTC".to_owned(),
-        dst: DstPolicy::Shift,
-    };
-    assert!(compile(&many).expect_err("too many").to_string().contains("at most 16"));
+    for (schedule, expected) in [
+        (cron_in("@daily", "Mars/Olympus", DstPolicy::Shift), "\"Mars/Olympus\""),
+        (daily_rules(0, vec![Timestamp::EPOCH]), "at least one"),
+        (daily_rules(17, Vec::new()), "at most 16"),
+    ] {
+        let error = compile(&schedule).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{schedule}: {error}");
+    }
 }

@@ -1,6 +1,6 @@
 //! Invalid, contradictory and extreme input: rejected or evaluated, quickly and without a panic.
 
-use crate::support::{Rng, compile, cron, cron_in, rrule, rrule_in, seeds, stride, t, to_unix_second};
+use crate::support::{Rng, compile, compile_valid, cron, cron_in, rrule, rrule_in, seeds, stride, t, to_unix_second};
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, Fold, Gap, NextOccurrence, Schedule, ScheduleError, parse_duration};
 use std::time::Duration;
@@ -140,42 +140,26 @@ fn long_rules() -> Vec<String> {
             .collect::<Vec<_>>()
             .join(",")
     };
-    let from_zero = |most: i64| format!("0,{}", list(1, most));
+    let (hours, minutes) = (format!("0,{}", list(1, 23)), format!("0,{}", list(1, 59)));
+    let (year_days, positions) = (list(-366, 366), list(-300, 300));
     let days: Vec<String> = (1..=53)
         .flat_map(|n| ["MO", "TU", "WE", "TH", "FR", "SA", "SU"].map(|day| format!("{n}{day}")))
         .collect();
     vec![
-        format!("FREQ=YEARLY;BYSETPOS={}", list(-366, 366)),
+        format!("FREQ=YEARLY;BYSETPOS={year_days}"),
         format!(
             "FREQ=YEARLY;BYMONTHDAY=29;BYMONTH=2;BYDAY=MO;BYSETPOS={}",
             list(-366, -2)
         ),
-        format!(
-            "FREQ=WEEKLY;BYDAY=MO,TU;BYHOUR={};BYSETPOS={}",
-            from_zero(23),
-            list(-366, 366)
-        ),
-        format!(
-            "FREQ=DAILY;BYHOUR={0};BYMINUTE={1};BYSECOND={1};BYSETPOS={2}",
-            from_zero(23),
-            from_zero(59),
-            list(-300, 300)
-        ),
-        format!(
-            "FREQ=DAILY;BYHOUR={0};BYMINUTE={1};BYSECOND={1};BYDAY=MO;COUNT=400000000",
-            from_zero(23),
-            from_zero(59)
-        ),
-        format!("FREQ=YEARLY;BYYEARDAY={}", list(-366, 366)),
-        format!("FREQ=YEARLY;BYEASTER=0,{}", list(-366, 366)),
+        format!("FREQ=WEEKLY;BYDAY=MO,TU;BYHOUR={hours};BYSETPOS={year_days}"),
+        format!("FREQ=DAILY;BYHOUR={hours};BYMINUTE={minutes};BYSECOND={minutes};BYSETPOS={positions}"),
+        format!("FREQ=DAILY;BYHOUR={hours};BYMINUTE={minutes};BYSECOND={minutes};BYDAY=MO;COUNT=400000000"),
+        format!("FREQ=YEARLY;BYYEARDAY={year_days}"),
+        format!("FREQ=YEARLY;BYEASTER=0,{year_days}"),
         format!("FREQ=YEARLY;BYWEEKNO={}", list(-53, 53)),
         format!("FREQ=YEARLY;BYDAY={}", days.join(",")),
-        format!("FREQ=SECONDLY;INTERVAL=2;BYSECOND=1,3;BYMINUTE={}", from_zero(59)),
-        format!(
-            "FREQ=HOURLY;INTERVAL=7;BYMINUTE={0};BYSECOND={0};BYSETPOS={1}",
-            from_zero(59),
-            list(-300, 300)
-        ),
+        format!("FREQ=SECONDLY;INTERVAL=2;BYSECOND=1,3;BYMINUTE={minutes}"),
+        format!("FREQ=HOURLY;INTERVAL=7;BYMINUTE={minutes};BYSECOND={minutes};BYSETPOS={positions}"),
         format!("FREQ=DAILY;BYHOUR={}", "1,".repeat(2030) + "1"),
         "FREQ=DAILY;".to_owned() + &"BYHOUR=1;".repeat(400),
         ";".repeat(4096),
@@ -306,25 +290,16 @@ fn extreme_rules_stay_within_cpu_time_limit() {
 fn first_and_last_supported_years_work() {
     for zone in ["UTC", "Pacific/Kiritimati", "Etc/GMT+12"] {
         for rule in ["FREQ=DAILY", "FREQ=HOURLY", "FREQ=SECONDLY", "FREQ=YEARLY"] {
-            let Ok(recurrence) = compile(&rrule_in(rule, "9999-12-20T00:00:00Z", zone, DstPolicy::Shift)) else {
-                panic!("{rule} {zone}");
-            };
-            assert_eq!(
-                recurrence.next_after(Timestamp::MAX),
-                NextOccurrence::Exhausted,
-                "{rule} {zone}"
-            );
-            assert_eq!(
-                recurrence.next_after(Timestamp::MIN),
-                NextOccurrence::At(t("9999-12-20T00:00:00Z")),
-                "{rule} {zone}"
-            );
-            let early = compile(&rrule_in(rule, "0001-01-03T00:00:00Z", zone, DstPolicy::Shift)).expect("compiles");
-            assert_eq!(
-                early.next_after(Timestamp::MIN),
-                NextOccurrence::At(t("0001-01-03T00:00:00Z")),
-                "{rule} {zone}"
-            );
+            let next_after =
+                |start, after| compile_valid(&rrule_in(rule, start, zone, DstPolicy::Shift)).next_after(after);
+            let (early, late) = ("0001-01-03T00:00:00Z", "9999-12-20T00:00:00Z");
+            for (start, after, expected) in [
+                (late, Timestamp::MAX, NextOccurrence::Exhausted),
+                (late, Timestamp::MIN, NextOccurrence::At(t(late))),
+                (early, Timestamp::MIN, NextOccurrence::At(t(early))),
+            ] {
+                assert_eq!(next_after(start, after), expected, "{rule} {zone}");
+            }
         }
         let cron = compile(&crate::support::cron_in("@hourly", zone, DstPolicy::Shift)).expect("compiles");
         assert!(cron.next_after(Timestamp::MIN).at().is_some());
@@ -457,17 +432,9 @@ fn random_text_never_panics() {
         let mut rng = Rng(seed);
         let mut compiled = 0;
         for _ in 0..20_000 {
-            let schedules = [
-                rrule(
-                    &format!(
-                        "{}{}",
-                        rng.pick(&RRULE_PIECES[..8]),
-                        random_text(&mut rng, &RRULE_PIECES, 12)
-                    ),
-                    START,
-                ),
-                cron(&random_text(&mut rng, &CRON_PIECES, 14)),
-            ];
+            let frequency = *rng.pick(&RRULE_PIECES[..8]);
+            let rule = format!("{frequency}{}", random_text(&mut rng, &RRULE_PIECES, 12));
+            let schedules = [rrule(&rule, START), cron(&random_text(&mut rng, &CRON_PIECES, 14))];
             for schedule in schedules {
                 let Ok(recurrence) = compile(&schedule) else { continue };
                 compiled += 1;

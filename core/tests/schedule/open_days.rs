@@ -1,10 +1,9 @@
 //! Occurrences on closed days move to the open day before or after.
 
-use crate::support::BundledZones;
-use sched_core::Timestamp;
+use crate::support::{BundledZones, cron_in, t};
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{
-    Bounds, Calendars, ClosedTimePolicy, ClosedTimes, DstPolicy, NextOccurrence, Occurrences, Recurrence, Schedule,
+    Bounds, Calendars, ClosedTimePolicy, ClosedTimes, DstPolicy, NextOccurrence, Occurrences, Recurrence,
 };
 use std::sync::Arc;
 
@@ -16,11 +15,7 @@ const fn march(day: i32) -> i32 {
 /// Returns the local times of the occurrences in March 2027, with a calendar that closes these days.
 fn occurrences(cron: &str, on_closed: ClosedTimePolicy, closed: &[i32]) -> String {
     let zones = BundledZones::new();
-    let schedule = Schedule::Cron {
-        expr: cron.to_owned(),
-        zone: "Europe/Zurich".to_owned(),
-        dst: DstPolicy::Shift,
-    };
+    let schedule = cron_in(cron, "Europe/Zurich", DstPolicy::Shift);
     let bounds = Bounds {
         calendars: vec!["holidays".to_owned()],
         on_closed,
@@ -35,10 +30,8 @@ fn occurrences(cron: &str, on_closed: ClosedTimePolicy, closed: &[i32]) -> Strin
         .with_bounds(&bounds);
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let zone = jiff::tz::TimeZone::get("Europe/Zurich").expect("known");
-    let mut at: Timestamp = "2027-03-01T00:00:00+01:00"
-        .parse::<jiff::Timestamp>()
-        .map(|at| Timestamp::from_millis(at.as_millisecond() - 1))
-        .expect("an instant");
+    // Midnight in Zurich.
+    let mut at = t("2027-02-28T23:00:00Z").plus_millis(-1);
     let mut found = Vec::new();
     while let NextOccurrence::At(next) = occurrences.next_after(at) {
         let local = jiff::Timestamp::from_millisecond(next.as_millis())

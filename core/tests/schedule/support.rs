@@ -162,3 +162,8 @@ pub(crate) fn occurrences_after(recurrence: &Recurrence, after: Timestamp, most:
 pub(crate) fn format_instants(instants: &[Timestamp]) -> Vec<String> {
     instants.iter().map(|at| at.to_string().replace(".000Z", "Z")).collect()
 }
+
+/// Formats the first `most` occurrences of a valid schedule after an instant.
+pub(crate) fn format_occurrences_after(schedule: &Schedule, after: Timestamp, most: usize) -> Vec<String> {
+    format_instants(&occurrences_after(&compile_valid(schedule), after, most))
+}
