@@ -9,16 +9,18 @@ mod words;
 
 use sched_core::apply::{Position, apply_entry};
 use sched_core::calendar::SourceStatus;
-use sched_core::codec::Kind;
+use sched_core::codec::{Kind, decode};
 use sched_core::command::{AssignItem, Resolution};
 use sched_core::config::{Config, setting_keys};
-use sched_core::run::{RunResult, Verdict};
+use sched_core::run::{LedgerLine, Run, RunResult, Verdict};
+use sched_core::session::Session;
 use sched_core::tables::{
     Key, MemTables, Meta, ReadyPosition, StagedView, Table, View, decode_ready, decode_run, decode_source_status,
     decode_task, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 use sched_core::{AttemptToken, Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
+use serde::de::DeserializeOwned;
 use show::{show_effect, show_next, show_reply, show_state};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -125,6 +127,10 @@ impl ScriptRunner {
         assert!(findings.is_empty(), "after {entry:?}:\n{findings:#?}");
     }
 
+    fn read<T: DeserializeOwned>(&self, key: &Key<'_>, kind: Kind) -> Option<T> {
+        read_record(&self.tables, key, kind).expect("readable")
+    }
+
     fn session(&self, worker: &str) -> SessionId {
         *self
             .sessions
@@ -138,8 +144,7 @@ impl ScriptRunner {
         if let Some(word) = line.options.get("bound") {
             return (session, token(word));
         }
-        let record: Option<sched_core::session::Session> =
-            read_record(&self.tables, &Key::Session(session), Kind::Session).expect("readable");
+        let record: Option<Session> = self.read(&Key::Session(session), Kind::Session);
         (session, record.map_or(session.0, |session| session.bound))
     }
 
@@ -148,14 +153,9 @@ impl ScriptRunner {
         if let Some(word) = line.options.get("token") {
             return token(word);
         }
-        let record: sched_core::run::Run = read_record(&self.tables, &Key::Run(run), Kind::Run)
-            .expect("readable")
-            .expect("run exists");
-        record
-            .state
-            .holder()
-            .map(|(token, _)| token)
-            .expect("run has a holder; name the token")
+        let record: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
+        let (token, _) = record.state.holder().expect("run has a holder; name the token");
+        token
     }
 
     /// Returns the reporting session: of the worker in the line, else of the run's holder, else of the last worker of the attempt.
@@ -163,9 +163,7 @@ impl ScriptRunner {
         if let Some(worker) = line.options.get("from") {
             return self.session(worker);
         }
-        let record: Option<sched_core::run::Run> =
-            read_record(&self.tables, &Key::Run(run), Kind::Run).expect("readable");
-        let Some(record) = record else {
+        let Some(record) = self.read::<Run>(&Key::Run(run), Kind::Run) else {
             return *self.sessions.values().next().expect("some worker has a session");
         };
         let named = line.options.get("token").map(|word| token(word));
@@ -221,15 +219,12 @@ impl ScriptRunner {
                 task: nth_task(),
                 kill: line.has("kill"),
             },
-            "move" => {
-                let next = parse_next_run(line.options.get("next"));
-                Command::Move {
-                    task: nth_task(),
-                    generation,
-                    schedule: schedule(line),
-                    next,
-                }
-            }
+            "move" => Command::Move {
+                task: nth_task(),
+                generation,
+                schedule: schedule(line),
+                next: parse_next_run(line.options.get("next")),
+            },
             "update" => update(line, word(0), generation),
             "configure" => configure(line),
             "delete-history" => Command::DeleteHistory {
@@ -238,7 +233,7 @@ impl ScriptRunner {
                     .iter()
                     .map(|word| word.parse().expect("number"))
                     .collect(),
-                lines_before: line.options.get("lines_before").map(|t| parse_timestamp(t)),
+                lines_before: line.timestamp("lines_before"),
             },
             "run" => Command::Trigger {
                 task: nth_task(),
@@ -249,7 +244,7 @@ impl ScriptRunner {
             "cancel-all" => Command::CancelAll { task: nth_task() },
             "pause" => Command::Pause {
                 task: nth_task(),
-                until: line.options.get("until").map(|t| parse_timestamp(t)),
+                until: line.timestamp("until"),
                 note: "note".into(),
             },
             "resume" => Command::Resume {
@@ -275,15 +270,10 @@ impl ScriptRunner {
             "drain" => Command::Drain {
                 items: line.plain.iter().map(|word| drain_item(word, generation)).collect(),
             },
-            "fire" => {
-                let since = line
-                    .number("leader_since")
-                    .map_or(Timestamp::EPOCH, |t| Timestamp::from_millis(t as i64));
-                Command::Fire {
-                    leader_since: since,
-                    items: vec![fire_item(line, word(0), generation)],
-                }
-            }
+            "fire" => Command::Fire {
+                leader_since: Timestamp::from_millis(line.number("leader_since").unwrap_or(0) as i64),
+                items: vec![fire_item(line, word(0), generation)],
+            },
             "due" => Command::Due {
                 runs: line.plain.iter().map(|word| run_id(word)).collect(),
             },
@@ -360,13 +350,7 @@ impl ScriptRunner {
                     .map(|held| held.split_once('@').expect("RUN@TOKEN"))
                     .map(|(run, held)| (run_id(run), token(held)))
                     .collect(),
-                queues: line
-                    .options
-                    .get("queues")
-                    .map(|queues| queues.split(',').map(str::to_owned))
-                    .into_iter()
-                    .flatten()
-                    .collect(),
+                queues: line.list("queues").map(str::to_owned).collect(),
                 position: position(line),
                 openings: parse_openings(line),
             },
@@ -408,8 +392,7 @@ impl ScriptRunner {
             "undrain-worker" => Command::UndrainWorker { worker: word(0).into() },
             "close" => {
                 let (session, bound) = self.session_and_open_token(line, word(0));
-                let kept = line.options.get("keep").into_iter().flat_map(|runs| runs.split(','));
-                let kept = kept.map(run_id).collect();
+                let kept = line.list("keep").map(run_id).collect();
                 Command::SessionClose { session, bound, kept }
             }
             "retain" | "retain-oldest" => {
@@ -418,10 +401,7 @@ impl ScriptRunner {
                 Command::Retain {
                     expired,
                     oldest,
-                    requests_until: line
-                        .options
-                        .get("requests")
-                        .map_or(Timestamp::EPOCH, |t| parse_timestamp(t)),
+                    requests_until: line.timestamp("requests").unwrap_or(Timestamp::EPOCH),
                 }
             }
             other => panic!("unknown verb {other}"),
@@ -455,6 +435,7 @@ impl ScriptRunner {
             "cancelled" => Verdict::Cancelled,
             other => panic!("unknown verdict {other}"),
         };
+        let text = |key: &str| line.options.get(key).copied().unwrap_or_default();
         let (started_at, ended_at) = (self.now.plus_millis(-1), self.now);
         RunResult {
             verdict,
@@ -462,14 +443,8 @@ impl ScriptRunner {
             started_at,
             ended_at,
             // Lines are separated by `|`.
-            output_tail: line
-                .options
-                .get("output")
-                .map_or_else(Vec::new, |text| text.replace('|', "\n").into_bytes()),
-            result: line
-                .options
-                .get("result")
-                .map_or_else(Vec::new, |text| text.as_bytes().to_vec()),
+            output_tail: text("output").replace('|', "\n").into_bytes(),
+            result: text("result").as_bytes().to_vec(),
         }
     }
 
@@ -488,7 +463,7 @@ impl ScriptRunner {
         let (from, to) = Key::source_statuses_range();
         for (key, value) in self.tables.scan(Table::Calendars, &from, &to, 1000).expect("readable") {
             let (_, name) = decode_source_status(&key).expect("a calendar");
-            let status: SourceStatus = sched_core::codec::decode(Kind::SourceStatus, &value).expect("status");
+            let status: SourceStatus = decode(Kind::SourceStatus, &value).expect("status");
             let (read, next) = (status.read_at.as_millis(), status.next_at.as_millis());
             let line = format!(
                 "  {name} read={read} next={next} failures={} {}",
@@ -503,10 +478,8 @@ impl ScriptRunner {
         let to = [0xff; 32];
         for (key, value) in self.tables.scan(Table::Status, &[], &to, 1000).expect("readable") {
             let id = decode_task(&key).expect("task key");
-            let status: TaskStatus = sched_core::codec::decode(Kind::TaskStatus, &value).expect("status");
-            let task: Task = read_record(&self.tables, &Key::Task(id), Kind::Task)
-                .expect("readable")
-                .expect("task");
+            let status: TaskStatus = decode(Kind::TaskStatus, &value).expect("status");
+            let task: Task = self.read(&Key::Task(id), Kind::Task).expect("task");
             let name = task.spec.name.unwrap_or_default();
             let paused = if status.pause.is_some() { " paused" } else { "" };
             let _ = writeln!(
@@ -521,7 +494,7 @@ impl ScriptRunner {
         }
         for (key, value) in self.tables.scan(Table::Runs, &[], &to, 1000).expect("readable") {
             let id = decode_run(&key).expect("run key");
-            let run: sched_core::run::Run = sched_core::codec::decode(Kind::Run, &value).expect("run");
+            let run: Run = decode(Kind::Run, &value).expect("run");
             let _ = writeln!(
                 out,
                 "  run {id} {} at={} tries={} losses={} stale={}{}{}",
@@ -542,9 +515,7 @@ impl ScriptRunner {
                 },
             );
         }
-        let meta: Meta = read_record(&self.tables, &Key::Meta, Kind::Meta)
-            .expect("readable")
-            .unwrap_or_default();
+        let meta: Meta = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
         let _ = writeln!(
             out,
             "  spooled={} waiting={} ready={} delayed={} running={} lost={} finished={} failed={} missed={} skipped={} stale={}",
@@ -579,9 +550,7 @@ impl ScriptRunner {
         for key in setting_keys().filter(|key| config.is_set(key)) {
             let _ = writeln!(out, "  {key} = {}", config.value(key));
         }
-        let meta: Meta = read_record(&self.tables, &Key::Meta, Kind::Meta)
-            .expect("readable")
-            .unwrap_or_default();
+        let meta: Meta = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
         let _ = writeln!(
             out,
             "  ended tasks: {} of {}",
@@ -606,8 +575,7 @@ impl ScriptRunner {
     fn show_ledger(&self, out: &mut String, id: &str) {
         let (from, to) = Key::ledger_range(TaskId(id.parse().expect("task id")), 0);
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 1000).expect("readable") {
-            let line: sched_core::run::LedgerLine =
-                sched_core::codec::decode(Kind::LedgerLine, &value).expect("ledger line");
+            let line: LedgerLine = decode(Kind::LedgerLine, &value).expect("ledger line");
             let _ = writeln!(out, "  {} {:?}", line.at.as_millis(), line.fact);
         }
     }

@@ -36,6 +36,16 @@ impl<'a> Line<'a> {
         self.plain.contains(&word)
     }
 
+    /// Returns the items of `key=a,b`; none if the option is absent.
+    pub(super) fn list(&self, key: &str) -> impl Iterator<Item = &'a str> {
+        let list = self.options.get(key).copied();
+        list.into_iter().flat_map(|list| list.split(','))
+    }
+
+    pub(super) fn timestamp(&self, key: &str) -> Option<Timestamp> {
+        self.options.get(key).map(|text| parse_timestamp(text))
+    }
+
     pub(super) fn number(&self, key: &str) -> Option<u64> {
         self.options.get(key).map(|value| {
             value
@@ -105,12 +115,8 @@ pub(super) fn position(line: &Line<'_>) -> Option<JournalPosition> {
 
 /// `openings=1,2`: the openings in the worker's journal, oldest first.
 pub(super) fn parse_openings(line: &Line<'_>) -> Vec<u64> {
-    let numbers = line.options.get("openings").map(|numbers| numbers.split(','));
-    numbers
-        .into_iter()
-        .flatten()
-        .map(|number| number.parse().expect("opening"))
-        .collect()
+    let numbers = line.list("openings");
+    numbers.map(|number| number.parse().expect("opening")).collect()
 }
 
 pub(super) fn schedule(line: &Line<'_>) -> Schedule {
@@ -157,28 +163,15 @@ fn policy(line: &Line<'_>) -> PolicySpec {
 }
 
 pub(super) fn labels(line: &Line<'_>, key: &str) -> BTreeMap<String, String> {
-    let pairs = line
-        .options
-        .get(key)
-        .map(|pairs| pairs.split(','))
-        .into_iter()
-        .flatten();
-    let pair = |pair: &str| {
-        pair.split_once(':')
-            .map(|(label, value)| (label.to_owned(), value.to_owned()))
-    };
-    pairs.filter_map(pair).collect()
+    let pairs = line.list(key).filter_map(|pair| pair.split_once(':'));
+    pairs.map(|(label, value)| (label.into(), value.into())).collect()
 }
 
 pub(super) fn bounds(line: &Line<'_>) -> Bounds {
     Bounds {
-        expires: line.options.get("expires").map(|at| parse_timestamp(at)),
+        expires: line.timestamp("expires"),
         count: line.number("count"),
-        calendars: line
-            .options
-            .get("calendars")
-            .map(|names| names.split(',').map(str::to_owned).collect())
-            .unwrap_or_default(),
+        calendars: line.list("calendars").map(str::to_owned).collect(),
         ..Bounds::default()
     }
 }
@@ -241,12 +234,7 @@ fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
     TaskSpec {
         namespace: line.options.get("namespace").copied().unwrap_or("default").to_owned(),
         name: (name != "-").then(|| name.to_owned()),
-        labels: line
-            .options
-            .get("label")
-            .map(|v| ("app".to_owned(), (*v).to_owned()))
-            .into_iter()
-            .collect(),
+        labels: BTreeMap::from_iter(line.options.get("label").map(|v| ("app".to_owned(), (*v).to_owned()))),
         policy: policy(line),
         bounds: bounds(line),
         ..TaskSpec::new(schedule(line), action)
@@ -263,8 +251,7 @@ pub(super) fn drain_item(word: &str, generation: u64) -> DrainItem {
 }
 
 pub(super) fn times(line: &Line<'_>, key: &str) -> Vec<Timestamp> {
-    let list = line.options.get(key).map(|list| list.split(','));
-    list.into_iter().flatten().map(parse_timestamp).collect()
+    line.list(key).map(parse_timestamp).collect()
 }
 
 pub(super) fn missed_range(text: &str) -> MissedRange {
@@ -281,11 +268,7 @@ pub(super) fn missed_range(text: &str) -> MissedRange {
 pub(super) fn fire_item(line: &Line<'_>, task: &str, generation: u64) -> FireItem {
     let runs = times(line, "runs");
     let missed = line.options.get("missed").map(|range| missed_range(range));
-    let cursor = line
-        .options
-        .get("cursor")
-        .map(|t| parse_timestamp(t))
-        .unwrap_or_else(|| runs[0]);
+    let cursor = line.timestamp("cursor").unwrap_or_else(|| runs[0]);
     let next = parse_next_run(line.options.get("next"));
     FireItem {
         task: TaskId(task.parse().expect("task id")),
@@ -313,7 +296,6 @@ fn closed_range(line: &Line<'_>) -> Option<ClosedRange> {
 
 /// Days as numbers, intervals as `FROM..TO` in milliseconds, the address of a source.
 pub(super) fn calendar(line: &Line<'_>) -> CalendarSpec {
-    let list = |key: &str| line.options.get(key).map(|list| list.split(',')).into_iter().flatten();
     let interval = |text: &str| {
         let (from, to) = text.split_once("..").expect("FROM..TO");
         Interval {
@@ -330,8 +312,8 @@ pub(super) fn calendar(line: &Line<'_>) -> CalendarSpec {
         ..CalendarSpec::new(
             String::new(),
             "UTC".into(),
-            list("days").map(|day| day.parse().expect("a day")).collect(),
-            list("intervals").map(interval).collect(),
+            line.list("days").map(|day| day.parse().expect("a day")).collect(),
+            line.list("intervals").map(interval).collect(),
         )
     }
 }
