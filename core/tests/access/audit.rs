@@ -10,16 +10,18 @@ use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
 use sched_core::tables::{AuditHead, AuditLog, Change, Key, Meta, Table, View, read_record};
 use sched_core::{Command, Item, Timestamp};
 
+fn read_meta(state: &State) -> Meta {
+    let meta = read_record(&state.tables, &Key::Meta, Kind::Meta);
+    meta.expect("readable").expect("written")
+}
+
 fn read_audit_log(state: &State) -> (Vec<AuditLine>, AuditHead) {
     let (from, to) = Key::audit_range_from(AuditLog::Tasks, 0);
     let pairs = state.tables.scan(Table::Audit, &from, &to, 100).expect("readable");
     let lines = pairs
         .iter()
         .map(|(_, value)| decode(Kind::AuditLine, value).expect("a line"));
-    let meta: Meta = read_record(&state.tables, &Key::Meta, Kind::Meta)
-        .expect("readable")
-        .expect("written");
-    (lines.collect(), meta.audit[AuditLog::Tasks as usize])
+    (lines.collect(), read_meta(state).audit[AuditLog::Tasks as usize])
 }
 
 fn state_with_ten_audit_lines() -> State {
@@ -41,9 +43,10 @@ fn state_with_ten_audit_lines() -> State {
 fn removed_and_changed_lines_are_detected() {
     let (lines, head) = read_audit_log(&state_with_ten_audit_lines());
     assert_eq!((lines.len(), head.next), (10, 10));
-    assert_eq!(verify_hash_chain([0; 32], &lines), Ok(head.hash));
+    let verify_from_start = |lines: &[AuditLine]| verify_hash_chain([0; 32], lines);
+    assert_eq!(verify_from_start(&lines), Ok(head.hash));
     // In two parts.
-    let middle = verify_hash_chain([0; 32], &lines[..4]).expect("unchanged");
+    let middle = verify_from_start(&lines[..4]).expect("unchanged");
     assert_eq!(verify_hash_chain(middle, &lines[4..]), Ok(head.hash));
     let edits: [fn(&mut AuditLine); 9] = [
         |line| line.previous[31] ^= 1,
@@ -59,16 +62,12 @@ fn removed_and_changed_lines_are_detected() {
     for position in 0..lines.len() {
         let mut shorter = lines.clone();
         shorter.remove(position);
-        assert_ne!(
-            verify_hash_chain([0; 32], &shorter),
-            Ok(head.hash),
-            "without line {position}"
-        );
+        assert_ne!(verify_from_start(&shorter), Ok(head.hash), "without line {position}");
         for (number, edit) in edits.iter().enumerate() {
             let mut changed = lines.clone();
             edit(&mut changed[position]);
             assert_ne!(
-                verify_hash_chain([0; 32], &changed),
+                verify_from_start(&changed),
                 Ok(head.hash),
                 "line {position}, edit {number}"
             );
@@ -79,9 +78,7 @@ fn removed_and_changed_lines_are_detected() {
 #[test]
 fn the_oldest_line_is_deleted_when_there_are_too_many() {
     let mut state = state_with_ten_audit_lines();
-    let mut meta: Meta = read_record(&state.tables, &Key::Meta, Kind::Meta)
-        .expect("readable")
-        .expect("written");
+    let mut meta = read_meta(&state);
     // As if there were as many lines as are kept.
     let head = &mut meta.audit[AuditLog::Tasks as usize];
     head.next = head.first + AUDIT_LINES_MAX;

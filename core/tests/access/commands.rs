@@ -26,10 +26,7 @@ pub(super) fn submit(namespace: &str) -> Command {
 /// Returns a command for a call, about a namespace or about this task and its first run; `None` for calls that change nothing.
 pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
     let task = TaskRef::Id(TaskId(id));
-    let run = RunId {
-        task: TaskId(id),
-        number: 1,
-    };
+    let run = RunId::new(TaskId(id), 1);
     let (namespace, name) = (namespace.to_owned(), "x".to_owned());
     let next = NextRun::Never;
     let access = |change| Command::Access(Box::new(change));

@@ -45,10 +45,7 @@ fn t(ms: i64) -> Timestamp {
     Timestamp::from_millis(ms)
 }
 
-const RUN: RunId = RunId {
-    task: TaskId(42),
-    number: 3,
-};
+const RUN: RunId = RunId::new(TaskId(42), 3);
 const TOKEN: AttemptToken = AttemptToken {
     index: 1000,
     position: 7,
@@ -361,15 +358,13 @@ fn encodings_match_the_golden_files() {
         encode(Kind::Entry, &entry),
         "the same entry with commands encoded one by one"
     );
-    assert_golden(
-        Kind::Task,
-        &Task {
-            spec: spec(),
-            created_at: t(1),
-            by: "alice".into(),
-            trace: Some(TRACE),
-        },
-    );
+    let task = Task {
+        spec: spec(),
+        created_at: t(1),
+        by: "alice".into(),
+        trace: Some(TRACE),
+    };
+    assert_golden(Kind::Task, &task);
     assert_golden(Kind::TaskStatus, &status());
     assert_golden(Kind::Run, &run());
     let action = SpoolAction::Trigger {
@@ -377,81 +372,73 @@ fn encodings_match_the_golden_files() {
         params: vec![],
         request: None,
     };
-    assert_golden(
-        Kind::SpoolOp,
-        &SpoolOp {
-            accepted_at: t(1),
-            principal: "alice".into(),
-            trace: None,
-            action,
-        },
-    );
-    assert_golden(
-        Kind::Session,
-        &Session {
-            worker: "w".into(),
-            journal: 5,
-            node: Some(NodeId(7)),
-            slots: 8,
-            labels: BTreeMap::new(),
+    let operation = SpoolOp {
+        accepted_at: t(1),
+        principal: "alice".into(),
+        trace: None,
+        action,
+    };
+    assert_golden(Kind::SpoolOp, &operation);
+    let session = Session {
+        worker: "w".into(),
+        journal: 5,
+        node: Some(NodeId(7)),
+        slots: 8,
+        labels: BTreeMap::new(),
+        bound: TOKEN,
+        opened_at: t(1),
+        closing: true,
+        silence: Some(sched_core::session::Silence {
+            since: t(2),
+            ms: 11_000,
+            next_ms: 303_900,
+            resume: Some(RUN),
+        }),
+        queues: BTreeSet::from(["images".into()]),
+        position: Some(POSITION),
+        opening: 8,
+        principal: Principal::Token(7),
+        namespaces: AllowList::from_names(["default"]),
+    };
+    assert_golden(Kind::Session, &session);
+    let reply = StoredReply {
+        call: Call::Move,
+        content: 5,
+        reply: Reply::Session {
+            id: SESSION,
             bound: TOKEN,
-            opened_at: t(1),
-            closing: true,
-            silence: Some(sched_core::session::Silence {
-                since: t(2),
-                ms: 11_000,
-                next_ms: 303_900,
-                resume: Some(RUN),
-            }),
-            queues: BTreeSet::from(["images".into()]),
-            position: Some(POSITION),
-            opening: 8,
-            principal: Principal::Token(7),
-            namespaces: AllowList::from_names(["default"]),
+            dispositions: vec![(RUN, TOKEN, Disposition::Kill)],
         },
-    );
-    assert_golden(
-        Kind::Reply,
-        &StoredReply {
-            call: Call::Move,
-            content: 5,
-            reply: Reply::Session {
-                id: SESSION,
-                bound: TOKEN,
-                dispositions: vec![(RUN, TOKEN, Disposition::Kill)],
-            },
-        },
-    );
-    assert_golden(
-        Kind::Meta,
-        &Meta {
-            now: t(1),
-            last_task: 2,
-            shutdown: Some("m".into()),
-            lost: 3,
-            clock_reset: Some(ClockReset {
-                from: t(9),
-                to: t(1),
-                principal: "alice".into(),
-            }),
-            last_access_token: 7,
-            notice_tail: 3,
-            level: 1,
-            next_level: Some((2, t(5))),
-            restored_from: Some(t(6)),
-            burst: Some(Burst {
-                since: t(7),
-                last: t(8),
-            }),
-            history: 7,
-            audit: [AuditHead::default(), AUDIT],
-            failing: 8,
-            paused: 9,
-            minute_began: t(60_000),
-            minute: minute(),
-            ..Meta::default()
-        },
-    );
+    };
+    assert_golden(Kind::Reply, &reply);
+    let meta = Meta {
+        now: t(1),
+        last_task: 2,
+        shutdown: Some("m".into()),
+        lost: 3,
+        clock_reset: Some(ClockReset {
+            from: t(9),
+            to: t(1),
+            principal: "alice".into(),
+        }),
+        last_access_token: 7,
+        notice_tail: 3,
+        level: 1,
+        next_level: Some((2, t(5))),
+        restored_from: Some(t(6)),
+        burst: Some(Burst {
+            since: t(7),
+            last: t(8),
+        }),
+        history: 7,
+        audit: [AuditHead::default(), AUDIT],
+        failing: 8,
+        paused: 9,
+        minute_began: t(60_000),
+        minute: minute(),
+        ..Meta::default()
+    };
+    assert_golden(Kind::Meta, &meta);
     assert_golden(Kind::Minute, &minute());
     let fact = LedgerFact::Missed {
         first: t(1),
@@ -553,14 +540,12 @@ fn encodings_of_access_records_match_the_golden_files() {
 #[test]
 fn damaged_entries_are_rejected() {
     let items = commands().into_iter().map(Item::internal).collect();
-    let bytes = encode(
-        Kind::Entry,
-        &Entry {
-            term: 3,
-            now: t(1),
-            items,
-        },
-    );
+    let entry = Entry {
+        term: 3,
+        now: t(1),
+        items,
+    };
+    let bytes = encode(Kind::Entry, &entry);
     for i in 0..bytes.len() {
         let mut bad = bytes.clone();
         bad[i] ^= 0xff;

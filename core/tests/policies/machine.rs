@@ -56,16 +56,10 @@ impl Machine {
         };
         policy.retention.finished_max = 10_000;
         policy.retention.failed_max = 10_000;
-        let spec = TaskSpec::new(schedule, EncodedAction::default());
+        let spec = Box::new(TaskSpec::new(schedule, EncodedAction::default()));
+        let policy = Box::new(policy);
         let first = NextRun::At(Timestamp::from_millis(INTERVAL));
-        machine.apply(
-            0,
-            Command::Submit {
-                spec: Box::new(spec),
-                policy: Box::new(policy),
-                first,
-            },
-        );
+        machine.apply(0, Command::Submit { spec, policy, first });
         let open = Command::SessionOpen {
             worker: "w".into(),
             journal: 1,
@@ -99,15 +93,7 @@ impl Machine {
     fn complete(&mut self, now: i64, run: RunId, token: AttemptToken, verdict: Verdict) {
         self.running.remove(&run);
         let at = Timestamp::from_millis(now);
-        let result = RunResult {
-            verdict,
-            exit_code: None,
-            started_at: at,
-            ended_at: at,
-            output_tail: Vec::new(),
-            result: Vec::new(),
-        };
-        let result = Box::new(result);
+        let result = Box::new(RunResult::new(verdict, at, at));
         let complete = Command::Complete {
             run,
             token,

@@ -82,10 +82,7 @@ impl World {
         let runs = self.runs();
         match self.rng.pick(&runs) {
             Some(run) if !self.rng.one_in(8) => run.id,
-            _ => RunId {
-                task: TaskId(self.rng.below(20)),
-                number: self.rng.below(5),
-            },
+            _ => RunId::new(TaskId(self.rng.below(20)), self.rng.below(5)),
         }
     }
 
@@ -102,8 +99,7 @@ impl World {
                 parents: (0..=parents).map(|_| self.task_ref()).collect(),
                 on: self
                     .rng
-                    .pick(&[RequiredOutcome::Success, RequiredOutcome::Failure, RequiredOutcome::Any])
-                    .expect("not empty"),
+                    .one_of([RequiredOutcome::Success, RequiredOutcome::Failure, RequiredOutcome::Any]),
             },
             0 => Schedule::Now,
             1 => Schedule::Manual,
@@ -116,7 +112,7 @@ impl World {
         let mut policy = PolicySpec::default();
         let mut set = |name: &str, text: String| policy.set(name, &text).expect(name);
         let overlaps = ["allow", "skip", "queue-one", "queue-all", "replace"];
-        set("overlap", self.rng.pick(&overlaps).expect("not empty").to_owned());
+        set("overlap", self.rng.one_of(overlaps).to_owned());
         // Also those that are new.
         for policy in POLICIES.iter().filter(|policy| parse_duration(policy.example).is_ok()) {
             if policy.name != "lease" && self.rng.one_in(2) {
@@ -131,7 +127,7 @@ impl World {
         } else {
             set("tries", (1 + self.rng.below(3)).to_string());
         }
-        set("lease", ["10s", "30s", "5m"][self.rng.below(3) as usize].to_owned());
+        set("lease", self.rng.one_of(["10s", "30s", "5m"]).to_owned());
         // Two limits in one group: each run follows the limit of its own task.
         if self.rng.one_in(2) {
             set("group", format!("g{}:{}", self.rng.below(2), 1 + self.rng.below(3)));
@@ -205,11 +201,7 @@ impl World {
             } else {
                 NextRun::At(last.plus_millis(500))
             };
-            let generation = if self.rng.one_in(10) {
-                status.generation + 1
-            } else {
-                status.generation
-            };
+            let generation = status.generation + u64::from(self.rng.one_in(10));
             items.push(FireItem {
                 task,
                 generation,
@@ -335,8 +327,7 @@ impl World {
                 run: self.run_id(),
                 resolution: self
                     .rng
-                    .pick(&[Resolution::Failed, Resolution::Finished, Resolution::Retry])
-                    .expect("not empty"),
+                    .one_of([Resolution::Failed, Resolution::Finished, Resolution::Retry]),
             },
             12 => match self.run_id() {
                 run if run.number % 3 == 0 => Command::CancelAll {
@@ -419,7 +410,7 @@ impl World {
             30 => self.open(),
             31 => {
                 let (session, bound) = self.session_and_open_token();
-                let silent_ms = [11_000, 31_000, 400_000][self.rng.below(3) as usize];
+                let silent_ms = self.rng.one_of([11_000, 31_000, 400_000]);
                 Command::SessionExpire {
                     session,
                     bound,
@@ -556,23 +547,15 @@ fn run_seed(seed: u64, steps: u64) -> usize {
             }
         }
         let findings = checker.findings();
-        assert!(
-            findings.is_empty(),
-            "seed {seed}, step {}: {entry:#?}\n{findings:#?}",
-            world.index
-        );
+        let place = format!("seed {seed}, step {}", world.index);
+        assert!(findings.is_empty(), "{place}: {entry:#?}\n{findings:#?}");
         batch.push((position, entry));
         if world.rng.one_in(7) {
             step(&mut batching, &mut batching_checker, &std::mem::take(&mut batch));
-            assert!(
-                batching == world.tables,
-                "seed {seed}, step {}: replicas differ",
-                world.index
-            );
+            assert!(batching == world.tables, "{place}: replicas differ");
             assert!(
                 checker == batching_checker && checker == Checker::read(&world.tables).expect("readable"),
-                "seed {seed}, step {}: the incremental checker differs from one that reads the tables",
-                world.index
+                "{place}: the incremental checker differs from one that reads the tables"
             );
         }
     }
@@ -623,9 +606,6 @@ fn random_commands_keep_every_invariant() {
 
 #[test]
 fn run_ids_in_keys_round_trip() {
-    let id = RunId {
-        task: TaskId(7),
-        number: 9,
-    };
+    let id = RunId::new(TaskId(7), 9);
     assert_eq!(decode_run(&Key::Run(id).encode()), Some(id));
 }

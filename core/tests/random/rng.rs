@@ -24,4 +24,8 @@ impl Rng {
             Some(from[self.below(from.len() as u64) as usize].clone())
         }
     }
+
+    pub(crate) fn one_of<T: Clone, const N: usize>(&mut self, choices: [T; N]) -> T {
+        self.pick(&choices).expect("not empty")
+    }
 }
