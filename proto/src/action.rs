@@ -180,6 +180,20 @@ fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Reject>
     Err(Reject::invalid(field, format!("{key:?} {problem}")))
 }
 
+fn check_environment(env: &BTreeMap<String, String>, secrets: &BTreeMap<String, SecretRef>) -> Result<(), Reject> {
+    for (key, value) in env {
+        check_env_variable("action.env", key, value)?;
+    }
+    let field = "action.secret_env";
+    for (key, secret) in secrets {
+        check_env_variable(field, key, &secret.prefix)?;
+        if env.contains_key(key) {
+            return Err(Reject::invalid(field, format!("{key:?} is given twice")));
+        }
+    }
+    Ok(())
+}
+
 fn check_header(field: &str, name: &str, value: &str) -> Result<(), Reject> {
     if is_header_name(name) && !value.bytes().any(|b| b < 32 && b != b'\t' || b == 127) {
         return Ok(());
@@ -199,16 +213,9 @@ fn check_command(action: &mut CommandAction) -> Result<(), Reject> {
     if action.argv.iter().any(|arg| arg.contains('\0')) {
         return Err(Reject::invalid("action.command", "contains a zero byte"));
     }
-    let mut env = action.env.iter();
-    env.try_for_each(|(key, value)| check_env_variable("action.env", key, value))?;
-    let field = "action.secret_env";
-    for (key, secret) in &action.secret_env {
-        check_env_variable(field, key, &secret.prefix)?;
-        if action.env.contains_key(key) {
-            return Err(Reject::invalid(field, format!("{key:?} is given twice")));
-        }
-    }
-    check_secret_refs(field, &action.secret_env, action.secret_input.as_ref(), &action.stdin)?;
+    check_environment(&action.env, &action.secret_env)?;
+    let input = action.secret_input.as_ref();
+    check_secret_refs("action.secret_env", &action.secret_env, input, &action.stdin)?;
     if let Some(dir) = action
         .dir
         .as_ref()

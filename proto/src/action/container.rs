@@ -1,6 +1,6 @@
 //! Checks of containers.
 
-use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, check_env_variable, check_secret_refs};
+use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, check_environment, check_secret_refs};
 use sched_core::text::truncate_for_message;
 use sched_core::{Reject, limits};
 
@@ -20,16 +20,8 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
     if words.any(|word| word.contains('\0')) {
         return Err(Reject::invalid("action.command", "contains a zero byte"));
     }
-    let mut env = action.env.iter();
-    env.try_for_each(|(key, value)| check_env_variable("action.env", key, value))?;
-    let field = "action.secret_env";
-    for (key, secret) in &action.secret_env {
-        check_env_variable(field, key, &secret.prefix)?;
-        if action.env.contains_key(key) {
-            return Err(Reject::invalid(field, format!("{key:?} is given twice")));
-        }
-    }
-    check_secret_refs(field, &action.secret_env, None, &[])?;
+    check_environment(&action.env, &action.secret_env)?;
+    check_secret_refs("action.secret_env", &action.secret_env, None, &[])?;
     if let Some(dir) = action.dir.as_ref().filter(|dir| !is_safe_absolute_path(dir)) {
         let problem = format!("{dir:?} is not an absolute path in the container");
         return Err(Reject::invalid("action.dir", problem));
@@ -174,23 +166,11 @@ mod tests {
             (with_volume("../srv", "/srv"), "action.volume"),
             (with_volume("/srv", "/"), "action.volume"),
             (
-                container(|c| {
-                    let memory_bytes = Some(1024);
-                    c.limits = Some(ContainerLimits {
-                        memory_bytes,
-                        ..ContainerLimits::default()
-                    });
-                }),
+                container(|c| c.limits.get_or_insert_default().memory_bytes = Some(1024)),
                 "action.limit_memory",
             ),
             (
-                container(|c| {
-                    let millicpus = Some(1);
-                    c.limits = Some(ContainerLimits {
-                        millicpus,
-                        ..ContainerLimits::default()
-                    });
-                }),
+                container(|c| c.limits.get_or_insert_default().millicpus = Some(1)),
                 "action.cpus",
             ),
             (

@@ -198,12 +198,9 @@ fn oversized_result_fields_are_truncated() {
         Verdict::Snooze { delay_ms: 1, reason },
     ] {
         let result = RunResult {
-            verdict,
-            exit_code: None,
-            started_at: Timestamp::EPOCH,
-            ended_at: Timestamp::EPOCH,
             output_tail: vec![7; 1 << 20],
             result: vec![7; 1 << 20],
+            ..RunResult::new(verdict, Timestamp::EPOCH, Timestamp::EPOCH)
         };
         let read = result_from_wire(result_to_wire(&result)).unwrap();
         let (Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &read.verdict else {
