@@ -14,20 +14,19 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Time at which the state was created.
 pub(crate) const NOW: i64 = 1_000_000;
 pub(crate) const TERM: u64 = 1;
+/// The session that the second entry opens.
+const SESSION: SessionId = SessionId(token(2));
 
 fn timestamp(ms: i64) -> Timestamp {
     Timestamp::from_millis(ms)
 }
 
-fn token(index: u64) -> AttemptToken {
+const fn token(index: u64) -> AttemptToken {
     AttemptToken { index, position: 0 }
 }
 
 fn run(task: u64) -> RunId {
-    RunId {
-        task: TaskId(task),
-        number: 1,
-    }
+    RunId::new(TaskId(task), 1)
 }
 
 /// Returns a task and its settled policies.
@@ -114,7 +113,7 @@ fn fire(task: u64, at: i64) -> Command {
 
 fn assign(task: u64) -> Command {
     Command::Assign {
-        items: vec![AssignItem::new(run(task), SessionId(token(2)))],
+        items: vec![AssignItem::new(run(task), SESSION)],
     }
 }
 
@@ -173,19 +172,19 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::Grant {
             run: run(2),
             token: token(9),
-            session: SessionId(token(2)),
+            session: SESSION,
             position: None,
         },
         Command::Nack {
             run: run(2),
             token: token(9),
-            session: SessionId(token(2)),
+            session: SESSION,
             reason: "r".into(),
         },
         Command::NotStarted {
             run: run(2),
             token: token(9),
-            session: SessionId(token(2)),
+            session: SESSION,
             position: None,
             reason: "r".into(),
         },
@@ -198,18 +197,16 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
             version: "2026f".into(),
         },
         Command::SessionExpire {
-            session: SessionId(token(2)),
+            session: SESSION,
             bound: token(2),
             silent_ms: 11_000,
         },
         Command::SessionClose {
-            session: SessionId(token(2)),
+            session: SESSION,
             bound: token(2),
             kept: Default::default(),
         },
-        Command::AssignSubmitted {
-            session: SessionId(token(2)),
-        },
+        Command::AssignSubmitted { session: SESSION },
         Command::Retain {
             expired: vec![TaskId(1)],
             oldest: vec![TaskId(2)],
@@ -279,7 +276,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
     all.extend(verdicts.map(|verdict| Command::Complete {
         run: run(1),
         token: token(8),
-        session: SessionId(token(2)),
+        session: SESSION,
         position: None,
         result: result(verdict),
     }));

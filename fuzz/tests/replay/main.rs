@@ -38,13 +38,18 @@ fn zones() -> BundledZones {
     BundledZones(jiff::tz::TimeZoneDatabase::bundled())
 }
 
+/// Returns the text of the error, or `success`.
+fn describe<T, E: ToString>(result: Result<T, E>, success: &str) -> String {
+    result.map_or_else(|error| error.to_string(), |_| success.to_owned())
+}
+
 /// Compiles a schedule and makes all queries that a node makes.
 fn exercise_schedule(schedule: &Schedule, zones: &BundledZones) -> String {
     let recurrence = match Recurrence::compile(schedule, "task", zones) {
         Ok(recurrence) => recurrence,
         Err(error) => return error.to_string(),
     };
-    let mut words = explain(schedule, "task", zones).map_or_else(|error| error.to_string(), |_| "explained".to_owned());
+    let mut words = describe(explain(schedule, "task", zones), "explained");
     for from in [Timestamp::MIN, NOW, Timestamp::MAX] {
         let mut at = from;
         for _ in 0..3 {
@@ -338,12 +343,7 @@ fn fuzz_command() {
         let outcomes = apply_entry(&mut staged, position, &entry).unwrap_or_else(|fault| panic!("{entry:?}: {fault}"));
         let words: Vec<String> = outcomes
             .iter()
-            .map(|outcome| {
-                outcome
-                    .reply
-                    .as_ref()
-                    .map_or_else(ToString::to_string, |_| "done".to_owned())
-            })
+            .map(|outcome| describe(outcome.reply.as_ref(), "done"))
             .collect();
         words.join(", ")
     });
@@ -351,57 +351,28 @@ fn fuzz_command() {
 
 #[test]
 fn fuzz_wire() {
-    sched_fuzz::run(
-        "wire",
-        &wire_seeds(),
-        &["UTC", "default", "Europe/Berlin", "http://x", "\u{8}\u{1}"],
-        |input| {
-            let Some((kind, body)) = input.split_first() else {
-                return String::new();
-            };
-            match kind % 6 {
-                0 => exercise_submit_request(body),
-                1 => v1::MoveRequest::decode(body).map_or_else(
-                    |error| error.to_string(),
-                    |wire| {
-                        let key = from_wire::request_key(wire.request)
-                            .map(|_| "key")
-                            .map_err(|reject| reject.to_string());
-                        let task = from_wire::task_ref(wire.task)
-                            .map(|_| "task")
-                            .map_err(|reject| reject.to_string());
-                        format!("{key:?} {task:?}")
-                    },
-                ),
-                2 => v1::TriggerRequest::decode(body).map_or_else(
-                    |error| error.to_string(),
-                    |wire| {
-                        validate::params(&from_wire::params(wire.params))
-                            .map_or_else(|r| r.to_string(), |()| "params".into())
-                    },
-                ),
-                3 => v1::CancelRequest::decode(body).map_or_else(
-                    |error| error.to_string(),
-                    |wire| from_wire::run_id(wire.run).map_or_else(|reject| reject.to_string(), |_| "run".to_owned()),
-                ),
-                4 => worker::FromWorker::decode(body).map_or_else(|error| error.to_string(), |_| "worker".to_owned()),
-                _ => v1::SubmitReply::decode(body).map_or_else(
-                    |error| error.to_string(),
-                    |wire| {
-                        from_wire::next_run(wire.next_run)
-                            .map_or_else(|reject| reject.to_string(), |_| "next".to_owned())
-                    },
-                ),
-            }
-        },
-    );
+    let words = ["UTC", "default", "Europe/Berlin", "http://x", "\u{8}\u{1}"];
+    sched_fuzz::run("wire", &wire_seeds(), &words, |input| {
+        let Some((kind, body)) = input.split_first() else {
+            return String::new();
+        };
+        let outcome = match kind % 6 {
+            0 => v1::SubmitRequest::decode(body).map(exercise_submit_request),
+            1 => v1::MoveRequest::decode(body).map(|wire| {
+                let key = describe(from_wire::request_key(wire.request), "key");
+                format!("{key} {}", describe(from_wire::task_ref(wire.task), "task"))
+            }),
+            2 => v1::TriggerRequest::decode(body)
+                .map(|wire| describe(validate::params(&from_wire::params(wire.params)), "params")),
+            3 => v1::CancelRequest::decode(body).map(|wire| describe(from_wire::run_id(wire.run), "run")),
+            4 => worker::FromWorker::decode(body).map(|_| "worker".to_owned()),
+            _ => v1::SubmitReply::decode(body).map(|wire| describe(from_wire::next_run(wire.next_run), "next")),
+        };
+        outcome.unwrap_or_else(|error| error.to_string())
+    });
 }
 
-fn exercise_submit_request(body: &[u8]) -> String {
-    let wire = match v1::SubmitRequest::decode(body) {
-        Ok(wire) => wire,
-        Err(error) => return error.to_string(),
-    };
+fn exercise_submit_request(wire: v1::SubmitRequest) -> String {
     let spec = match from_wire::task_spec(wire.task.unwrap_or_default(), NOW) {
         Ok(spec) => spec,
         Err(reject) => return reject.to_string(),
