@@ -481,16 +481,13 @@ fn closed_times_of_shared_cases_match_other_libraries() {
         }
         let case = std::fs::read_to_string(path.with_extension("expected.json")).expect("readable");
         let case: serde_json::Value = serde_json::from_str(&case).expect("JSON");
-        let text = |name: &str| case[name].as_str();
-        let (from, to) = (
-            timestamp(text("from").expect("a start")),
-            timestamp(text("to").expect("an end")),
-        );
+        let instant = |value: &serde_json::Value| timestamp(value.as_str().expect("an instant"));
+        let (from, to) = (instant(&case["from"]), instant(&case["to"]));
         let bytes = std::fs::read(&path).expect("readable");
         let zones = BundledZones::new();
         let options = Options {
-            zone: text("zone"),
-            until: timestamp(text("until").expect("an end")),
+            zone: case["zone"].as_str(),
+            until: instant(&case["until"]),
             ..default_options(&zones)
         };
         let events = calendar::read(&bytes, &options);
@@ -500,12 +497,7 @@ fn closed_times_of_shared_cases_match_other_libraries() {
             cut.filter(|(from, to)| from < to).collect::<Vec<_>>()
         });
         let expected = case["closed"].as_array().expect("a list").iter();
-        let expected = expected.map(|pair| {
-            (
-                timestamp(pair[0].as_str().expect("text")),
-                timestamp(pair[1].as_str().expect("text")),
-            )
-        });
+        let expected = expected.map(|pair| (instant(&pair[0]), instant(&pair[1])));
         if found != Ok(expected.collect()) {
             wrong.push(format!("{}: {found:?}", path.display()));
         }

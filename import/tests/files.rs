@@ -114,14 +114,10 @@ fn context(zones: &zones::BundledZones) -> Context<'_> {
 #[test]
 fn crontabs_become_tasks() {
     let zones = zones::BundledZones::new();
-    check_golden(
-        "debian",
-        &import_crontabs(&read_fixture_files("debian"), Dialect::Debian, &context(&zones)),
-    );
-    check_golden(
-        "busybox",
-        &import_crontabs(&read_fixture_files("busybox"), Dialect::Busybox, &context(&zones)),
-    );
+    for (name, dialect) in [("debian", Dialect::Debian), ("busybox", Dialect::Busybox)] {
+        let jobs = import_crontabs(&read_fixture_files(name), dialect, &context(&zones));
+        check_golden(name, &jobs);
+    }
     let mut files = read_fixture_files("cronie");
     files[0].path = "/var/spool/cron/ann".to_owned();
     check_golden("cronie", &import_crontabs(&files, Dialect::Cronie, &context(&zones)));
@@ -159,10 +155,8 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
 #[test]
 fn timers_become_tasks() {
     let zones = zones::BundledZones::new();
-    check_golden(
-        "systemd",
-        &import_systemd(&read_fixture_files("systemd"), &context(&zones)),
-    );
+    let jobs = import_systemd(&read_fixture_files("systemd"), &context(&zones));
+    check_golden("systemd", &jobs);
 }
 
 #[test]
@@ -176,12 +170,8 @@ fn jobs_of_other_schedulers_become_tasks() {
         let jobs = import_kubernetes(&read_fixture_files("kubernetes"), carrier, &context);
         check_golden(name, &jobs.expect("readable"));
     }
-    check_golden(
-        "dkron",
-        &import_dkron(&read_fixture_files("dkron"), &context).expect("readable"),
-    );
-    check_golden(
-        "quartz",
-        &import_quartz(&read_fixture_files("quartz"), &context).expect("readable"),
-    );
+    let jobs = import_dkron(&read_fixture_files("dkron"), &context).expect("readable");
+    check_golden("dkron", &jobs);
+    let jobs = import_quartz(&read_fixture_files("quartz"), &context).expect("readable");
+    check_golden("quartz", &jobs);
 }
