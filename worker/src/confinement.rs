@@ -540,6 +540,17 @@ mod tests {
         WorkFolders::create(&worker).unwrap()
     }
 
+    fn own_user() -> User {
+        User {
+            name: "tasks".to_owned(),
+            credentials: Credentials {
+                uid: geteuid().as_raw(),
+                ..Credentials::default()
+            },
+            home: "/".into(),
+        }
+    }
+
     fn confinement(method: Method, folders: WorkFolders) -> Confinement {
         Confinement {
             method,
@@ -609,14 +620,7 @@ mod tests {
         let folders = folders(dir.path());
         let data_dir = dir.path().canonicalize().unwrap();
         let socket = data_dir.join("engine.sock");
-        let user = User {
-            name: "tasks".to_owned(),
-            credentials: Credentials {
-                uid: geteuid().as_raw(),
-                ..Credentials::default()
-            },
-            home: "/".into(),
-        };
+        let user = own_user();
         let under_rules = Method::UnderRules {
             data_dir: data_dir.clone(),
             rulesets: RulesetCache::new(vec![data_dir]),
@@ -676,27 +680,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folders = folders(dir.path());
         let data_dir = dir.path().canonicalize().unwrap();
-        let credentials = Credentials {
-            uid: geteuid().as_raw(),
-            ..Credentials::default()
-        };
         let other = Credentials {
             uid: NOBODY,
             gid: NOBODY,
             groups: vec![NOBODY],
         };
         assert_eq!(
-            first_inaccessible_dir(folders.default_dir(), &credentials).unwrap(),
+            first_inaccessible_dir(folders.default_dir(), &own_user().credentials).unwrap(),
             None
         );
         let closed = first_inaccessible_dir(folders.default_dir(), &other).unwrap().unwrap();
         assert!(data_dir.starts_with(&closed), "{}", closed.display());
         // The folder belongs to this user already, so that the test needs no rights.
-        let user = User {
-            name: "tasks".to_owned(),
-            credentials,
-            home: "/".into(),
-        };
+        let user = own_user();
         for (way, dirs, has_entry) in [
             (
                 WorkDirAccess::Covering(data_dir.clone(), vec!["/etc/token".into()]),

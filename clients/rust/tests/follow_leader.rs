@@ -57,9 +57,22 @@ fn accepted_count(cluster: &FakeCluster) -> usize {
     cluster.executed::<v1::SubmitRequest>().len()
 }
 
+#[track_caller]
+fn assert_unreachable(error: &ClientError, is_outcome_unknown: bool) {
+    let ClientError::Unreachable { outcome_unknown, .. } = error else {
+        panic!("{error:?}")
+    };
+    assert_eq!(*outcome_unknown, is_outcome_unknown, "{error:?}");
+}
+
 fn sample_submission() -> Submission {
     let action = Action::Sample(SampleAction::default());
     Submission::new(task(Schedule::Manual, action).expect("valid"))
+}
+
+/// Submits a task through a new client.
+async fn submit_sample(cluster: &FakeCluster) -> Result<v1::SubmitReply, ClientError> {
+    client(cluster).submit(sample_submission()).await
 }
 
 fn named_submission(name: &str) -> Submission {
@@ -99,7 +112,7 @@ async fn unreachable_leader_hint_does_not_fail_the_call() {
         ..failure(v1::FailureKind::NotLeader, "not me")
     };
     cluster.fault(0, [Fault::Refuse(unreachable.clone()), Fault::Refuse(unreachable)]);
-    client(&cluster).submit(sample_submission()).await.expect("accepted");
+    submit_sample(&cluster).await.expect("accepted");
 }
 
 #[tokio::test]
@@ -107,7 +120,7 @@ async fn lost_reply_does_not_create_a_second_task() {
     for fault in [Fault::AnswerLost, Fault::AnswerBroken] {
         let cluster = accepting_cluster(3);
         cluster.fault(0, [fault.clone(), fault]);
-        let reply = client(&cluster).submit(sample_submission()).await.expect("accepted");
+        let reply = submit_sample(&cluster).await.expect("accepted");
         assert_eq!(reply.id, 1);
         assert_eq!(accepted_count(&cluster), 1);
         assert!(cluster.received().len() >= 2);
@@ -139,16 +152,7 @@ async fn batch_item_with_retryable_failure_is_retried_not_refused() {
         .expect("answered")
         .remove(0)
         .expect_err("no answer");
-    assert!(
-        matches!(
-            error,
-            ClientError::Unreachable {
-                outcome_unknown: true,
-                ..
-            }
-        ),
-        "{error:?}"
-    );
+    assert_unreachable(&error, true);
 }
 
 #[tokio::test]
@@ -220,10 +224,7 @@ async fn unreachable_error_lists_the_error_of_each_node() {
     cluster.fault(1, vec![Fault::Hang; 50]);
     cluster.stop(2).await;
     let began = std::time::Instant::now();
-    let error = client(&cluster)
-        .submit(sample_submission())
-        .await
-        .expect_err("nobody leads");
+    let error = submit_sample(&cluster).await.expect_err("nobody leads");
     assert!(
         began.elapsed() < options().deadline + Duration::from_millis(500),
         "{:?}",
@@ -250,20 +251,8 @@ async fn unsent_call_does_not_report_an_unknown_outcome() {
     let mut cluster = accepting_cluster(2);
     cluster.stop(0).await;
     cluster.stop(1).await;
-    let error = client(&cluster)
-        .submit(sample_submission())
-        .await
-        .expect_err("nobody is there");
-    assert!(
-        matches!(
-            error,
-            ClientError::Unreachable {
-                outcome_unknown: false,
-                ..
-            }
-        ),
-        "{error:?}"
-    );
+    let error = submit_sample(&cluster).await.expect_err("nobody is there");
+    assert_unreachable(&error, false);
 }
 
 #[tokio::test]
@@ -321,19 +310,13 @@ async fn overloaded_call_is_retried_unless_the_delay_exceeds_the_deadline() {
         ..failure(v1::FailureKind::Overloaded, "too many requests")
     };
     cluster.fault(0, [Fault::Refuse(full.clone()), Fault::Refuse(full.clone())]);
-    client(&cluster)
-        .submit(sample_submission())
-        .await
-        .expect("accepted at the third try");
+    submit_sample(&cluster).await.expect("accepted at the third try");
     let patience = v1::Failure {
         retry_after_ms: 60_000,
         ..full
     };
     cluster.fault(0, [Fault::Refuse(patience)]);
-    let error = client(&cluster)
-        .submit(sample_submission())
-        .await
-        .expect_err("a minute is too long");
+    let error = submit_sample(&cluster).await.expect_err("a minute is too long");
     assert_eq!(error.refusal(), Some(v1::FailureKind::Overloaded));
 }
 

@@ -22,10 +22,7 @@ const LONG_LEASE: Duration = Duration::from_secs(60);
 const SHORT_LEASE: Duration = Duration::from_secs(1);
 
 fn run_id(number: u64) -> RunId {
-    RunId {
-        task: TaskId(7),
-        number,
-    }
+    RunId::new(TaskId(7), number)
 }
 
 fn token(index: u64) -> AttemptToken {
@@ -160,18 +157,9 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
         queue: "z".into(),
         ..WorkerAction::default()
     });
-    let sample = Action::Sample(SampleAction::default());
-    for (wrong, why) in [
-        (other, "queue z"),
-        (
-            wire::Job {
-                action: sample,
-                token: token(9),
-                ..job(9, "")
-            },
-            "sample",
-        ),
-    ] {
+    let mut sample = job(9, "");
+    sample.action = Action::Sample(SampleAction::default());
+    for (wrong, why) in [(other, "queue z"), (sample, "sample")] {
         stream.run(vec![job_to_wire(&wrong)]).await;
         let (verdict, reason, _) = unpack_result(stream.completed().await);
         assert!(verdict == Verdict::Failure && reason.contains(why), "{reason}");
@@ -250,10 +238,13 @@ async fn job_keeps_running_across_a_leader_change() {
     worker.abort();
 }
 
+async fn next_batch(stream: &mut WorkerStream) -> pb::FromWorker {
+    stream.next().await.expect("the stream goes on")
+}
+
 async fn next_progress(stream: &mut WorkerStream) -> pb::Progress {
     loop {
-        let mut batch = stream.next().await.expect("the stream goes on");
-        if let Some(progress) = batch.progress.pop() {
+        if let Some(progress) = next_batch(stream).await.progress.pop() {
             return progress;
         }
     }
@@ -298,7 +289,7 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
             None => drop(tx.take()),
         }
         let chunk = loop {
-            if let Some(chunk) = stream.next().await.expect("the stream goes on").output.pop() {
+            if let Some(chunk) = next_batch(&mut stream).await.output.pop() {
                 break chunk;
             }
         };
@@ -338,7 +329,7 @@ async fn cancelled_handler_is_signalled_and_then_dropped() {
     stream.kill(run_id(3), token(3)).await;
     stream.run(vec![wire_run(3)]).await;
     let nack = loop {
-        if let Some(nack) = stream.next().await.expect("the stream goes on").nacks.pop() {
+        if let Some(nack) = next_batch(&mut stream).await.nacks.pop() {
             break nack;
         }
     };
@@ -534,33 +525,17 @@ async fn leaving_worker_refuses_new_runs_and_reports_results_before_exit() {
     stream.run(vec![wire_run(1)]).await;
     next_progress(&mut stream).await;
     leave.send(()).expect("the worker listens");
-    let goodbye = stream
-        .next()
-        .await
-        .expect("the stream goes on")
-        .goodbye
-        .expect("it says that it leaves");
+    let goodbye = next_batch(&mut stream).await.goodbye.expect("it says that it leaves");
     assert!(!goodbye.empty);
     stream.run(vec![wire_run(2)]).await;
-    let nack = stream
-        .next()
-        .await
-        .expect("the stream goes on")
-        .nacks
-        .pop()
-        .expect("a refusal");
+    let nack = next_batch(&mut stream).await.nacks.pop().expect("a refusal");
     assert_eq!(nack.reason, "the worker is leaving");
     stream.record(run_id(2), token(2)).await;
     go_on.send(()).expect("the handler waits");
     assert_eq!(verdict(&stream.completed().await), Verdict::Success);
     assert!(!worker.is_finished(), "not before it is recorded");
     stream.record(run_id(1), token(1)).await;
-    let goodbye = stream
-        .next()
-        .await
-        .expect("the stream goes on")
-        .goodbye
-        .expect("its last word");
+    let goodbye = next_batch(&mut stream).await.goodbye.expect("its last word");
     assert!(goodbye.empty);
     drop(stream);
     worker.await.expect("no panic").expect("it has left");

@@ -310,6 +310,12 @@ mod tests {
         .unwrap()
     }
 
+    fn settings_with(edit: fn(&mut CommonSettings)) -> CommonSettings {
+        let mut settings = CommonSettings::default();
+        edit(&mut settings);
+        settings
+    }
+
     fn command(user: Option<&str>) -> Action {
         Action::Command(CommandAction {
             user: user.map(str::to_owned),
@@ -424,38 +430,23 @@ mod tests {
     fn root_and_unknown_actions_are_refused() {
         for (settings, expected) in [
             (
-                CommonSettings {
-                    task_user: Some("root".to_owned()),
-                    ..CommonSettings::default()
-                },
+                settings_with(|settings| settings.task_user = Some("root".to_owned())),
                 "never run as root",
             ),
             (
-                CommonSettings {
-                    allow_actions: list("http,queue"),
-                    ..CommonSettings::default()
-                },
+                settings_with(|settings| settings.allow_actions = list("http,queue")),
                 "expected command, container, http, kubernetes, mail, sample, any or none",
             ),
             (
-                CommonSettings {
-                    containers: Some("docker".to_owned()),
-                    ..CommonSettings::default()
-                },
+                settings_with(|settings| settings.containers = Some("docker".to_owned())),
                 "/var/run/docker.sock",
             ),
             (
-                CommonSettings {
-                    container_paths: list("srv"),
-                    ..CommonSettings::default()
-                },
+                settings_with(|settings| settings.container_paths = list("srv")),
                 "not an absolute path",
             ),
             (
-                CommonSettings {
-                    container_privileges: list("root"),
-                    ..CommonSettings::default()
-                },
+                settings_with(|settings| settings.container_privileges = list("root")),
                 "expected host-network, privileged, any or none",
             ),
         ] {

@@ -325,7 +325,7 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{command, job};
+    use crate::tests::{command, failure, job};
     use sched_core::run::Verdict;
     use serde_json::json;
 
@@ -359,12 +359,7 @@ mod tests {
             ),
         ] {
             let outcome = outcome_from_job_end(end, &pod, &job(1, command(&["x"])));
-            assert_eq!(
-                outcome.verdict,
-                Some(Verdict::Failure {
-                    reason: reason.to_owned()
-                })
-            );
+            assert_eq!(outcome.verdict, Some(failure(reason)));
             assert_eq!(outcome.exit_code, code);
         }
         let late = json!({ "status": { "reason": "DeadlineExceeded", "message": "too long" } });

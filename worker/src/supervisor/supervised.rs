@@ -271,37 +271,35 @@ mod tests {
         )
     }
 
+    async fn reap_after_hang_up(mut process: SupervisedProcess, supervisor: Socket) -> ProcessOutcome {
+        drop(supervisor);
+        process.wait_for_exit().await;
+        process.reap().await
+    }
+
     #[tokio::test]
     async fn process_counts_as_not_started_only_if_spec_was_unread() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut process, supervisor) = supervised(&dir).await;
-        drop(supervisor);
-        process.wait_for_exit().await;
-        let ended = process.reap().await;
+        let (process, supervisor) = supervised(&dir).await;
+        let ended = reap_after_hang_up(process, supervisor).await;
         assert!(matches!(ended.end, ProcessEnd::NotStarted(_)), "{ended:?}");
 
         // The same for a process that was told to end before its start.
         let (mut process, supervisor) = supervised(&dir).await;
         process.order(Order::Terminate(StopReason::Cancelled));
-        drop(supervisor);
-        process.wait_for_exit().await;
-        let ended = process.reap().await;
+        let ended = reap_after_hang_up(process, supervisor).await;
         assert!(ended.is_request_lost(), "{ended:?}");
 
-        let (mut process, mut supervisor) = supervised(&dir).await;
+        let (process, mut supervisor) = supervised(&dir).await;
         supervisor.read_exact(&mut [0; 11]).unwrap();
-        drop(supervisor);
-        process.wait_for_exit().await;
-        let ended = process.reap().await;
+        let ended = reap_after_hang_up(process, supervisor).await;
         assert!(matches!(ended.end, ProcessEnd::Unknown), "{ended:?}");
 
         // The supervisor has read the description, but not the order.
         let (mut process, mut supervisor) = supervised(&dir).await;
         supervisor.read_exact(&mut [0; 11]).unwrap();
         process.order(Order::Terminate(StopReason::Cancelled));
-        drop(supervisor);
-        process.wait_for_exit().await;
-        let ended = process.reap().await;
+        let ended = reap_after_hang_up(process, supervisor).await;
         assert!(matches!(ended.end, ProcessEnd::Unknown), "{ended:?}");
     }
 
@@ -357,11 +355,9 @@ mod tests {
     #[tokio::test]
     async fn failed_start_reports_os_error() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut process, mut supervisor) = supervised(&dir).await;
+        let (process, mut supervisor) = supervised(&dir).await;
         supervisor.write_all(b"failed 11\n").unwrap();
-        drop(supervisor);
-        process.wait_for_exit().await;
-        let ProcessEnd::NotStarted(error) = process.reap().await.end else {
+        let ProcessEnd::NotStarted(error) = reap_after_hang_up(process, supervisor).await.end else {
             panic!("it counts as started")
         };
         assert_eq!(error.raw_os_error(), Some(11));

@@ -1,5 +1,5 @@
 use super::*;
-use crate::tests::{RunnerHarness, job, sample};
+use crate::tests::{RunnerHarness, failure, job, sample};
 use sched_proto::action::{Action, SampleAction};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -18,21 +18,14 @@ async fn the_time_limit_ends_an_attempt_as_a_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn sample_action_fails_when_configured_to_fail() {
-    let fails = job(
-        1,
-        Action::Sample(SampleAction {
-            succeed: false,
-            duration_ms: 5,
-            payload: vec![0; 100].into(),
-        }),
-    );
+    let action = SampleAction {
+        succeed: false,
+        duration_ms: 5,
+        payload: vec![0; 100].into(),
+    };
+    let fails = job(1, Action::Sample(action));
     let finished = RunnerHarness::new().run(&fails).await;
-    assert_eq!(
-        finished.verdict,
-        Verdict::Failure {
-            reason: "told to fail".to_owned()
-        }
-    );
+    assert_eq!(finished.verdict, failure("told to fail"));
     assert_eq!((finished.exit_code, finished.output_tail), (None, Vec::new()));
 }
 

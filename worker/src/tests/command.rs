@@ -3,28 +3,29 @@ use crate::confinement::Confinement;
 use crate::output::{OutputLimits, OutputWriter};
 use crate::stop::{StopCause, Stopper, Urgency};
 use crate::supervisor::{Containment, Supervision};
-use crate::tests::{RunnerHarness, command, job};
+use crate::tests::{RunnerHarness, command, failure, job, secret, secrets, shell_job};
 use crate::wire::Job;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use sched_core::access::AllowList;
 use sched_core::run::{RunResult, Verdict};
-use sched_proto::action::{Action, CommandAction, ProcessLimits, SecretRef};
+use sched_proto::action::{Action, CommandAction, ProcessLimits};
 use sched_supervisor::SUPERVISOR_ARG;
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-fn command_job_with(argv: &[&str], edit: impl FnOnce(&mut Action)) -> Job {
-    let mut action = command(argv);
-    edit(&mut action);
-    job(1, action)
+fn command_job_with(argv: &[&str], edit: impl FnOnce(&mut CommandAction)) -> Job {
+    let mut job = job(1, command(argv));
+    let Action::Command(action) = &mut job.action else {
+        unreachable!()
+    };
+    edit(action);
+    job
 }
 
-fn failure(reason: &str) -> Verdict {
-    Verdict::Failure {
-        reason: reason.to_owned(),
-    }
+fn shell_job_with(script: &str, edit: impl FnOnce(&mut CommandAction)) -> Job {
+    command_job_with(&["/bin/sh", "-c", script], edit)
 }
 
 fn tail(finished: &RunResult) -> String {
@@ -65,12 +66,7 @@ async fn exit_codes_map_to_verdicts() {
     ];
     let bench = RunnerHarness::new();
     for (script, codes, verdict, code) in table {
-        let job = command_job_with(&["/bin/sh", "-c", script], |action| {
-            let Action::Command(CommandAction { success_codes, .. }) = action else {
-                return;
-            };
-            *success_codes = codes.to_vec();
-        });
+        let job = shell_job_with(script, |action| action.success_codes = codes.to_vec());
         let result = bench.run(&job).await;
         assert_eq!(
             (result.verdict, result.exit_code),
@@ -92,12 +88,7 @@ async fn unstartable_command_fails_with_reason() {
     assert_eq!(nothing, failure("\"\" cannot be started: no program is named"));
     let zero = bench.run(&job(1, command(&["/bin/echo", "a\0b"]))).await;
     assert!(matches!(zero.verdict, Verdict::Failure { reason } if reason.contains("cannot be started")));
-    let lost = command_job_with(&["/bin/true"], |action| {
-        let Action::Command(CommandAction { dir, .. }) = action else {
-            return;
-        };
-        *dir = Some("/no/such/dir".to_owned());
-    });
+    let lost = command_job_with(&["/bin/true"], |action| action.dir = Some("/no/such/dir".to_owned()));
     let lost = bench.run(&lost).await.verdict;
     assert_eq!(
         lost,
@@ -143,12 +134,7 @@ async fn stdin_is_passed_and_may_stay_unread() {
     let bench = RunnerHarness::new();
     let bytes: Vec<u8> = (0..200_000u32).map(|i| i as u8).collect();
     for (script, expected) in [("wc -c", "200000\n"), ("true", "")] {
-        let job = command_job_with(&["/bin/sh", "-c", script], |action| {
-            let Action::Command(CommandAction { stdin, .. }) = action else {
-                return;
-            };
-            *stdin = bytes.clone().into();
-        });
+        let job = shell_job_with(script, |action| action.stdin = bytes.clone().into());
         let finished = bench.run(&job).await;
         assert_eq!(
             (finished.verdict.clone(), tail(&finished).trim()),
@@ -189,9 +175,7 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
             crate::tests::clock(),
         );
         let job = command_job_with(&["/bin/true"], |action| {
-            if let Action::Command(CommandAction { env, .. }) = action {
-                env.insert("LONG".to_owned(), variable.to_owned());
-            }
+            action.env.insert("LONG".to_owned(), variable.to_owned());
         });
         let mut output = OutputWriter::new(&bench.runner.output, job.run, 1);
         let outcome = executor.run(&job, &mut Stopper::new().signal(), &mut output).await;
@@ -211,12 +195,9 @@ const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 async fn environment_has_only_base_task_and_run_variables() {
     let bench = RunnerHarness::new();
     let mut job = command_job_with(&["/usr/bin/env"], |action| {
-        let Action::Command(CommandAction { env, .. }) = action else {
-            return;
-        };
-        env.insert("MINE".to_owned(), "1".to_owned());
-        env.insert("LANG".to_owned(), "de_DE.UTF-8".to_owned());
-        env.insert("SCHED_RUN".to_owned(), "forged".to_owned());
+        action.env.insert("MINE".to_owned(), "1".to_owned());
+        action.env.insert("LANG".to_owned(), "de_DE.UTF-8".to_owned());
+        action.env.insert("SCHED_RUN".to_owned(), "forged".to_owned());
     });
     job.params = vec![("color".to_owned(), "red".to_owned())];
     job.trace = TRACE.parse().ok();
@@ -245,27 +226,12 @@ async fn environment_has_only_base_task_and_run_variables() {
 
 #[tokio::test]
 async fn secrets_reach_the_process_and_not_its_output() {
-    let secret = |name: &str, prefix: &str| SecretRef {
-        name: name.to_owned(),
-        prefix: prefix.to_owned(),
-    };
     let script = "cat > input; echo \"$KEY\" > env; echo \"given: $KEY\"; printf %s \"$KEY\" | base64";
-    let mut job = command_job_with(&["/bin/sh", "-c", script], |action| {
-        if let Action::Command(CommandAction {
-            secret_env,
-            secret_input,
-            ..
-        }) = action
-        {
-            secret_env.insert("KEY".to_owned(), secret("db", ""));
-            *secret_input = Some(secret("file", "begin "));
-        }
+    let mut job = shell_job_with(script, |action| {
+        action.secret_env.insert("KEY".to_owned(), secret("db", ""));
+        action.secret_input = Some(secret("file", "begin "));
     });
-    let values = [("db", "correct horse"), ("file", "two\0batteries")];
-    job.secrets = values
-        .map(|(name, value)| (name.to_owned(), value.into()))
-        .into_iter()
-        .collect();
+    job.secrets = secrets(&[("db", "correct horse"), ("file", "two\0batteries")]);
     let bench = RunnerHarness::new();
     let finished = bench.run(&job).await;
     let read = |file: &str| std::fs::read_to_string(bench.dir.path().join(file)).unwrap();
@@ -295,11 +261,7 @@ async fn current_namespace_rules_are_checked_at_start() {
         ("/bin/true", Some("www"), "the user \"www\", only none"),
         ("/bin/true", Some("root"), "commands never run as root"),
     ] {
-        let mut job = command_job_with(&[program], |action| {
-            if let Action::Command(command) = action {
-                command.user = user.map(str::to_owned);
-            }
-        });
+        let mut job = command_job_with(&[program], |action| action.user = user.map(str::to_owned));
         job.rules.programs = AllowList::from_names(["/bin/true"]);
         job.rules.users = AllowList::from_names::<String>([]);
         let Verdict::Failure { reason } = bench.run(&job).await.verdict else {
@@ -319,12 +281,7 @@ async fn working_directory_is_work_folder_unless_task_sets_one() {
         (Some("sub"), work.join("sub")),
         (Some("/"), "/".into()),
     ] {
-        let job = command_job_with(&["/bin/sh", "-c", "pwd -P"], |action| {
-            let Action::Command(CommandAction { dir, .. }) = action else {
-                return;
-            };
-            *dir = given.map(str::to_owned);
-        });
+        let job = shell_job_with("pwd -P", |action| action.dir = given.map(str::to_owned));
         assert_eq!(tail(&bench.run(&job).await).trim(), expected.display().to_string());
     }
 }
@@ -332,15 +289,9 @@ async fn working_directory_is_work_folder_unless_task_sets_one() {
 #[tokio::test]
 async fn time_limit_kills_process_group_that_ignores_sigterm() {
     let bench = RunnerHarness::with_limits(OutputLimits::default(), Duration::from_millis(200));
-    let mut job = job(
-        1,
-        command(&["/bin/sh", "-c", "trap '' TERM; sleep 1000 & echo $!; wait; wait"]),
-    );
+    let mut job = shell_job(1, "trap '' TERM; sleep 1000 & echo $!; wait; wait");
     job.time_limit = Some(Duration::from_secs(3));
-    let running = tokio::spawn({
-        let (runner, job) = (bench.runner.clone(), job.clone());
-        async move { runner.run(&job, &Stopper::new()).await.unwrap() }
-    });
+    let running = bench.spawn(job, Stopper::new());
     let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
     let finished = running.await.unwrap();
     assert_eq!(
@@ -353,10 +304,7 @@ async fn time_limit_kills_process_group_that_ignores_sigterm() {
 
 /// The first line of run 1, once its attempt has begun.
 async fn read_first_line(bench: &RunnerHarness) -> Vec<u8> {
-    let run = sched_core::RunId {
-        task: sched_core::TaskId(7),
-        number: 1,
-    };
+    let run = sched_core::RunId::new(sched_core::TaskId(7), 1);
     loop {
         match bench.runner.output.read(run, 1, 0, 0, Duration::from_secs(30)).await {
             Ok(piece) if piece.data.ends_with(b"\n") => return piece.data.to_vec(),
@@ -368,18 +316,11 @@ async fn read_first_line(bench: &RunnerHarness) -> Vec<u8> {
 #[tokio::test]
 async fn cancelled_process_that_handles_sigterm_keeps_its_exit_code() {
     let (bench, stopper) = (RunnerHarness::new(), Stopper::new());
-    let job = job(
+    let job = shell_job(
         1,
-        command(&[
-            "/bin/sh",
-            "-c",
-            "trap 'echo bye; exit 9' TERM; echo ready; while :; do sleep 0.1; done",
-        ]),
+        "trap 'echo bye; exit 9' TERM; echo ready; while :; do sleep 0.1; done",
     );
-    let running = tokio::spawn({
-        let (runner, stopper) = (bench.runner.clone(), stopper.clone());
-        async move { runner.run(&job, &stopper).await.unwrap() }
-    });
+    let running = bench.spawn(job, stopper.clone());
     assert_eq!(read_first_line(&bench).await, b"ready\n");
     stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
     let finished = running.await.unwrap();
@@ -422,11 +363,8 @@ async fn process_keeps_running_after_closing_its_output() {
 #[tokio::test]
 async fn an_attempt_that_is_dropped_is_killed_with_its_group() {
     let bench = RunnerHarness::new();
-    let job = job(1, command(&["/bin/sh", "-c", "sleep 1000 & echo $!; wait"]));
-    let running = tokio::spawn({
-        let runner = bench.runner.clone();
-        async move { runner.run(&job, &Stopper::new()).await.unwrap() }
-    });
+    let job = shell_job(1, "sleep 1000 & echo $!; wait");
+    let running = bench.spawn(job, Stopper::new());
     let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
     running.abort();
     wait_for_exit(grandchild).await;
@@ -434,11 +372,7 @@ async fn an_attempt_that_is_dropped_is_killed_with_its_group() {
 
 /// Runs a script under limits.
 async fn run_with_limits(script: &str, limits: ProcessLimits) -> RunResult {
-    let job = command_job_with(&["/bin/sh", "-c", script], |action| {
-        if let Action::Command(CommandAction { limits: given, .. }) = action {
-            *given = Some(limits);
-        }
-    });
+    let job = shell_job_with(script, |action| action.limits = Some(limits));
     RunnerHarness::new().run(&job).await
 }
 
@@ -490,10 +424,8 @@ async fn open_files_are_limited() {
 #[tokio::test]
 async fn process_runs_as_requested_user() {
     let as_user = |name: &str| {
-        command_job_with(&["/bin/sh", "-c", "id -un; id -Gn; echo $HOME $USER; pwd"], |action| {
-            if let Action::Command(CommandAction { user, dir, .. }) = action {
-                (*user, *dir) = (Some(name.to_owned()), Some("/".to_owned()));
-            }
+        shell_job_with("id -un; id -Gn; echo $HOME $USER; pwd", |action| {
+            (action.user, action.dir) = (Some(name.to_owned()), Some("/".to_owned()));
         })
     };
     let finished = RunnerHarness::new().run(&as_user("daemon")).await;
@@ -526,10 +458,8 @@ async fn command_runs_as_user_without_home_or_passwd_entry() {
         ("65534", "65534 65534 nobody /\n"),
         ("4711", "4711 4711 4711 /\n"),
     ] {
-        let job = command_job_with(&["/bin/sh", "-c", "echo $(id -u) $(id -G) $USER $(pwd)"], |action| {
-            if let Action::Command(CommandAction { user, .. }) = action {
-                *user = Some(name.to_owned());
-            }
+        let job = shell_job_with("echo $(id -u) $(id -G) $USER $(pwd)", |action| {
+            action.user = Some(name.to_owned());
         });
         let finished = RunnerHarness::new().run(&job).await;
         assert_eq!(tail(&finished), expected, "{name}: {:?}", finished.verdict);
@@ -545,10 +475,8 @@ async fn inaccessible_working_directory_is_named_in_failure() {
     let hidden = tempfile::tempdir().unwrap();
     std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
     let hidden = hidden.path().display().to_string();
-    let job = command_job_with(&["/bin/sh", "-c", "pwd"], |action| {
-        if let Action::Command(CommandAction { user, dir, .. }) = action {
-            (*user, *dir) = (Some("nobody".to_owned()), Some(hidden.clone()));
-        }
+    let job = shell_job_with("pwd", |action| {
+        (action.user, action.dir) = (Some("nobody".to_owned()), Some(hidden.clone()));
     });
     let Verdict::Failure { reason } = RunnerHarness::new().run(&job).await.verdict else {
         panic!("it runs in {hidden}")

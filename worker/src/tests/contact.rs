@@ -1,6 +1,6 @@
 //! Loss of contact: nothing new after 4 s, SIGTERM after 6 s, SIGKILL after 8 s, everything given up after 10 s.
 
-use super::support::{WorkerHarness, WorkerReport, command, job, sample};
+use super::support::{WorkerHarness, WorkerReport, nack, sample, shell_job, succeeded};
 use sched_core::task::Delivery;
 use sched_proto::worker as pb;
 use std::time::Duration;
@@ -15,24 +15,18 @@ fn is_near_seconds(at: Duration, seconds: u64) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_heartbeats_keep_attempts_running() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (_play, mut stream) = WorkerHarness::connect(4).await;
     stream.send_run(&sample(1, 60 * SECOND)).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(1));
     assert!((30..=32).contains(&stream.heartbeats.len()), "{:?}", stream.heartbeats);
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_acks_starts_stop_after_4_s_and_attempts_end_after_6_s() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (mut play, mut stream) = WorkerHarness::connect(4).await;
     let begin = Instant::now();
     stream.confirm = false;
-    stream.send_run(&sample(1, 1000 * SECOND)).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    play.start_run(&stream, &sample(1, 1000 * SECOND)).await;
     advance(4 * SECOND).await;
     stream.send_run(&sample(2, SECOND)).await;
     assert_eq!(play.wait_for_status(|s| s.engine.waiting == 1).await.started, 1);
@@ -46,17 +40,12 @@ async fn without_acks_starts_stop_after_4_s_and_attempts_end_after_6_s() {
         stream.next_report().await,
         WorkerReport::Completed(1, pb::Verdict::Abandoned)
     );
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(2, pb::Verdict::Success),
-        "contact is back"
-    );
+    assert_eq!(stream.next_report().await, succeeded(2), "contact is back");
 }
 
 #[tokio::test(start_paused = true)]
 async fn late_ack_renews_lease_from_heartbeat_send_time() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (play, mut stream) = WorkerHarness::connect(4).await;
     let begin = Instant::now();
     stream.confirm = false;
     stream.send_run(&sample(1, 1000 * SECOND)).await;
@@ -73,8 +62,7 @@ async fn late_ack_renews_lease_from_heartbeat_send_time() {
 
 #[tokio::test(start_paused = true)]
 async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (mut play, mut stream) = WorkerHarness::connect(4).await;
     let begin = Instant::now();
     stream.confirm = false;
     let ready = play.dir.path().join("ready");
@@ -83,7 +71,7 @@ async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
         "trap '' TERM; echo ready > {}; while :; do sleep 1000; done",
         ready.display()
     );
-    stream.send_run(&job(1, command(&["/bin/sh", "-c", &stubborn]))).await;
+    stream.send_run(&shell_job(1, &stubborn)).await;
     // Time stands still meanwhile.
     tokio::fs::read(ready).await.unwrap();
     play.leader.send_replace(vec!["nobody:1".to_owned()]);
@@ -99,8 +87,7 @@ async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
 
 #[tokio::test(start_paused = true)]
 async fn lease_expiry_refuses_unstarted_attempts_and_keeps_at_most_once_running() {
-    let mut play = WorkerHarness::new(2);
-    let mut stream = play.accept_and_welcome().await;
+    let (mut play, mut stream) = WorkerHarness::connect(2).await;
     stream.confirm = false;
     let mut lasting = sample(1, 100 * SECOND);
     lasting.delivery = Delivery::AtMostOnce;
@@ -119,23 +106,18 @@ async fn lease_expiry_refuses_unstarted_attempts_and_keeps_at_most_once_running(
     let mut stream = play.switch_leader("b:1").await;
     assert_eq!(stream.held(), [1, 2, 3]);
     stream.welcome(pb::ToWorker::default()).await;
-    let refused = [
-        WorkerReport::Nack(2, "contact was lost before the start".into()),
-        WorkerReport::Nack(3, "contact was lost before the start".into()),
-    ];
+    let reason = "contact was lost before the start";
+    let refused = [nack(2, reason), nack(3, reason)];
     assert_eq!(stream.next_reports().await.unwrap(), refused);
     stream.grant(2).await;
     assert_eq!(
         stream.next_report().await,
-        WorkerReport::Nack(2, "contact was lost before the start".into()),
+        nack(2, reason),
         "a late grant starts nothing"
     );
     stream.send_recorded(2).await;
     stream.send_recorded(3).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(1));
     assert!(begin.elapsed() > 99 * SECOND);
     assert_eq!(play.wait_for_status(|_| true).await.started, 1);
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::stop::Stopper;
 use crate::tests::engine::{EXIT_CODE, FakeEngine};
-use crate::tests::{RunnerHarness, job, token};
+use crate::tests::{RunnerHarness, failure, job, token};
 use sched_core::run::Verdict;
 use sched_proto::action::{ContainerLimits, SecretRef};
 
@@ -74,9 +74,6 @@ fn missing_volume_path_or_secret_is_named_in_error() {
 
 #[test]
 fn container_exit_codes_map_to_verdicts() {
-    let failure = |reason: &str| Verdict::Failure {
-        reason: reason.to_owned(),
-    };
     for (code, out_of_memory, expected) in [
         (0, true, Verdict::Success),
         (3, false, Verdict::Success),
@@ -98,14 +95,11 @@ fn container_exit_codes_map_to_verdicts() {
 
 /// An attempt whose exit code is a success.
 fn attempt() -> Job {
-    let success_codes = vec![EXIT_CODE];
-    job(
-        1,
-        Action::Container(ContainerAction {
-            success_codes,
-            ..action()
-        }),
-    )
+    let action = ContainerAction {
+        success_codes: vec![EXIT_CODE],
+        ..action()
+    };
+    job(1, Action::Container(action))
 }
 
 #[tokio::test]
@@ -124,7 +118,7 @@ async fn container_starts_once_despite_lost_engine_responses() {
             engine.drop_next_response(call);
         }
         let bench = RunnerHarness::with_engine(&engine.socket);
-        let result = bench.runner.run(&attempt(), &Stopper::new()).await.unwrap();
+        let result = bench.run(&attempt()).await;
         assert_eq!(
             (&result.verdict, result.exit_code),
             (&Verdict::Success, Some(EXIT_CODE)),

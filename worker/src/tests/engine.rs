@@ -1,10 +1,11 @@
 //! A container engine with room for one container.
 
-use parking_lot::{Mutex, MutexGuard};
+use super::support::read_http_request;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
 
@@ -54,7 +55,7 @@ impl FakeEngine {
     }
 
     pub(crate) fn drop_next_response(&self, call: &'static str) {
-        self.shared.state().lost = Some(call);
+        self.shared.state.lock().lost = Some(call);
     }
 
     /// Waits until the container is started.
@@ -68,32 +69,27 @@ impl FakeEngine {
 
     /// Returns how often the container was started and stopped.
     pub(crate) fn start_and_stop_counts(&self) -> (usize, usize) {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         (state.starts, state.stops)
     }
 
     pub(crate) fn has_container(&self) -> bool {
-        self.shared.state().container.is_some()
-    }
-}
-
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        self.shared.state.lock().container.is_some()
     }
 }
 
 /// Answers one request. The client needs a new connection for the next one.
 async fn serve(mut stream: UnixStream, shared: Arc<Shared>) {
-    let Some((line, body)) = request(&mut stream).await else {
+    let Some((head, body)) = read_http_request(&mut stream).await else {
         return;
     };
+    let line = head.lines().next().unwrap();
     if line.contains("/wait") || line.contains("follow=true") {
         // The sender is ours, so this cannot fail.
         let _ = shared.ended.subscribe().wait_for(|ended| *ended).await;
     }
-    let (status, answer) = answer(&line, &body, &shared);
-    let is_lost = shared.state().lost.take_if(|call| line.contains(*call)).is_some();
+    let (status, answer) = answer(line, &body, &shared);
+    let is_lost = shared.state.lock().lost.take_if(|call| line.contains(*call)).is_some();
     if !is_lost {
         let length = answer.len();
         let head = format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
@@ -102,26 +98,8 @@ async fn serve(mut stream: UnixStream, shared: Arc<Shared>) {
     }
 }
 
-async fn request(stream: &mut UnixStream) -> Option<(String, Vec<u8>)> {
-    let mut bytes = Vec::new();
-    loop {
-        if let Some(end) = bytes.windows(4).position(|part| part == b"\r\n\r\n") {
-            let head = String::from_utf8_lossy(&bytes[..end]).to_lowercase();
-            let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-            let length: usize = length.map_or(0, |length| length.parse().unwrap());
-            if bytes.len() >= end + 4 + length {
-                let line = String::from_utf8_lossy(&bytes[..end]).lines().next()?.to_owned();
-                return Some((line, bytes.split_off(end + 4)));
-            }
-        }
-        if stream.read_buf(&mut bytes).await.ok()? == 0 {
-            return None;
-        }
-    }
-}
-
 fn answer(line: &str, body: &[u8], shared: &Shared) -> (u16, Vec<u8>) {
-    let mut state = shared.state();
+    let mut state = shared.state.lock();
     let text = |status: u16, value: Value| (status, value.to_string().into_bytes());
     let missing = || text(404, json!({ "message": "there is none" }));
     let (method, path) = line.split_once(' ').unwrap();

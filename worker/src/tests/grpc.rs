@@ -1,8 +1,8 @@
 //! The worker over a real connection: a small leader behind a real port.
 
-use super::support::{clock, command, job, sample};
-use crate::wire::{attempt_to_wire, job_to_wire};
-use crate::{Worker, WorkerHandle, WorkerOptions};
+use super::support::{command, job, sample, shell_job, worker_options};
+use crate::wire::job_to_wire;
+use crate::{Worker, WorkerHandle};
 use sched_fake::{credentials, incoming};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_server::{WorkerGateway, WorkerGatewayServer};
@@ -15,10 +15,34 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+const TIMEOUT: Duration = Duration::from_secs(30);
+
 /// A stream that the server has taken.
 struct AcceptedStream {
     rx: Streaming<pb::FromWorker>,
     tx: mpsc::Sender<Result<pb::ToWorker, Status>>,
+}
+
+impl AcceptedStream {
+    async fn send(&mut self, message: pb::ToWorker) {
+        self.tx.send(Ok(message)).await.unwrap();
+    }
+
+    async fn send_runs(&mut self, runs: Vec<pb::Run>) {
+        self.send(pb::ToWorker {
+            runs,
+            ..Default::default()
+        })
+        .await;
+    }
+
+    async fn send_recorded(&mut self, recorded: Vec<pb::Attempt>) {
+        self.send(pb::ToWorker {
+            recorded,
+            ..Default::default()
+        })
+        .await;
+    }
 }
 
 struct Gateway(mpsc::Sender<AcceptedStream>);
@@ -69,10 +93,7 @@ impl Server {
 
     /// The next stream after its Hello, welcomed.
     async fn accept_and_welcome(&mut self) -> (AcceptedStream, pb::Hello) {
-        let mut taken = timeout(Duration::from_secs(30), self.taken.recv())
-            .await
-            .unwrap()
-            .unwrap();
+        let mut taken = timeout(TIMEOUT, self.taken.recv()).await.unwrap().unwrap();
         let hello = taken.rx.message().await.unwrap().unwrap().hello.unwrap();
         let session = Some(pb::Token { index: 1, position: 0 });
         let welcome = Some(pb::Welcome {
@@ -83,13 +104,11 @@ impl Server {
             cluster: "c1".to_owned(),
         });
         taken
-            .tx
-            .send(Ok(pb::ToWorker {
+            .send(pb::ToWorker {
                 welcome,
                 ..Default::default()
-            }))
-            .await
-            .unwrap();
+            })
+            .await;
         (taken, hello)
     }
 }
@@ -97,23 +116,7 @@ impl Server {
 fn worker(nodes: watch::Receiver<Vec<String>>) -> (WorkerHandle, TempDir) {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let dir = tempfile::tempdir().unwrap();
-    let options = WorkerOptions {
-        name: "w".into(),
-        slots: 100,
-        labels: Default::default(),
-        node: None,
-        dir: dir.path().to_owned(),
-        nodes,
-        clock: clock(),
-        output: Default::default(),
-        grace: Duration::from_secs(5),
-        supervisor: None,
-        containment: crate::supervisor::Containment::default(),
-        mail: Default::default(),
-        tasks: Default::default(),
-        tracer: Default::default(),
-        node_tasks: None,
-    };
+    let options = worker_options(100, dir.path(), nodes);
     (Worker::start(options, credentials()).unwrap(), dir)
 }
 
@@ -121,21 +124,15 @@ fn worker(nodes: watch::Receiver<Vec<String>>) -> (WorkerHandle, TempDir) {
 async fn read_completions(taken: &mut AcceptedStream, count: usize) -> Vec<pb::Completed> {
     let mut all = Vec::new();
     while all.len() < count {
-        let message = timeout(Duration::from_secs(30), taken.rx.message())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap();
+        let message = timeout(TIMEOUT, taken.rx.message()).await.unwrap().unwrap().unwrap();
         if let Some(heartbeat) = message.heartbeat {
             let heartbeat_ack = Some(pb::HeartbeatAck { seq: heartbeat.seq });
             taken
-                .tx
-                .send(Ok(pb::ToWorker {
+                .send(pb::ToWorker {
                     heartbeat_ack,
                     ..Default::default()
-                }))
-                .await
-                .unwrap();
+                })
+                .await;
         }
         all.extend(message.completed);
     }
@@ -150,26 +147,12 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     let (mut taken, hello) = first.accept_and_welcome().await;
     let fifo = dir.path().join("go");
     rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-    let waits = job(
-        2,
-        command(&[
-            "/bin/sh",
-            "-c",
-            &format!("read line < {}; echo got $line", fifo.display()),
-        ]),
-    );
+    let waits = shell_job(2, &format!("read line < {}; echo got $line", fifo.display()));
     let runs = vec![
         job_to_wire(&job(1, command(&["/bin/echo", "hello"]))),
         job_to_wire(&waits),
     ];
-    taken
-        .tx
-        .send(Ok(pb::ToWorker {
-            runs,
-            ..Default::default()
-        }))
-        .await
-        .unwrap();
+    taken.send_runs(runs).await;
     let one = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(&one.result.unwrap().output_tail[..], b"hello\n");
 
@@ -189,15 +172,8 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     let two = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(&two.result.unwrap().output_tail[..], b"got word\n");
 
-    let recorded = [1, 2].map(|n| attempt_to_wire(job(n, command(&[])).run, super::support::token(n)));
-    taken
-        .tx
-        .send(Ok(pb::ToWorker {
-            recorded: recorded.into(),
-            ..Default::default()
-        }))
-        .await
-        .unwrap();
+    let recorded = [1, 2].map(super::attempt);
+    taken.send_recorded(recorded.into()).await;
     worker
         .status()
         .wait_for(|status| status.engine.unrecorded == 0)
@@ -229,24 +205,10 @@ async fn thousands_of_runs_pass_through_one_stream() {
             .map(|n| job_to_wire(&sample(n, Duration::ZERO)))
             .collect();
         next += free;
-        taken
-            .tx
-            .send(Ok(pb::ToWorker {
-                runs: jobs,
-                ..Default::default()
-            }))
-            .await
-            .unwrap();
+        taken.send_runs(jobs).await;
         let ended = read_completions(&mut taken, 1).await;
         let recorded = ended.iter().filter_map(|completed| completed.attempt).collect();
-        taken
-            .tx
-            .send(Ok(pb::ToWorker {
-                recorded,
-                ..Default::default()
-            }))
-            .await
-            .unwrap();
+        taken.send_recorded(recorded).await;
         free = ended.len() as u64;
         done += ended.len();
     }

@@ -1,14 +1,15 @@
 use super::*;
 use crate::stop::{StopCause, Stopper};
-use crate::tests::{RunnerHarness, job};
+use crate::tests::{RunnerHarness, failure, job, read_http_request, secret, secrets};
 use crate::wire;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::trace::TraceContext;
-use sched_proto::action::SecretRef;
 use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
+
+const EMPTY_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
 /// Takes one request, answers with these bytes, and returns the request.
 async fn server(answer: impl Into<Vec<u8>>) -> (String, JoinHandle<String>) {
@@ -26,28 +27,21 @@ async fn server(answer: impl Into<Vec<u8>>) -> (String, JoinHandle<String>) {
 }
 
 async fn read_request(stream: &mut TcpStream) -> String {
-    let mut bytes = Vec::new();
-    loop {
-        let text = String::from_utf8_lossy(&bytes).to_lowercase();
-        if let Some((head, body)) = text.split_once("\r\n\r\n") {
-            let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-            if body.len() >= length.map_or(0, |length| length.parse().unwrap()) {
-                return String::from_utf8_lossy(&bytes).into_owned();
-            }
-        }
-        if stream.read_buf(&mut bytes).await.unwrap() == 0 {
-            return String::from_utf8_lossy(&bytes).into_owned();
-        }
-    }
+    let (head, body) = read_http_request(stream).await.unwrap();
+    format!("{head}\r\n\r\n{}", String::from_utf8_lossy(&body))
 }
 
-fn get(url: &str) -> Action {
-    Action::Http(HttpAction {
+fn get(url: &str) -> HttpAction {
+    HttpAction {
         method: "GET".into(),
         url: url.into(),
         timeout_ms: Some(20_000),
         ..HttpAction::default()
-    })
+    }
+}
+
+fn http_job(n: u64, action: HttpAction) -> Job {
+    job(n, Action::Http(action))
 }
 
 fn header(name: &str, value: &str) -> Header {
@@ -57,14 +51,8 @@ fn header(name: &str, value: &str) -> Header {
     }
 }
 
-async fn run(action: Action) -> RunResult {
-    RunnerHarness::new().run(&job(3, action)).await
-}
-
-fn failure(reason: &str) -> Verdict {
-    Verdict::Failure {
-        reason: reason.to_owned(),
-    }
+async fn run(action: HttpAction) -> RunResult {
+    RunnerHarness::new().run(&http_job(3, action)).await
 }
 
 #[tokio::test]
@@ -137,9 +125,7 @@ async fn statuses_map_to_verdicts_and_body_is_reported() {
         let end = if body.is_empty() { "\r\n" } else { "" };
         let (url, served) = server(format!("HTTP/1.1 {head}{body}{end}")).await;
         let mut action = get(&url);
-        if let Action::Http(HttpAction { success_statuses, .. }) = &mut action {
-            *success_statuses = statuses.to_vec();
-        }
+        action.success_statuses = statuses.to_vec();
         let finished = run(action).await;
         assert_eq!(finished.verdict, verdict, "{head}");
         assert_eq!(finished.exit_code, head[..3].parse().ok());
@@ -168,15 +154,15 @@ fn retry_after_reads_seconds_and_dates() {
 
 #[tokio::test]
 async fn request_matches_action_and_has_idempotency_key() {
-    let (url, served) = server("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+    let (url, served) = server(EMPTY_RESPONSE).await;
     let headers = [("X-A", "1"), ("X-A", "2"), ("Content-Type", "text/plain")];
-    let action = Action::Http(HttpAction {
+    let action = HttpAction {
         method: "POST".into(),
         url,
         headers: headers.map(|(name, value)| header(name, value)).into(),
         body: "some body".into(),
         ..HttpAction::default()
-    });
+    };
     assert_eq!(run(action).await.verdict, Verdict::Success);
     let request = served.await.unwrap();
     assert!(request.starts_with("POST /path?x=1 HTTP/1.1\r\n"), "{request}");
@@ -195,12 +181,10 @@ async fn request_matches_action_and_has_idempotency_key() {
 async fn a_request_belongs_to_the_trace_of_its_run_unless_the_task_names_another() {
     let [of_run, of_task] = [b"run", b"own"].map(|seed| TraceContext::new(seed, true).to_string());
     for (headers, expected) in [(Vec::new(), &of_run), (vec![header("Traceparent", &of_task)], &of_task)] {
-        let (url, served) = server("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+        let (url, served) = server(EMPTY_RESPONSE).await;
         let mut action = get(&url);
-        if let Action::Http(action) = &mut action {
-            action.headers = headers;
-        }
-        let mut job = job(3, action);
+        action.headers = headers;
+        let mut job = http_job(3, action);
         job.trace = of_run.parse().ok();
         RunnerHarness::new().run(&job).await;
         let request = served.await.unwrap();
@@ -211,11 +195,9 @@ async fn a_request_belongs_to_the_trace_of_its_run_unless_the_task_names_another
 
 #[tokio::test]
 async fn idempotency_key_of_task_replaces_default_key() {
-    let (url, served) = server("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+    let (url, served) = server(EMPTY_RESPONSE).await;
     let mut action = get(&url);
-    if let Action::Http(HttpAction { headers, .. }) = &mut action {
-        headers.push(header("Idempotency-Key", "mine"));
-    }
+    action.headers.push(header("Idempotency-Key", "mine"));
     run(action).await;
     let request = served.await.unwrap();
     assert!(
@@ -230,7 +212,7 @@ async fn a_large_answer_is_cut_and_its_beginning_reported() {
     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len()).into_bytes();
     let (url, _served) = server([head, body].concat()).await;
     let bench = RunnerHarness::new();
-    let finished = bench.run(&job(1, get(&url))).await;
+    let finished = bench.run(&http_job(1, get(&url))).await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert!(finished.output_tail.starts_with(b"begin"));
     assert_eq!(finished.output_tail.len(), 16 * 1024);
@@ -275,13 +257,10 @@ async fn request_to_unresponsive_server_ends_on_timeout_or_cancel() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let mut action = get(&url);
-    if let Action::Http(HttpAction { timeout_ms, .. }) = &mut action {
-        *timeout_ms = Some(150);
-    }
+    action.timeout_ms = Some(150);
     assert_eq!(run(action).await.verdict, failure("no full answer within 150ms"));
     let (bench, stopper, begin) = (RunnerHarness::new(), Stopper::new(), Instant::now());
-    let (runner, signalled) = (bench.runner.clone(), stopper.clone());
-    let running = tokio::spawn(async move { runner.run(&job(1, get(&url)), &signalled).await.unwrap() });
+    let running = bench.spawn(http_job(1, get(&url)), stopper.clone());
     let _first = listener.accept().await.unwrap();
     let _second = listener.accept().await.unwrap();
     stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
@@ -310,9 +289,7 @@ async fn success_requires_body_to_match_expected_pattern() {
         let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         let (url, _served) = server(answer).await;
         let mut action = get(&url);
-        if let Action::Http(HttpAction { expect: expected, .. }) = &mut action {
-            *expected = Some(expect.to_owned());
-        }
+        action.expect = Some(expect.to_owned());
         assert_eq!(run(action).await.verdict, verdict, "{body}");
     }
 }
@@ -349,9 +326,7 @@ async fn success_requires_headers_to_match_expected_patterns() {
     ] {
         let (url, _served) = server(format!("HTTP/1.1 {head}\r\nContent-Length: 2\r\n\r\nok")).await;
         let mut action = get(&url);
-        if let Action::Http(HttpAction { expect_headers, .. }) = &mut action {
-            *expect_headers = expect;
-        }
+        action.expect_headers = expect;
         let finished = run(action).await;
         assert_eq!(finished.verdict, verdict, "{head}");
         assert_eq!(finished.output_tail, b"ok", "the body is reported all the same");
@@ -386,11 +361,9 @@ async fn url_credentials_are_sent_as_basic_auth() {
         ("ann:secret@", Some("Bearer x"), Some("Bearer x")),
         ("", None, None),
     ] {
-        let (url, served) = server("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+        let (url, served) = server(EMPTY_RESPONSE).await;
         let mut action = get(&url.replace("http://", &format!("http://{user}")));
-        if let (Action::Http(HttpAction { headers, .. }), Some(own)) = (&mut action, own) {
-            headers.push(header("Authorization", own));
-        }
+        action.headers.extend(own.map(|own| header("Authorization", own)));
         run(action).await;
         let request = served.await.unwrap();
         let sent: Vec<_> = request
@@ -410,16 +383,13 @@ async fn each_request_opens_a_new_connection() {
             // Kept open: whoever sends another request on it never gets an answer.
             let (mut stream, _) = listener.accept().await.unwrap();
             read_request(&mut stream).await;
-            stream
-                .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
-                .await
-                .unwrap();
+            stream.write_all(EMPTY_RESPONSE.as_bytes()).await.unwrap();
             tokio::spawn(async move { stream.read_u8().await });
         }
     });
     let bench = RunnerHarness::new();
     for number in 1..=2 {
-        assert_eq!(bench.run(&job(number, get(&url))).await.verdict, Verdict::Success);
+        assert_eq!(bench.run(&http_job(number, get(&url))).await.verdict, Verdict::Success);
     }
     served.await.unwrap();
 }
@@ -444,9 +414,7 @@ async fn a_compressed_answer_is_read_as_text() {
         );
         let (url, served) = server([head.as_bytes(), body].concat()).await;
         let mut action = get(&url);
-        if let Action::Http(HttpAction { expect, .. }) = &mut action {
-            *expect = Some("\"status\": *\"ok\"".to_owned());
-        }
+        action.expect = Some("\"status\": *\"ok\"".to_owned());
         let finished = run(action).await;
         assert_eq!(finished.verdict, Verdict::Success, "{encoding}");
         assert_eq!(finished.output_tail, b"{\"status\": \"ok\"}", "{encoding}");
@@ -475,25 +443,15 @@ async fn a_damaged_compressed_answer_fails_and_an_empty_one_does_not() {
 async fn secrets_are_sent_and_masked_in_response() {
     let echo = "HTTP/1.1 403 Forbidden\r\nContent-Length: 28\r\n\r\nunknown key: correct horse!\n";
     let (url, served) = server(echo).await;
-    let secret = |name: &str, prefix: &str| SecretRef {
-        name: name.to_owned(),
-        prefix: prefix.to_owned(),
+    let action = HttpAction {
+        method: "POST".to_owned(),
+        url,
+        secret_headers: [("authorization".to_owned(), secret("api", "Bearer "))].into(),
+        secret_input: Some(secret("order", "")),
+        ..HttpAction::default()
     };
-    let mut job = job(
-        3,
-        Action::Http(HttpAction {
-            method: "POST".to_owned(),
-            url,
-            secret_headers: [("authorization".to_owned(), secret("api", "Bearer "))].into(),
-            secret_input: Some(secret("order", "")),
-            ..HttpAction::default()
-        }),
-    );
-    let values = [("api", "correct horse"), ("order", "two batteries")];
-    job.secrets = values
-        .map(|(name, value)| (name.to_owned(), value.into()))
-        .into_iter()
-        .collect();
+    let mut job = http_job(3, action);
+    job.secrets = secrets(&[("api", "correct horse"), ("order", "two batteries")]);
     let finished = RunnerHarness::new().run(&job).await;
     assert_eq!(finished.verdict, failure("answered 403 Forbidden"));
     assert_eq!(finished.output_tail, b"unknown key: ***!\n");
@@ -514,7 +472,7 @@ async fn addresses_forbidden_by_namespace_rules_are_not_dialled() {
         ("http://127.1:9/secret", "127.0.0.1, which is loopback"),
         ("http://localhost:9/secret", "which is loopback"),
     ] {
-        let mut job = job(3, get(url));
+        let mut job = http_job(3, get(url));
         job.rules.http = Some("public".parse().unwrap());
         let Verdict::Failure { reason } = RunnerHarness::new().run(&job).await.verdict else {
             panic!("reached {url}")

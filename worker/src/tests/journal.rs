@@ -1,7 +1,7 @@
 //! The file: what survives a crash, what is cut off, what is refused; and a worker that is killed at each step.
 
 use super::*;
-use crate::tests::{WorkerHarness, WorkerReport, sample, token};
+use crate::tests::{WorkerHarness, WorkerReport, inline_journal_options, nack, sample, succeeded, token};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::task::Delivery;
@@ -34,12 +34,16 @@ fn ended_record(n: u64, output: usize) -> Record {
     }
 }
 
-fn inline_options() -> JournalOptions {
-    crate::tests::inline_journal_options()
+fn recorded_record(n: u64) -> Record {
+    Record::Recorded { token: token(n) }
+}
+
+fn try_open(dir: &Path) -> Result<(Journal, RecoveredState), JournalError> {
+    Journal::open(dir, inline_journal_options(), Timestamp::EPOCH)
 }
 
 fn open(dir: &TempDir) -> (Journal, RecoveredState) {
-    Journal::open(dir.path(), inline_options(), Timestamp::EPOCH).unwrap()
+    try_open(dir.path()).unwrap()
 }
 
 fn path(dir: &TempDir) -> PathBuf {
@@ -83,7 +87,7 @@ fn records_survive_restart_and_hash_chain_continues() {
             started_record(2),
             ended_record(1, 10),
             started_record(3),
-            Record::Recorded { token: token(3) },
+            recorded_record(3),
         ],
     );
     let position = end_position(&journal);
@@ -147,20 +151,8 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
         );
     }
     // A block that is gone from the middle breaks the chain.
-    let head = whole
-        .windows(4)
-        .enumerate()
-        .skip(1)
-        .find(|(_, window)| *window == b"SJN2")
-        .unwrap()
-        .0;
-    let second = whole
-        .windows(4)
-        .enumerate()
-        .skip(head + 1)
-        .find(|(_, window)| *window == b"SJN2")
-        .unwrap()
-        .0;
+    let mut block_starts = (1..whole.len()).filter(|&at| whole[at..].starts_with(b"SJN2"));
+    let (head, second) = (block_starts.next().unwrap(), block_starts.next().unwrap());
     let spliced = [&whole[..head], &whole[second..]].concat();
     assert!(matches!(read(&spliced), Err(JournalError::Damaged { .. })));
 }
@@ -187,10 +179,7 @@ fn torn_journal_accepts_appends_and_corrupt_journal_error_has_advice() {
     bytes[100] ^= 1;
     let file = OpenOptions::new().write(true).open(path(&dir)).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&file, &bytes, 0).unwrap();
-    let error = Journal::open(dir.path(), inline_options(), Timestamp::EPOCH)
-        .err()
-        .unwrap()
-        .to_string();
+    let error = try_open(dir.path()).err().unwrap().to_string();
     for word in ["damaged at byte", "move the file away", "joins as a new one"] {
         assert!(error.contains(word), "{error}");
     }
@@ -208,11 +197,7 @@ fn rewrite_drops_recorded_attempts_and_keeps_hash_chain() {
     for n in 10..2000 {
         write(
             &mut journal,
-            [
-                started_record(n),
-                ended_record(n, 16 * 1024),
-                Record::Recorded { token: token(n) },
-            ],
+            [started_record(n), ended_record(n, 16 * 1024), recorded_record(n)],
         );
     }
     let position = end_position(&journal);
@@ -249,15 +234,13 @@ fn two_workers_cannot_have_one_journal() {
     let (journal, _) = open(&dir);
     let second = std::thread::spawn({
         let dir = dir.path().to_owned();
-        move || Journal::open(&dir, inline_options(), Timestamp::EPOCH).map(|_| ())
+        move || try_open(&dir).map(|_| ())
     });
     assert!(!second.is_finished(), "the first one still has it");
     drop(journal);
     second.join().unwrap().unwrap();
     let _held = open(&dir);
-    let error = Journal::open(dir.path(), inline_options(), Timestamp::EPOCH)
-        .err()
-        .unwrap();
+    let error = try_open(dir.path()).err().unwrap();
     assert!(matches!(error, JournalError::InUse { .. }) && error.to_string().contains("in use by another process"));
 }
 
@@ -345,17 +328,14 @@ fn options_with_failing_sync() -> (JournalOptions, Arc<AtomicBool>) {
 #[tokio::test(start_paused = true)]
 async fn worker_refuses_new_runs_after_journal_failure() {
     let (options, broken) = options_with_failing_sync();
-    let mut play = WorkerHarness::in_folder(4, tempfile::tempdir().unwrap(), options)
-        .ok()
-        .unwrap();
+    let mut play = WorkerHarness::in_folder(4, tempfile::tempdir().unwrap(), options);
     let mut stream = play.accept_and_welcome().await;
-    stream.send_run(&sample(1, Duration::from_secs(2))).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    play.start_run(&stream, &sample(1, Duration::from_secs(2))).await;
     broken.store(true, Ordering::Relaxed);
     stream.send_run(&sample(2, Duration::from_secs(1))).await;
     assert_eq!(
         stream.next_report().await,
-        WorkerReport::Nack(2, "the worker cannot write its journal".into()),
+        nack(2, "the worker cannot write its journal"),
         "its start is not on disk"
     );
     let status = play.wait_for_status(|s| s.journal_failure.is_some()).await;
@@ -364,14 +344,10 @@ async fn worker_refuses_new_runs_after_journal_failure() {
     stream.send_run(&sample(3, Duration::from_secs(1))).await;
     assert_eq!(
         stream.next_report().await,
-        WorkerReport::Nack(3, "the worker cannot write its journal".into()),
+        nack(3, "the worker cannot write its journal"),
         "for good"
     );
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success),
-        "what ran is still told"
-    );
+    assert_eq!(stream.next_report().await, succeeded(1), "what ran is still told");
     drop(stream);
     assert!(play.next_stream().await.hello.draining);
 }
@@ -387,7 +363,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
         let (mut journal, _) = open(&dir);
         write(&mut journal, [started_record(1)]);
         drop(journal);
-        let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+        let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
         let mut stream = play.next_stream().await;
         assert_eq!(stream.hello.held.len(), 1);
         let mut job = sample(1, Duration::from_secs(1));
@@ -398,8 +374,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
         assert_eq!(play.wait_for_status(|_| true).await.started, 0);
 
         // While it runs.
-        let mut play = WorkerHarness::new(4);
-        let mut stream = play.accept_and_welcome().await;
+        let (play, mut stream) = WorkerHarness::connect(4).await;
         job = sample(1, Duration::from_secs(1000));
         job.delivery = delivery;
         stream.send_run(&job).await;
@@ -410,7 +385,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
         play.wait_for_status(|s| s.engine.running == 1).await;
         let journal = (stream.hello.journal_high, stream.hello.journal_low);
         let dir = play.crash().await;
-        let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+        let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
         let mut stream = play.next_stream().await;
         assert_eq!(
             (stream.hello.journal_high, stream.hello.journal_low),
@@ -425,12 +400,9 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
 
     // After its end and before X is on disk.
     let (options, broken) = options_with_failing_sync();
-    let mut play = WorkerHarness::in_folder(4, tempfile::tempdir().unwrap(), options)
-        .ok()
-        .unwrap();
+    let mut play = WorkerHarness::in_folder(4, tempfile::tempdir().unwrap(), options);
     let stream = play.accept_and_welcome().await;
-    stream.send_run(&sample(1, Duration::from_secs(1))).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    play.start_run(&stream, &sample(1, Duration::from_secs(1))).await;
     broken.store(true, Ordering::Relaxed);
     play.wait_for_status(|s| s.engine.running == 0).await;
     let dir = play.crash().await;
@@ -438,45 +410,38 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
     let bytes = fs::read(path(&dir)).unwrap();
     let file = OpenOptions::new().write(true).open(path(&dir)).unwrap();
     file.set_len(bytes.len() as u64 - 1).unwrap();
-    let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+    let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
     let mut stream = play.accept_and_welcome().await;
     assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Lost));
 
     // After X and before the report, or before its record arrives.
-    let mut play = WorkerHarness::new(4);
-    let stream = play.accept_and_welcome().await;
+    let (play, stream) = WorkerHarness::connect(4).await;
     stream.send_run(&sample(1, Duration::from_secs(1))).await;
     play.wait_for_status(|s| s.engine.unrecorded == 1).await;
     let dir = play.crash().await;
-    let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+    let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
     let mut stream = play.accept_and_welcome().await;
     assert_eq!(stream.held(), [1]);
     assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Success));
     stream.send_recorded(1).await;
     play.wait_for_status(|s| s.engine.unrecorded == 0).await;
     let dir = play.crash().await;
-    let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+    let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
     let mut stream = play.next_stream().await;
     assert!(stream.hello.held.is_empty(), "recorded and forgotten");
     stream.welcome(pb::ToWorker::default()).await;
     stream
         .send_runs(&[sample(1, Duration::from_secs(1)), sample(2, Duration::from_secs(1))])
         .await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(2, pb::Verdict::Success),
-        "the first is not new"
-    );
+    assert_eq!(stream.next_report().await, succeeded(2), "the first is not new");
     assert_eq!(play.wait_for_status(|_| true).await.started, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
-    let mut play = WorkerHarness::new(4);
-    let stream = play.accept_and_welcome().await;
+    let (mut play, stream) = WorkerHarness::connect(4).await;
     let old = (stream.hello.journal_high, stream.hello.journal_low);
-    stream.send_run(&sample(1, Duration::from_secs(1000))).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    play.start_run(&stream, &sample(1, Duration::from_secs(1000))).await;
     drop(stream);
     let stream = play.next_stream().await;
     let refused = Some(pb::Refused {
@@ -499,10 +464,7 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
     );
     stream.welcome(pb::ToWorker::default()).await;
     stream.send_run(&sample(2, Duration::from_secs(1))).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(2, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(2));
 }
 
 /// Whatever stands in the file is read, cut off as torn, or refused.
@@ -541,7 +503,7 @@ fn fuzz_journal() {
                 token: token(4),
                 reason: "full".to_owned(),
             },
-            Record::Recorded { token: token(3) },
+            recorded_record(3),
             Record::Opening { number: 5 },
             Record::Opened { number: 5 },
         ],

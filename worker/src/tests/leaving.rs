@@ -1,6 +1,6 @@
 //! How a worker leaves.
 
-use super::support::{WorkerHarness, WorkerReport, sample};
+use super::support::{WorkerHarness, WorkerReport, nack, sample, succeeded};
 use sched_proto::worker as pb;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -9,22 +9,14 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
 async fn draining_worker_refuses_new_runs_finishes_others_and_sends_goodbye() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
-    stream.send_run(&sample(1, 20 * SECOND)).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    let (play, mut stream) = WorkerHarness::connect(4).await;
+    play.start_run(&stream, &sample(1, 20 * SECOND)).await;
     play.worker.begin_drain(60 * SECOND);
     assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: false });
     stream.send_run(&sample(2, SECOND)).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Nack(2, "the worker is leaving".into())
-    );
+    assert_eq!(stream.next_report().await, nack(2, "the worker is leaving"));
     stream.send_recorded(2).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(1));
     stream.send_recorded(1).await;
     assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: true });
     assert_eq!(stream.next_reports().await, None, "and ends the stream");
@@ -36,10 +28,8 @@ async fn draining_worker_refuses_new_runs_finishes_others_and_sends_goodbye() {
 
 #[tokio::test(start_paused = true)]
 async fn attempt_exceeding_drain_timeout_is_stopped_and_reported() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
-    stream.send_run(&sample(1, 1000 * SECOND)).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    let (play, mut stream) = WorkerHarness::connect(4).await;
+    play.start_run(&stream, &sample(1, 1000 * SECOND)).await;
     let begin = Instant::now();
     play.worker.begin_drain(100 * SECOND);
     play.worker.begin_drain(10 * SECOND);
@@ -55,10 +45,8 @@ async fn attempt_exceeding_drain_timeout_is_stopped_and_reported() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_without_leader_finishes_within_seconds() {
-    let mut play = WorkerHarness::new(4);
-    let stream = play.accept_and_welcome().await;
-    stream.send_run(&sample(1, 1000 * SECOND)).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    let (play, stream) = WorkerHarness::connect(4).await;
+    play.start_run(&stream, &sample(1, 1000 * SECOND)).await;
     play.leader.send_replace(vec!["nobody:1".to_owned()]);
     drop(stream);
     let begin = Instant::now();
@@ -69,10 +57,8 @@ async fn shutdown_without_leader_finishes_within_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn draining_worker_sets_draining_flag_in_hello() {
-    let mut play = WorkerHarness::new(4);
-    let stream = play.accept_and_welcome().await;
-    stream.send_run(&sample(1, 20 * SECOND)).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    let (mut play, stream) = WorkerHarness::connect(4).await;
+    play.start_run(&stream, &sample(1, 20 * SECOND)).await;
     play.worker.begin_drain(60 * SECOND);
     play.wait_for_status(|s| s.engine.draining).await;
     drop(stream);
@@ -83,8 +69,7 @@ async fn draining_worker_sets_draining_flag_in_hello() {
 
 #[tokio::test(start_paused = true)]
 async fn dropping_the_handle_ends_the_worker() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (play, mut stream) = WorkerHarness::connect(4).await;
     stream.send_run(&sample(1, 1000 * SECOND)).await;
     let mut status = play.worker.status();
     play.wait_for_status(|s| s.engine.running == 1).await;

@@ -6,7 +6,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sched_core::run::{RunResult, Verdict};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 /// What the server does when it has the message.
@@ -16,33 +16,53 @@ enum RelayBehavior {
     Answers(&'static str, &'static str),
     /// Takes everything, and never answers the end of the message.
     Hangs,
+    /// Answers each recipient that contains the first text with the second.
+    RefusesRecipients(&'static [(&'static str, &'static str)]),
+}
+
+impl RelayBehavior {
+    /// Returns the answer to a line, if it differs from the usual one.
+    fn special_answer(self, line: &str) -> Option<&'static str> {
+        match self {
+            Self::Answers(begin, answer) if line.starts_with(begin) => Some(answer),
+            Self::RefusesRecipients(refused) if line.starts_with("RCPT") => {
+                let found = refused.iter().find(|(who, _)| line.contains(who));
+                found.map(|(_, answer)| *answer)
+            }
+            _ => None,
+        }
+    }
 }
 
 const ACCEPT_ALL: RelayBehavior = RelayBehavior::Answers("?", "");
 
-/// A relay for one connection. Returns every line it was told, the message with them.
-async fn relay(manner: RelayBehavior) -> (Relay, JoinHandle<Vec<String>>) {
+/// Opens a port, and returns it with the settings of a plain relay there.
+async fn bind_relay() -> (TcpListener, Relay) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let served = tokio::spawn(async move {
-        let (stream, _) = listener.accept().await.unwrap();
-        serve(stream, manner).await
-    });
     let relay = Relay {
         host: "127.0.0.1".into(),
-        port,
+        port: listener.local_addr().unwrap().port(),
         tls: SmtpTls::None,
         ca: None,
         login: None,
     };
+    (listener, relay)
+}
+
+/// A relay for one connection. Returns every line it was told, the message with them.
+async fn relay(manner: RelayBehavior) -> (Relay, JoinHandle<Vec<String>>) {
+    let (listener, relay) = bind_relay().await;
+    let served = tokio::spawn(async move {
+        let (stream, _) = listener.accept().await.unwrap();
+        serve_smtp(stream, manner, true).await
+    });
     (relay, served)
 }
 
 /// Like [`relay`], with TLS from the first byte or after STARTTLS, under a certificate of the authority in `tests/tls`.
 async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
+    let (listener, relay) = bind_relay().await;
     let chain = CertificateDer::pem_slice_iter(include_bytes!("tls/relay.pem"));
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("tls/relay.key")).unwrap();
     let config = rustls::ServerConfig::builder()
@@ -72,43 +92,8 @@ async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
             Err(_) => Vec::new(),
         }
     });
-    let relay = Relay {
-        host: "127.0.0.1".into(),
-        port,
-        tls,
-        ca: Some(concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/tls/authority.pem").into()),
-        login: None,
-    };
-    (relay, served)
-}
-
-async fn serve(stream: TcpStream, manner: RelayBehavior) -> Vec<String> {
-    serve_smtp(stream, manner, true).await
-}
-
-/// Serves one connection in which some lines are answered as told and all others well.
-async fn serve_smtp_with_replies(stream: TcpStream, answer: impl Fn(&str) -> Option<&'static str>) -> Vec<String> {
-    let mut stream = BufReader::new(stream);
-    let (mut told, mut in_data) = (Vec::new(), false);
-    stream.write_all(b"220 relay.test ESMTP\r\n").await.unwrap();
-    let mut line = String::new();
-    while {
-        line.clear();
-        stream.read_line(&mut line).await.unwrap_or(0) > 0
-    } {
-        let text = line.trim_end().to_owned();
-        told.push(text.clone());
-        if in_data && text != "." {
-            continue;
-        }
-        in_data = text == "DATA";
-        let well = if in_data { "354 go on" } else { "250 queued" };
-        let answer = answer(&text).unwrap_or(well);
-        if stream.write_all(format!("{answer}\r\n").as_bytes()).await.is_err() {
-            break;
-        }
-    }
-    told
+    let ca = Some(concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/tls/authority.pem").into());
+    (Relay { tls, ca, ..relay }, served)
 }
 
 async fn serve_smtp(stream: impl AsyncRead + AsyncWrite + Unpin, manner: RelayBehavior, greets: bool) -> Vec<String> {
@@ -131,9 +116,9 @@ async fn serve_smtp(stream: impl AsyncRead + AsyncWrite + Unpin, manner: RelayBe
             continue;
         }
         in_data = text == "DATA";
-        let answer = match manner {
-            RelayBehavior::Answers(begin, answer) if text.starts_with(begin) => answer,
-            RelayBehavior::Hangs if is_end => continue,
+        let answer = match manner.special_answer(&text) {
+            Some(answer) => answer,
+            _ if is_end && matches!(manner, RelayBehavior::Hangs) => continue,
             _ if text.starts_with("EHLO") => "250-relay.test\r\n250 AUTH PLAIN",
             _ if text.starts_with("AUTH") => "235 welcome",
             _ if text == "DATA" => "354 go on",
@@ -147,8 +132,12 @@ async fn serve_smtp(stream: impl AsyncRead + AsyncWrite + Unpin, manner: RelayBe
 }
 
 fn mail() -> Action {
+    mail_from(Some("ops@example.org"))
+}
+
+fn mail_from(sender: Option<&str>) -> Action {
     Action::Mail(MailAction {
-        from: Some("ops@example.org".into()),
+        from: sender.map(str::to_owned),
         to: vec!["ann@example.org".into(), "bob@example.org".into()],
         cc: vec!["cy@example.org".into()],
         subject: "Bücher".into(),
@@ -231,33 +220,20 @@ async fn smtp_5xx_fails_and_4xx_snoozes() {
 async fn relay_refusing_recipients(
     refused: &'static [(&'static str, &'static str)],
 ) -> (Relay, Arc<Mutex<Vec<String>>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
+    let (listener, relay) = bind_relay().await;
     let taken = Arc::new(Mutex::new(Vec::new()));
     let got = taken.clone();
-    let answer = |line: &str| {
-        let found = refused
-            .iter()
-            .find(|(who, _)| line.starts_with("RCPT") && line.contains(who));
-        found.map(|(_, answer)| *answer)
-    };
+    let manner = RelayBehavior::RefusesRecipients(refused);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let told = serve_smtp_with_replies(stream, answer).await;
+            let told = serve_smtp(stream, manner, true).await;
             if told.contains(&"DATA".to_owned()) {
-                let accepted = told.iter().filter(|line| answer(line).is_none());
+                let accepted = told.iter().filter(|line| manner.special_answer(line).is_none());
                 let to = accepted.filter_map(|line| line.strip_prefix("RCPT TO:"));
                 got.lock().extend(to.map(str::to_owned));
             }
         }
     });
-    let relay = Relay {
-        host: "127.0.0.1".into(),
-        port,
-        tls: SmtpTls::None,
-        ca: None,
-        login: None,
-    };
     (relay, taken)
 }
 
@@ -349,11 +325,8 @@ async fn later_attempts_skip_delivered_recipients() {
 async fn smtp_421_snoozes_mail_for_all_recipients() {
     let (relay, taken) = relay_refusing_recipients(&[("bob@", "421 closing")]).await;
     let finished = run(options(relay), mail()).await;
-    assert!(
-        matches!(finished.verdict, Verdict::Snooze { .. }),
-        "{:?}",
-        finished.verdict
-    );
+    let verdict = &finished.verdict;
+    assert!(matches!(verdict, Verdict::Snooze { .. }), "{verdict:?}");
     assert_eq!((finished.result, taken.lock().len()), (Vec::new(), 0));
 }
 
@@ -374,14 +347,11 @@ fn delivered_recipient_list_is_bounded() {
 #[tokio::test]
 async fn hanging_or_unreachable_relay_fails_with_reason() {
     let (relay, _served) = relay(RelayBehavior::Hangs).await;
-    let finished = run(
-        MailOptions {
-            timeout: Duration::from_millis(700),
-            ..options(relay.clone())
-        },
-        mail(),
-    )
-    .await;
+    let impatient = MailOptions {
+        timeout: Duration::from_millis(700),
+        ..options(relay.clone())
+    };
+    let finished = run(impatient, mail()).await;
     assert!(reason(&finished).contains("within 700ms"), "{:?}", finished.verdict);
     // Nobody listens there: the port is held by a socket that does not.
     let holder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -410,11 +380,7 @@ async fn missing_mail_setting_is_named_in_failure() {
     let finished = run(MailOptions::default(), mail()).await;
     assert!(reason(&finished).contains("--smtp-relay"), "{:?}", finished.verdict);
     let (relay, _served) = relay(ACCEPT_ALL).await;
-    let mut nameless = mail();
-    if let Action::Mail(MailAction { from, .. }) = &mut nameless {
-        *from = None;
-    }
-    let finished = run(options(relay.clone()), nameless.clone()).await;
+    let finished = run(options(relay.clone()), mail_from(None)).await;
     assert!(reason(&finished).contains("--smtp-from"), "{:?}", finished.verdict);
     // A relay without TLS is not used when TLS is asked for.
     let guarded = Relay {
@@ -422,11 +388,8 @@ async fn missing_mail_setting_is_named_in_failure() {
         ..relay.clone()
     };
     let finished = run(options(guarded), mail()).await;
-    assert!(
-        matches!(finished.verdict, Verdict::Failure { .. }),
-        "{:?}",
-        finished.verdict
-    );
+    let verdict = &finished.verdict;
+    assert!(matches!(verdict, Verdict::Failure { .. }), "{verdict:?}");
     let locked = Relay {
         login: Some(("u".into(), "/no/such/file".into())),
         ..relay
@@ -445,10 +408,6 @@ async fn the_default_sender_and_the_password_file_are_used() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("password");
     std::fs::write(&file, "secret\n").unwrap();
-    let mut nameless = mail();
-    if let Action::Mail(MailAction { from, .. }) = &mut nameless {
-        *from = None;
-    }
     let options = MailOptions {
         from: Some("sched@example.org".into()),
         ..options(Relay {
@@ -456,7 +415,7 @@ async fn the_default_sender_and_the_password_file_are_used() {
             ..relay
         })
     };
-    let finished = run(options, nameless).await;
+    let finished = run(options, mail_from(None)).await;
     assert_eq!(finished.verdict, Verdict::Success);
     let told = served.await.unwrap();
     assert!(told.contains(&"MAIL FROM:<sched@example.org>".to_owned()), "{told:#?}");

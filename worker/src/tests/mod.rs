@@ -9,5 +9,6 @@ mod streams;
 mod support;
 
 pub(super) use support::{
-    RunnerHarness, WorkerHarness, WorkerReport, attempt, clock, command, inline_journal_options, job, sample, token,
+    RunnerHarness, WorkerHarness, WorkerReport, attempt, clock, command, failure, inline_journal_options, job, nack,
+    read_http_request, sample, secret, secrets, shell_job, succeeded, token,
 };

@@ -18,8 +18,19 @@ fn limits(attempt_bytes_max: u64) -> OutputLimits {
     }
 }
 
+fn small_store() -> (tempfile::TempDir, Arc<OutputStore>) {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(dir.path(), limits(8000));
+    (dir, store)
+}
+
 async fn read(store: &Arc<OutputStore>, run: RunId, attempt: u32, offset: u64) -> Piece {
     store.read(run, attempt, offset, 0, Duration::ZERO).await.unwrap()
+}
+
+async fn is_missing(store: &Arc<OutputStore>, run: RunId, attempt: u32) -> bool {
+    let piece = store.read(run, attempt, 0, 0, Duration::ZERO).await;
+    matches!(piece, Err(ReadError::NotFound))
 }
 
 /// Everything that is left, with the offset each part begins at.
@@ -65,8 +76,7 @@ fn files(dir: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn too_much_output_keeps_its_beginning_and_its_end() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path(), limits(8000));
+    let (dir, store) = small_store();
     let all: Vec<u8> = (0..100_500u32).flat_map(|i| i.to_le_bytes()).take(100_500).collect();
     let tail = write(&store, run(1, 1), 1, &all).await;
     assert_eq!(tail, all[all.len() - 16 * 1024..]);
@@ -92,34 +102,25 @@ async fn too_much_output_keeps_its_beginning_and_its_end() {
 
 #[tokio::test]
 async fn empty_output_creates_no_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path(), limits(8000));
+    let (dir, store) = small_store();
     assert!(write(&store, run(1, 1), 1, b"").await.is_empty());
     assert!(files(dir.path()).is_empty());
-    assert!(matches!(
-        store.read(run(1, 1), 1, 0, 0, Duration::ZERO).await,
-        Err(ReadError::NotFound)
-    ));
+    assert!(is_missing(&store, run(1, 1), 1).await);
 }
 
 #[tokio::test]
 async fn reading_deleted_output_returns_not_found() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path(), limits(8000));
+    let (dir, store) = small_store();
     write(&store, run(1, 1), 1, b"hello").await;
     for file in files(dir.path()) {
         std::fs::remove_file(file).unwrap();
     }
-    assert!(matches!(
-        store.read(run(1, 1), 1, 0, 0, Duration::ZERO).await,
-        Err(ReadError::NotFound)
-    ));
+    assert!(is_missing(&store, run(1, 1), 1).await);
 }
 
 #[tokio::test]
 async fn output_is_followed_while_it_is_written() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path(), limits(8000));
+    let (_dir, store) = small_store();
     let mut writer = OutputWriter::new(&store, run(1, 1), 2);
     let follow = |offset| {
         let store = store.clone();
@@ -148,8 +149,7 @@ async fn output_is_followed_while_it_is_written() {
 
 #[tokio::test(start_paused = true)]
 async fn read_returns_empty_piece_when_wait_times_out() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path(), limits(8000));
+    let (_dir, store) = small_store();
     let mut writer = OutputWriter::new(&store, run(1, 1), 1);
     writer.write(b"one").await;
     let begin = tokio::time::Instant::now();
@@ -172,8 +172,7 @@ async fn read_returns_empty_piece_when_wait_times_out() {
 
 #[tokio::test]
 async fn the_newest_attempt_is_read_unless_another_is_asked_for() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path(), limits(8000));
+    let (_dir, store) = small_store();
     for attempt in [1, 3] {
         write(&store, run(1, 1), attempt, format!("attempt {attempt}").as_bytes()).await;
     }
@@ -181,10 +180,7 @@ async fn the_newest_attempt_is_read_unless_another_is_asked_for() {
     live.write(b"attempt 4").await;
     assert_eq!(&read(&store, run(1, 1), 0, 0).await.data[..], b"attempt 4");
     assert_eq!(&read(&store, run(1, 1), 1, 0).await.data[..], b"attempt 1");
-    assert!(matches!(
-        store.read(run(1, 1), 2, 0, 0, Duration::ZERO).await,
-        Err(ReadError::NotFound)
-    ));
+    assert!(is_missing(&store, run(1, 1), 2).await);
 }
 
 #[tokio::test]
@@ -241,8 +237,7 @@ async fn expired_output_is_pruned_in_background() {
 
 #[tokio::test]
 async fn output_tail_is_reported_despite_disk_error() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path(), limits(8000));
+    let (dir, store) = small_store();
     // A file where the folder of the task should be.
     std::fs::write(dir.path().join("output/1"), "in the way").unwrap();
     let tail = write(&store, run(1, 1), 1, b"still reported").await;

@@ -1,6 +1,6 @@
 //! Streams, leaders and attempts: what is started once, reported until recorded, and survives a reconnect.
 
-use super::support::{WorkerHarness, WorkerReport, job, sample};
+use super::support::{WorkerHarness, WorkerReport, cancelled, nack, sample, shell_job, succeeded};
 use crate::wire::job_to_wire;
 use sched_core::task::Delivery;
 use sched_proto::worker as pb;
@@ -14,21 +14,12 @@ const SECOND: Duration = Duration::from_secs(1);
 async fn an_attempt_is_run_reported_and_forgotten_once_recorded() {
     let mut play = WorkerHarness::new(4);
     let mut stream = play.next_stream().await;
-    assert_eq!(
-        (
-            stream.hello.worker.as_str(),
-            stream.hello.slots,
-            stream.hello.held.len()
-        ),
-        ("w", 4, 0)
-    );
-    assert_eq!(stream.hello.labels.get("zone").map(String::as_str), Some("x"));
+    let hello = &stream.hello;
+    assert_eq!((hello.worker.as_str(), hello.slots, hello.held.len()), ("w", 4, 0));
+    assert_eq!(hello.labels.get("zone").map(String::as_str), Some("x"));
     stream.welcome(pb::ToWorker::default()).await;
     stream.send_run(&sample(1, SECOND)).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(1));
     assert_eq!(play.wait_for_status(|s| s.engine.unrecorded == 1).await.started, 1);
     stream.send_recorded(1).await;
     play.wait_for_status(|s| s.engine.unrecorded == 0).await;
@@ -36,36 +27,23 @@ async fn an_attempt_is_run_reported_and_forgotten_once_recorded() {
 
 #[tokio::test(start_paused = true)]
 async fn duplicate_run_message_starts_nothing() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (play, mut stream) = WorkerHarness::connect(4).await;
     let first = sample(1, SECOND);
     stream.send_runs(&[first.clone(), first.clone()]).await;
     stream.send_run(&first).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(1));
     stream.send_run(&first).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success),
-        "over: its report is repeated"
-    );
+    assert_eq!(stream.next_report().await, succeeded(1), "over: its report is repeated");
     stream.send_recorded(1).await;
     stream.send_run(&first).await;
     stream.send_run(&sample(2, SECOND)).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(2, pb::Verdict::Success),
-        "recorded: not a word"
-    );
+    assert_eq!(stream.next_report().await, succeeded(2), "recorded: not a word");
     assert_eq!(play.wait_for_status(|_| true).await.started, 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn attempts_continue_across_reconnects_and_leader_changes() {
-    let mut play = WorkerHarness::new(4);
-    let stream = play.accept_and_welcome().await;
+    let (mut play, stream) = WorkerHarness::connect(4).await;
     let journal = (stream.hello.journal_high, stream.hello.journal_low);
     stream.send_runs(&[sample(1, 3 * SECOND), sample(2, 2 * SECOND)]).await;
     play.wait_for_status(|s| s.engine.running == 2).await;
@@ -77,38 +55,25 @@ async fn attempts_continue_across_reconnects_and_leader_changes() {
     let mut stream = play.next_stream().await;
     assert_eq!(stream.address, "b:1");
     stream.welcome(pb::ToWorker::default()).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(2, pb::Verdict::Success)
-    );
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(2));
+    assert_eq!(stream.next_report().await, succeeded(1));
     drop(stream);
     let mut stream = play.next_stream().await;
     assert_eq!(stream.held(), [1, 2]);
     stream.welcome(pb::ToWorker::default()).await;
     let again = stream.next_reports().await.unwrap();
-    let expected = [
-        WorkerReport::Completed(1, pb::Verdict::Success),
-        WorkerReport::Completed(2, pb::Verdict::Success),
-    ];
+    let expected = [succeeded(1), succeeded(2)];
     assert_eq!(again, expected, "not recorded: told again");
     assert_eq!(play.wait_for_status(|_| true).await.started, 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_report_without_an_answer_is_repeated_on_the_same_stream() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (_play, mut stream) = WorkerHarness::connect(4).await;
     stream.send_run(&sample(1, SHORT_DURATION)).await;
     let begin = Instant::now();
     for _ in 0..3 {
-        assert_eq!(
-            stream.next_report().await,
-            WorkerReport::Completed(1, pb::Verdict::Success)
-        );
+        assert_eq!(stream.next_report().await, succeeded(1));
     }
     assert!((10..=22).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
 }
@@ -146,14 +111,8 @@ async fn worker_follows_redirect_and_backs_off_after_refusal() {
         ("a:1", 7),
         "back to what the node believes"
     );
-    assert_eq!(
-        play.wait_for_status(|s| s.engine.session.is_some())
-            .await
-            .engine
-            .leader
-            .as_deref(),
-        Some("a:1")
-    );
+    let status = play.wait_for_status(|s| s.engine.session.is_some()).await;
+    assert_eq!(status.engine.leader.as_deref(), Some("a:1"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -177,72 +136,47 @@ async fn worker_redials_when_leader_is_unreachable_or_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn kill_cancels_running_attempt_and_blocks_late_run_message() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
-    stream.send_run(&sample(1, 1000 * SECOND)).await;
-    play.wait_for_status(|s| s.engine.running == 1).await;
+    let (mut play, mut stream) = WorkerHarness::connect(4).await;
+    play.start_run(&stream, &sample(1, 1000 * SECOND)).await;
     stream.kill(1).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Cancelled)
-    );
+    assert_eq!(stream.next_report().await, cancelled(1));
     stream.kill(9).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Nack(9, "killed before it arrived".into())
-    );
+    assert_eq!(stream.next_report().await, nack(9, "killed before it arrived"));
     stream.send_run(&sample(9, SHORT_DURATION)).await;
     assert_eq!(
         stream.next_report().await,
-        WorkerReport::Nack(9, "killed before it arrived".into()),
+        nack(9, "killed before it arrived"),
         "late, and not started"
     );
     drop(stream);
     let mut stream = play.accept_and_welcome().await;
     let again = stream.next_reports().await.unwrap();
-    assert_eq!(
-        again,
-        [
-            WorkerReport::Completed(1, pb::Verdict::Cancelled),
-            WorkerReport::Nack(9, "killed before it arrived".into())
-        ]
-    );
+    assert_eq!(again, [cancelled(1), nack(9, "killed before it arrived")]);
     stream.send_recorded(9).await;
     stream.kill(9).await;
     stream.send_run(&sample(9, SHORT_DURATION)).await;
     stream.send_run(&sample(10, SHORT_DURATION)).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(10, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(10));
     assert_eq!(play.wait_for_status(|_| true).await.started, 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn attempts_wait_for_a_slot_in_order_and_are_refused_when_too_many_wait() {
-    let mut play = WorkerHarness::new(2);
-    let mut stream = play.accept_and_welcome().await;
+    let (play, mut stream) = WorkerHarness::connect(2).await;
     let jobs: Vec<_> = (1..=5).map(|n| sample(n, n as u32 * SECOND)).collect();
     stream.send_runs(&jobs).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Nack(5, "no slot is free".into())
-    );
+    assert_eq!(stream.next_report().await, nack(5, "no slot is free"));
     assert_eq!(play.wait_for_status(|s| s.engine.running == 2).await.engine.waiting, 2);
     let begin = Instant::now();
     for (n, at) in [(1, 1), (2, 2), (3, 4), (4, 6)] {
-        assert_eq!(
-            stream.next_report().await,
-            WorkerReport::Completed(n, pb::Verdict::Success)
-        );
+        assert_eq!(stream.next_report().await, succeeded(n));
         assert_eq!(begin.elapsed().as_secs(), at, "run {n}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_at_most_once_attempt_starts_only_when_granted_and_once() {
-    let mut play = WorkerHarness::new(1);
-    let mut stream = play.accept_and_welcome().await;
+    let (mut play, mut stream) = WorkerHarness::connect(1).await;
     let mut job = sample(1, SECOND);
     job.delivery = Delivery::AtMostOnce;
     stream.send_run(&job).await;
@@ -254,30 +188,16 @@ async fn an_at_most_once_attempt_starts_only_when_granted_and_once() {
     assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1), "asked again");
     stream.grant(1).await;
     stream.grant(1).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(1));
     stream.grant(1).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success),
-        "repeated, not run again"
-    );
+    assert_eq!(stream.next_report().await, succeeded(1), "repeated, not run again");
     assert_eq!(play.wait_for_status(|_| true).await.started, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn attempts_that_the_leader_kills_at_the_welcome_are_still_reported() {
-    let mut play = WorkerHarness::new(4);
-    let stream = play.accept_and_welcome().await;
-    stream
-        .send_runs(&[
-            sample(1, 1000 * SECOND),
-            sample(2, 1000 * SECOND),
-            sample(3, 1000 * SECOND),
-        ])
-        .await;
+    let (mut play, stream) = WorkerHarness::connect(4).await;
+    stream.send_runs(&[1, 2, 3].map(|n| sample(n, 1000 * SECOND))).await;
     play.wait_for_status(|s| s.engine.running == 3).await;
     drop(stream);
     let mut stream = play.next_stream().await;
@@ -289,13 +209,7 @@ async fn attempts_that_the_leader_kills_at_the_welcome_are_still_reported() {
         })
         .await;
     let reports = stream.collect_reports(2).await;
-    assert_eq!(
-        reports,
-        [
-            WorkerReport::Completed(1, pb::Verdict::Cancelled),
-            WorkerReport::Completed(3, pb::Verdict::Cancelled)
-        ]
-    );
+    assert_eq!(reports, [cancelled(1), cancelled(3)]);
     assert_eq!(
         play.wait_for_status(|s| s.engine.running == 1).await.engine.unrecorded,
         2
@@ -304,13 +218,9 @@ async fn attempts_that_the_leader_kills_at_the_welcome_are_still_reported() {
 
 #[tokio::test(start_paused = true)]
 async fn a_result_that_is_recorded_already_is_forgotten_at_the_welcome() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (mut play, mut stream) = WorkerHarness::connect(4).await;
     stream.send_run(&sample(1, SHORT_DURATION)).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(1));
     drop(stream);
     let mut stream = play.next_stream().await;
     let recorded = vec![super::attempt(1)];
@@ -324,16 +234,12 @@ async fn a_result_that_is_recorded_already_is_forgotten_at_the_welcome() {
         .await;
     stream.send_run(&sample(1, SHORT_DURATION)).await;
     stream.send_run(&sample(2, SHORT_DURATION)).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(2, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn undecodable_run_fails_and_invalid_messages_are_ignored() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (_play, mut stream) = WorkerHarness::connect(4).await;
     let mut strange = job_to_wire(&sample(1, SHORT_DURATION));
     strange.action = Default::default();
     let nameless = pb::Run {
@@ -363,16 +269,12 @@ async fn undecodable_run_fails_and_invalid_messages_are_ignored() {
         .await;
     stream.welcome(pb::ToWorker::default()).await;
     stream.send_run(&sample(2, SHORT_DURATION)).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(2, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_of_runs_is_reported_in_few_batches() {
-    let mut play = WorkerHarness::new(10_000);
-    let mut stream = play.accept_and_welcome().await;
+    let (_play, mut stream) = WorkerHarness::connect(10_000).await;
     let jobs: Vec<_> = (1..=5_000).map(|n| sample(n, Duration::ZERO)).collect();
     for jobs in jobs.chunks(500) {
         stream.send_runs(jobs).await;
@@ -388,14 +290,11 @@ async fn a_burst_of_runs_is_reported_in_few_batches() {
 #[tokio::test(start_paused = true)]
 async fn large_reports_are_split_into_bounded_batches() {
     use prost::Message;
-    let mut play = WorkerHarness::new(200);
-    let mut stream = play.accept_and_welcome().await;
+    let (play, mut stream) = WorkerHarness::connect(200).await;
     stream.confirm = false;
     // Over a megabyte of tails, gathered while the stream is not read.
     let script = "head -c 16384 /dev/zero";
-    let jobs: Vec<_> = (1..=150)
-        .map(|n| job(n, super::command(&["/bin/sh", "-c", script])))
-        .collect();
+    let jobs: Vec<_> = (1..=150).map(|n| shell_job(n, script)).collect();
     stream.send_runs(&jobs).await;
     play.wait_for_status(|s| s.engine.unrecorded == 150).await;
     let (mut largest, mut reports) = (0, 0);
@@ -409,13 +308,9 @@ async fn large_reports_are_split_into_bounded_batches() {
 
 #[tokio::test(start_paused = true)]
 async fn output_is_read_through_the_stream() {
-    let mut play = WorkerHarness::new(4);
-    let mut stream = play.accept_and_welcome().await;
+    let (_play, mut stream) = WorkerHarness::connect(4).await;
     stream
-        .send_run(&job(
-            1,
-            super::command(&["/bin/sh", "-c", "echo first; read line; echo never"]),
-        ))
+        .send_run(&shell_job(1, "echo first; read line; echo never"))
         .await;
     let request = |request, offset, wait_ms| pb::OutputRequest {
         request,
@@ -425,10 +320,7 @@ async fn output_is_read_through_the_stream() {
         limit: 0,
         wait_ms,
     };
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Success)
-    );
+    assert_eq!(stream.next_report().await, succeeded(1));
     let output_requests = vec![request(1, 0, 0), request(2, 6, 1000), request(3, 12, 0)];
     stream
         .send(pb::ToWorker {

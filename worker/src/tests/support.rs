@@ -13,23 +13,27 @@ use crate::output::{OutputLimits, OutputStore};
 use crate::stop::Stopper;
 use crate::traces::Tracer;
 use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
-use crate::{WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus, start};
+use crate::{WorkerClock, WorkerHandle, WorkerOptions, WorkerStatus, start};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use sched_client::worker::link::{Connection, Dialer, Link};
 use sched_core::access::{AllowList, NamespaceRules};
-use sched_core::run::RunResult;
+use sched_core::run::{RunResult, Verdict};
 use sched_core::task::Delivery;
 use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
-use sched_proto::action::{Action, CommandAction, SampleAction};
+use sched_proto::action::{Action, CommandAction, SampleAction, SecretRef};
 use sched_proto::worker as pb;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+
+const GRACE: Duration = Duration::from_secs(5);
 
 /// Clocks that follow tokio's, paused or not.
 pub(crate) fn clock() -> WorkerClock {
@@ -95,6 +99,45 @@ pub(crate) fn command(argv: &[&str]) -> Action {
     })
 }
 
+pub(crate) fn shell_job(n: u64, script: &str) -> Job {
+    job(n, command(&["/bin/sh", "-c", script]))
+}
+
+pub(crate) fn secret(name: &str, prefix: &str) -> SecretRef {
+    SecretRef {
+        name: name.to_owned(),
+        prefix: prefix.to_owned(),
+    }
+}
+
+pub(crate) fn secrets(values: &[(&str, &'static str)]) -> Secrets {
+    let pairs = values.iter().map(|&(name, value)| (name.to_owned(), value.into()));
+    pairs.collect()
+}
+
+pub(crate) fn failure(reason: &str) -> Verdict {
+    Verdict::Failure { reason: reason.into() }
+}
+
+/// Reads one HTTP request. Returns its head and its body, or `None` if the stream ends first.
+pub(crate) async fn read_http_request(stream: &mut (impl AsyncRead + Unpin)) -> Option<(String, Vec<u8>)> {
+    let mut bytes = Vec::new();
+    loop {
+        if let Some(end) = bytes.windows(4).position(|part| part == b"\r\n\r\n") {
+            let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
+            let lowercase = head.to_lowercase();
+            let length = lowercase.lines().find_map(|line| line.strip_prefix("content-length: "));
+            let length: usize = length.map_or(0, |length| length.parse().unwrap());
+            if bytes.len() >= end + 4 + length {
+                return Some((head, bytes.split_off(end + 4)));
+            }
+        }
+        if stream.read_buf(&mut bytes).await.ok()? == 0 {
+            return None;
+        }
+    }
+}
+
 pub(crate) fn store(dir: &Path, limits: OutputLimits) -> Arc<OutputStore> {
     OutputStore::open(dir.join("output"), limits, clock()).unwrap()
 }
@@ -107,16 +150,11 @@ pub(crate) struct RunnerHarness {
 
 impl RunnerHarness {
     pub(crate) fn new() -> Self {
-        Self::with_limits(OutputLimits::default(), Duration::from_secs(5))
+        Self::with_limits(OutputLimits::default(), GRACE)
     }
 
     pub(crate) fn with_mail(mail: MailOptions) -> Self {
-        Self::set_up(
-            OutputLimits::default(),
-            Duration::from_secs(5),
-            mail,
-            EngineChoice::None,
-        )
+        Self::set_up(OutputLimits::default(), GRACE, mail, EngineChoice::None)
     }
 
     pub(crate) fn with_limits(limits: OutputLimits, grace: Duration) -> Self {
@@ -126,12 +164,7 @@ impl RunnerHarness {
     /// Runs containers on the engine with this socket.
     pub(crate) fn with_engine(socket: &Path) -> Self {
         let engine = EngineChoice::Socket(socket.to_owned());
-        Self::set_up(
-            OutputLimits::default(),
-            Duration::from_secs(5),
-            MailOptions::default(),
-            engine,
-        )
+        Self::set_up(OutputLimits::default(), GRACE, MailOptions::default(), engine)
     }
 
     fn set_up(limits: OutputLimits, grace: Duration, mail: MailOptions, engine: EngineChoice) -> Self {
@@ -173,21 +206,22 @@ impl RunnerHarness {
         self.runner.run(job, &Stopper::new()).await.unwrap()
     }
 
+    /// Runs a job in the background.
+    pub(crate) fn spawn(&self, job: Job, stopper: Stopper) -> JoinHandle<RunResult> {
+        let runner = self.runner.clone();
+        tokio::spawn(async move { runner.run(&job, &stopper).await.unwrap() })
+    }
+
     pub(crate) async fn shell(&self, script: &str) -> RunResult {
-        self.run(&job(1, command(&["/bin/sh", "-c", script]))).await
+        self.run(&shell_job(1, script)).await
     }
 
     /// Reads the output of run `n` from the files, from `offset`, waiting for it while it runs.
     pub(crate) async fn output(&self, n: u64, offset: u64) -> Vec<u8> {
         let run = RunId::new(TaskId(7), n);
         let wait = Duration::from_secs(30);
-        self.runner
-            .output
-            .read(run, 1, offset, 0, wait)
-            .await
-            .unwrap()
-            .data
-            .to_vec()
+        let piece = self.runner.output.read(run, 1, offset, 0, wait).await;
+        piece.unwrap().data.to_vec()
     }
 }
 
@@ -243,6 +277,26 @@ impl Connection for FakeConnection {
     }
 }
 
+pub(crate) fn worker_options(slots: u32, dir: &Path, nodes: watch::Receiver<Vec<String>>) -> WorkerOptions {
+    WorkerOptions {
+        name: "w".into(),
+        slots,
+        labels: Default::default(),
+        node: None,
+        dir: dir.to_owned(),
+        nodes,
+        clock: clock(),
+        output: OutputLimits::default(),
+        grace: GRACE,
+        supervisor: None,
+        containment: crate::supervisor::Containment::default(),
+        mail: MailOptions::default(),
+        tasks: TaskOptions::default(),
+        tracer: Tracer::default(),
+        node_tasks: None,
+    }
+}
+
 /// A worker whose leader is the test.
 pub(crate) struct WorkerHarness {
     pub(crate) worker: WorkerHandle,
@@ -253,38 +307,28 @@ pub(crate) struct WorkerHarness {
 
 impl WorkerHarness {
     pub(crate) fn new(slots: u32) -> Self {
-        Self::in_folder(slots, tempfile::tempdir().unwrap(), inline_journal_options()).unwrap()
+        Self::in_folder(slots, tempfile::tempdir().unwrap(), inline_journal_options())
     }
 
-    pub(crate) fn in_folder(slots: u32, dir: TempDir, journal: JournalOptions) -> Result<Self, (WorkerError, TempDir)> {
+    /// Starts a worker and welcomes its first stream.
+    pub(crate) async fn connect(slots: u32) -> (Self, Stream) {
+        let mut play = Self::new(slots);
+        let stream = play.accept_and_welcome().await;
+        (play, stream)
+    }
+
+    pub(crate) fn in_folder(slots: u32, dir: TempDir, journal: JournalOptions) -> Self {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (leader, follows) = watch::channel(vec!["a:1".to_owned()]);
-        let options = WorkerOptions {
-            name: "w".into(),
-            slots,
-            labels: [("zone".to_owned(), "x".to_owned())].into(),
-            node: None,
-            dir: dir.path().to_owned(),
-            nodes: follows,
-            clock: clock(),
-            output: OutputLimits::default(),
-            grace: Duration::from_secs(5),
-            supervisor: None,
-            containment: crate::supervisor::Containment::default(),
-            mail: MailOptions::default(),
-            tasks: TaskOptions::default(),
-            tracer: Tracer::default(),
-            node_tasks: None,
-        };
+        let mut options = worker_options(slots, dir.path(), follows);
+        options.labels.insert("zone".to_owned(), "x".to_owned());
         let (tx, streams) = mpsc::channel(16);
-        match start(options, Arc::new(Network(tx)), journal) {
-            Ok(worker) => Ok(Self {
-                worker,
-                leader,
-                streams,
-                dir,
-            }),
-            Err(e) => Err((e, dir)),
+        let worker = start(options, Arc::new(Network(tx)), journal).unwrap();
+        Self {
+            worker,
+            leader,
+            streams,
+            dir,
         }
     }
 
@@ -320,6 +364,12 @@ impl WorkerHarness {
         stream
     }
 
+    /// Sends a run to an idle worker and waits until it runs.
+    pub(crate) async fn start_run(&self, stream: &Stream, job: &Job) {
+        stream.send_run(job).await;
+        self.wait_for_status(|s| s.engine.running == 1).await;
+    }
+
     /// Waits for a status.
     pub(crate) async fn wait_for_status(&self, what: impl FnMut(&WorkerStatus) -> bool) -> WorkerStatus {
         self.worker.status().wait_for(what).await.unwrap().clone()
@@ -334,6 +384,18 @@ pub(crate) enum WorkerReport {
     WantsGrant(u64),
     Goodbye { empty: bool },
     Output(pb::OutputChunk),
+}
+
+pub(crate) fn succeeded(n: u64) -> WorkerReport {
+    WorkerReport::Completed(n, pb::Verdict::Success)
+}
+
+pub(crate) fn cancelled(n: u64) -> WorkerReport {
+    WorkerReport::Completed(n, pb::Verdict::Cancelled)
+}
+
+pub(crate) fn nack(n: u64, reason: &str) -> WorkerReport {
+    WorkerReport::Nack(n, reason.to_owned())
 }
 
 impl Stream {

@@ -1,5 +1,6 @@
 use super::*;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use crate::tests::read_http_request;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
 fn span(trace: u128, sampled: bool) -> Span {
@@ -24,21 +25,10 @@ fn span(trace: u128, sampled: bool) -> Span {
 /// Answers one request with a status, and returns its path and its body.
 async fn answer(listener: &TcpListener, status: &str) -> (String, Vec<u8>) {
     let (mut stream, _) = listener.accept().await.unwrap();
-    let mut bytes = Vec::new();
-    loop {
-        assert_ne!(stream.read_buf(&mut bytes).await.unwrap(), 0, "incomplete request");
-        let Some(end) = bytes.windows(4).position(|part| part == b"\r\n\r\n") else {
-            continue;
-        };
-        let head = String::from_utf8(bytes[..end].to_vec()).unwrap().to_lowercase();
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-        let body = &bytes[end + 4..];
-        if body.len() == length.unwrap().parse::<usize>().unwrap() {
-            let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-            stream.write_all(answer.as_bytes()).await.unwrap();
-            return (head.split(' ').nth(1).unwrap().to_owned(), body.to_vec());
-        }
-    }
+    let (head, body) = read_http_request(&mut stream).await.expect("incomplete request");
+    let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    stream.write_all(answer.as_bytes()).await.unwrap();
+    (head.split(' ').nth(1).unwrap().to_owned(), body)
 }
 
 fn contains(body: &[u8], part: &[u8]) -> bool {

@@ -65,6 +65,16 @@ fn supervise_with(
     socket
 }
 
+/// Returns the files of a request whose attempt file and output do not matter.
+fn placeholder_files(file: BorrowedFd<'_>) -> Files<BorrowedFd<'_>> {
+    Files {
+        attempt: file,
+        output: file,
+        input: None,
+        rules: None,
+    }
+}
+
 /// Returns everything that a supervisor sends until it is idle or ends.
 fn read_messages(supervisor: &UnixStream) -> Vec<String> {
     let lines = BufReader::new(supervisor).lines().map(Result::unwrap);
@@ -191,12 +201,7 @@ fn fork_server_death_starts_nothing_and_differs_from_supervisor_death() {
     let error = lost.read(&mut [0]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     assert!(!dir.path().join("started").exists());
-    let files = Files {
-        attempt: lost.as_fd(),
-        output: lost.as_fd(),
-        input: None,
-        rules: None,
-    };
+    let files = placeholder_files(lost.as_fd());
     assert_eq!(
         server.supervise(&[0], &files, Ok).unwrap_err().kind(),
         ErrorKind::BrokenPipe
@@ -380,8 +385,7 @@ fn a_process_gets_none_of_the_priorities_of_its_daemon() {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("program");
     // Without the right to do so, `nice` only warns.
-    let favoured = format!("#!/bin/sh\nexec /usr/bin/nice -n -40 /usr/bin/ionice -c 2 -n 0 {PROGRAM} $1");
-    write_program(&program, &favoured);
+    write_wrapper(&program, "/usr/bin/nice -n -40 /usr/bin/ionice -c 2 -n 0");
     let server = ForkServer::start(&program, Path::new("/")).unwrap();
     supervisor_after_one_run(&server, &script("nice > out; ionice >> out", dir.path()));
     let out = std::fs::read_to_string(dir.path().join("out")).unwrap();
@@ -643,11 +647,7 @@ fn process_starts_in_work_folder_below_inaccessible_parent() {
     };
     let mut spec = data.spec("exec > out; id -u; pwd", entry);
     spec.dirs.clear();
-    spec.user = Some(Credentials {
-        uid: 65534,
-        gid: 65534,
-        groups: vec![65534],
-    });
+    spec.user = Some(nobody());
     let lines = run_and_read_messages(&spec);
     let out = std::fs::read_to_string(data.work.join("out")).unwrap();
     assert_eq!(out, format!("65534\n{}\n", data.work.display()), "{lines:?}");
@@ -656,12 +656,7 @@ fn process_starts_in_work_folder_below_inaccessible_parent() {
 /// Sends an idle supervisor its next request, and returns its messages.
 fn send_next_request(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Vec<String>> {
     let nothing = File::options().write(true).open("/dev/null").unwrap();
-    let files = Files {
-        attempt: nothing.as_fd(),
-        output: nothing.as_fd(),
-        input: None,
-        rules: None,
-    };
+    let files = placeholder_files(nothing.as_fd());
     send_request(supervisor, &spec.encode().unwrap(), &files)?;
     let lines = BufReader::new(supervisor).lines();
     lines
@@ -716,6 +711,11 @@ fn write_program(path: &Path, text: &str) {
     assert!(command.status().unwrap().success());
 }
 
+/// Writes a script that starts the supervisor program through a command.
+fn write_wrapper(path: &Path, command: &str) {
+    write_program(path, &format!("#!/bin/sh\nexec {command} {PROGRAM} $1"));
+}
+
 fn nobody() -> Credentials {
     Credentials {
         uid: 65534,
@@ -765,10 +765,7 @@ fn supervisor_memory_is_unreadable_for_processes_of_same_user() {
     let mut program = PathBuf::from(PROGRAM);
     if rustix::process::geteuid().is_root() {
         program = dir.path().join("program");
-        write_program(
-            &program,
-            &format!("#!/bin/sh\nexec /usr/bin/setpriv --bounding-set=-all {PROGRAM} $1"),
-        );
+        write_wrapper(&program, "/usr/bin/setpriv --bounding-set=-all");
     }
     let server = ForkServer::start(&program, Path::new("/")).unwrap();
     let text = "cat /proc/$$/environ && ! cat /proc/$PPID/environ";
@@ -799,18 +796,9 @@ fn request_to_killed_idle_supervisor_starts_nothing() {
     let (mut supervisor, pid) = supervisor_after_one_run(&server(), &script("true", dir.path()));
     kill_process(pid, Signal::STOP).unwrap();
     let nothing = File::open("/dev/null").unwrap();
-    let files = Files {
-        attempt: nothing.as_fd(),
-        output: nothing.as_fd(),
-        input: None,
-        rules: None,
-    };
-    send_request(
-        &supervisor,
-        &script(": > started", dir.path()).encode().unwrap(),
-        &files,
-    )
-    .unwrap();
+    let files = placeholder_files(nothing.as_fd());
+    let description = script(": > started", dir.path()).encode().unwrap();
+    send_request(&supervisor, &description, &files).unwrap();
     kill_process(pid, Signal::KILL).unwrap();
     assert_eq!(
         supervisor.read(&mut [0]).unwrap_err().kind(),
@@ -891,10 +879,7 @@ fn mount_view_is_not_reused_after_new_mount() {
     }
     // The mount is in a namespace of the server, where it does not disturb other tests.
     let program = data.token.with_file_name("program");
-    write_program(
-        &program,
-        &format!("#!/bin/sh\nexec /usr/bin/unshare --mount {PROGRAM} $1"),
-    );
+    write_wrapper(&program, "/usr/bin/unshare --mount");
     let server = ForkServer::start(&program, Path::new("/")).unwrap();
     let spec = data.spec("true", data.view(false));
     let (supervisor, _) = supervisor_after_one_run(&server, &spec);
