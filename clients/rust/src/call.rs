@@ -232,6 +232,16 @@ impl Caller {
         }
     }
 
+    /// Returns the error for an unusable answer of the preferred node.
+    pub(crate) fn protocol_error(&self, problem: String) -> ClientError {
+        let targets = self.targets.by_preference();
+        let endpoint = targets.first().map(|target| target.address.to_string());
+        ClientError::Protocol {
+            endpoint: endpoint.unwrap_or_default(),
+            problem,
+        }
+    }
+
     /// Returns the pause after a round, between a half and the whole of it, so that clients do not come back together.
     pub(crate) fn backoff(&self, round: u32) -> Duration {
         let full = self

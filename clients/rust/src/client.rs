@@ -154,16 +154,7 @@ impl Client {
     }
 
     pub(crate) fn nonsense(&self, problem: &str) -> ClientError {
-        let endpoint = self
-            .caller
-            .targets
-            .by_preference()
-            .first()
-            .map(|target| target.address.to_string());
-        ClientError::Protocol {
-            endpoint: endpoint.unwrap_or_default(),
-            problem: problem.to_owned(),
-        }
+        self.caller.protocol_error(problem.to_owned())
     }
 
     /// Returns a pipeline for many concurrent submitters over one stream.

@@ -169,15 +169,7 @@ impl Reader {
         if self.breaks <= RECONNECTS_MAX {
             return Ok(None);
         }
-        let endpoint = self
-            .caller
-            .targets
-            .by_preference()
-            .first()
-            .map(|target| target.address.to_string());
-        Err(ClientError::Protocol {
-            endpoint: endpoint.unwrap_or_default(),
-            problem: format!("the output broke off {RECONNECTS_MAX} times in a row: {what}"),
-        })
+        let problem = format!("the output broke off {RECONNECTS_MAX} times in a row: {what}");
+        Err(self.caller.protocol_error(problem))
     }
 }
