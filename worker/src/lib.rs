@@ -175,17 +175,14 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     }
     // Absolute, because supervisors have a working directory of their own.
     let dir = std::path::absolute(&options.dir).unwrap_or(options.dir);
-    let folders = WorkFolders::create(&dir).map_err(|source| WorkerError::Dir {
+    let dir_error = |source| WorkerError::Dir {
         dir: dir.clone(),
         source,
-    })?;
+    };
+    let folders = WorkFolders::create(&dir).map_err(dir_error)?;
     // Before its other files, because it finds out whether another process uses the folder.
     let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall())?;
-    let outside = DetachedAttempts::open(&dir).map_err(|source| WorkerError::Dir {
-        dir: dir.clone(),
-        source,
-    })?;
-    let outside = Arc::new(outside);
+    let outside = Arc::new(DetachedAttempts::open(&dir).map_err(dir_error)?);
     let (followed, forgotten) = find_detached_attempts(&outside, &mut recovered);
     let output_dir = dir.join("output");
     let output = OutputStore::open(output_dir.clone(), options.output, options.clock.clone());

@@ -37,7 +37,7 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// `EX_TEMPFAIL`: the process asks to be run again later.
+/// `EX_TEMPFAIL`: the process or container asks to be run again later.
 const SNOOZE_CODE: i32 = 75;
 /// For how long, as an exit code cannot say.
 const SNOOZE_MS: u64 = 60_000;
@@ -109,7 +109,7 @@ impl CommandExecutor {
         {
             return self.adopt(supervision, (&record, file), action, stop, output).await;
         }
-        let (place, input) = match self.prepare(job).await {
+        let (place, input) = match self.prepare(job, action).await {
             Ok(prepared) => prepared,
             Err(reason) => return Outcome::failure(reason),
         };
@@ -220,20 +220,15 @@ impl CommandExecutor {
     }
 
     /// Returns where the process starts, and its input. Uses another thread if that may take time.
-    async fn prepare<'a>(&self, job: &'a Job) -> Result<(ProcessContext, Cow<'a, [u8]>), String> {
-        let Action::Command(CommandAction {
-            user,
-            dir,
-            stdin,
-            secret_input,
-            ..
-        }) = &job.action
-        else {
-            return Err(format!("not a command: {}", job.action.name()));
-        };
-        let input = match secret_input {
+    async fn prepare<'a>(
+        &self,
+        job: &Job,
+        action: &'a CommandAction,
+    ) -> Result<(ProcessContext, Cow<'a, [u8]>), String> {
+        let CommandAction { user, dir, .. } = action;
+        let input = match &action.secret_input {
             Some(secret) => Cow::Owned(secrets::value(secret, &job.secrets)?),
-            None => Cow::Borrowed(&stdin[..]),
+            None => Cow::Borrowed(&action.stdin[..]),
         };
         if user.is_none() && dir.is_none() && self.confinement.is_context_cached(&job.namespace) {
             return Ok((self.confinement.process_context(&job.namespace, None, None)?, input));
@@ -451,10 +446,20 @@ fn outcome_from_status(status: ExitStatus, success_codes: &[i32], limits: &Proce
         Outcome::failure(format!("used up its {seconds} s of processor time"))
     } else if let Some(signal) = status.signal() {
         Outcome::failure(format!("ended by signal {signal}"))
-    } else if success_codes.contains(&code) || (success_codes.is_empty() && code == 0) {
+    } else {
+        return outcome_from_exit_code(code, false, success_codes);
+    };
+    outcome.with_code(code)
+}
+
+/// Returns the outcome of a process or container that has exited.
+pub(super) fn outcome_from_exit_code(code: i32, out_of_memory: bool, success_codes: &[i32]) -> Outcome {
+    let outcome = if success_codes.contains(&code) || (success_codes.is_empty() && code == 0) {
         Outcome::success()
     } else if code == SNOOZE_CODE {
         Outcome::snooze(SNOOZE_MS, format!("exit code {SNOOZE_CODE}"))
+    } else if out_of_memory {
+        Outcome::failure(format!("exit code {code}, after the container had used up its memory"))
     } else {
         Outcome::failure(format!("exit code {code}"))
     };

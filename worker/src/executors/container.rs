@@ -9,8 +9,8 @@ mod log;
 mod registry;
 mod watch;
 
-use super::command::{identity_variables, trace_variable};
-use super::{Executor, Outcome, secrets};
+use super::command::{identity_variables, outcome_from_exit_code, trace_variable};
+use super::{Executor, Outcome, secrets, wait_for_cluster_id};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime, format_token};
@@ -45,10 +45,6 @@ use watch::ContainerSupervision;
 const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
 /// The log of a container, before the engine deletes its beginning. Each line takes some 75 bytes more there.
 const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
-/// `EX_TEMPFAIL`: the container asks to be run again later.
-const SNOOZE_CODE: i32 = 75;
-/// For how long, as an exit code cannot say.
-const SNOOZE_MS: u64 = 60_000;
 /// When the engine or the disk fails before anything has started.
 const NO_ENGINE_DELAY_MS: u64 = 10_000;
 /// How often a container is created whose start has had no answer.
@@ -231,13 +227,7 @@ impl ContainerExecutor {
         action: &ContainerAction,
     ) -> Result<(AttemptRecord, ContainerCreateBody), Outcome> {
         ensure_image(engine, action).await?;
-        let mut cluster = self.cluster.clone();
-        let cluster = cluster
-            .wait_for(|cluster| !cluster.is_empty())
-            .await
-            .map(|cluster| cluster.clone());
-        // The worker is ending.
-        let cluster = cluster.map_err(|_| Outcome::stopped())?;
+        let cluster = wait_for_cluster_id(&self.cluster).await?;
         let body = build_create_body(job, action, &cluster).map_err(Outcome::failure)?;
         let (outside, job, started) = (self.outside.clone(), job.clone(), StartTime::now(&self.clock));
         let note = move || {
@@ -534,11 +524,7 @@ fn format_bind_mount(volume: &Volume) -> Result<String, String> {
 fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, String> {
     let is_own = |name: &String| action.env.contains_key(name) || action.secret_env.contains_key(name);
     let trace = trace_variable(job).filter(|(name, _)| !is_own(name));
-    let mut all: Vec<String> = trace
-        .map(|(name, value)| format!("{name}={value}"))
-        .into_iter()
-        .collect();
-    all.extend(action.env.iter().map(|(name, value)| format!("{name}={value}")));
+    let mut all: Vec<(String, String)> = trace.into_iter().chain(action.env.clone()).collect();
     for (name, secret) in &action.secret_env {
         let value = String::from_utf8(secrets::value(secret, &job.secrets)?);
         let value = value.ok().filter(|value| !value.contains('\0'));
@@ -548,27 +534,10 @@ fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, Strin
                 secret.name
             )
         })?;
-        all.push(format!("{name}={value}"));
+        all.push((name.clone(), value));
     }
-    all.extend(
-        identity_variables(job)
-            .into_iter()
-            .map(|(name, value)| format!("{name}={value}")),
-    );
-    Ok(all)
-}
-
-fn outcome_from_exit_code(code: i32, out_of_memory: bool, success_codes: &[i32]) -> Outcome {
-    let outcome = if success_codes.contains(&code) || (success_codes.is_empty() && code == 0) {
-        Outcome::success()
-    } else if code == SNOOZE_CODE {
-        Outcome::snooze(SNOOZE_MS, format!("exit code {SNOOZE_CODE}"))
-    } else if out_of_memory {
-        Outcome::failure(format!("exit code {code}, after the container had used up its memory"))
-    } else {
-        Outcome::failure(format!("exit code {code}"))
-    };
-    outcome.with_code(code)
+    all.extend(identity_variables(job));
+    Ok(all.iter().map(|(name, value)| format!("{name}={value}")).collect())
 }
 
 #[cfg(test)]

@@ -64,20 +64,14 @@ impl HttpExecutor {
     }
 
     async fn exchange(&self, job: &Job, output: &mut OutputWriter) -> Outcome {
-        let Action::Http(HttpAction {
-            success_statuses,
-            expect,
-            expect_headers,
-            ..
-        }) = &job.action
-        else {
+        let Action::Http(action) = &job.action else {
             return Outcome::failure(format!("not http: {}", job.action.name()));
         };
-        let expect = match expect.as_deref().map(compile_pattern).transpose() {
+        let expect = match action.expect.as_deref().map(compile_pattern).transpose() {
             Ok(expect) => expect,
             Err(problem) => return Outcome::failure(format!("expected body: {problem}")),
         };
-        let expect_headers = match compile_header_patterns(expect_headers) {
+        let expect_headers = match compile_header_patterns(&action.expect_headers) {
             Ok(expect_headers) => expect_headers,
             Err(problem) => return Outcome::failure(format!("expected header: {problem}")),
         };
@@ -85,7 +79,7 @@ impl HttpExecutor {
             Ok(client) => client,
             Err(reason) => return Outcome::failure(reason),
         };
-        let request = match request(&client, job, &self.idempotency_key(job)) {
+        let request = match request(&client, job, action, &self.idempotency_key(job)) {
             Ok(request) => request,
             Err(reason) => return Outcome::failure(reason),
         };
@@ -95,7 +89,8 @@ impl HttpExecutor {
             Err(e) => return Outcome::failure(format!("{host}: {}", format_error_chain(&e.without_url()))),
         };
         let status = response.status();
-        let mut outcome = outcome_from_response(status, response.headers(), success_statuses, self.clock.wall());
+        let mut outcome =
+            outcome_from_response(status, response.headers(), &action.success_statuses, self.clock.wall());
         if outcome.verdict == Outcome::success().verdict
             && let Some(problem) = find_header_mismatch(response.headers(), &expect_headers)
         {
@@ -152,19 +147,8 @@ fn host(url: &Url) -> String {
         .map_or_else(|| name.to_owned(), |port| format!("{name}:{port}"))
 }
 
-fn request(client: &Client, job: &Job, identity: &str) -> Result<Request, String> {
-    let Action::Http(HttpAction {
-        method,
-        url,
-        headers,
-        body,
-        secret_headers,
-        secret_input,
-        ..
-    }) = &job.action
-    else {
-        return Err(format!("not http: {}", job.action.name()));
-    };
+fn request(client: &Client, job: &Job, action: &HttpAction, identity: &str) -> Result<Request, String> {
+    let HttpAction { method, url, .. } = action;
     let method = Method::from_bytes(method.as_bytes()).map_err(|_| format!("{method:?} is not an HTTP method"))?;
     let url = Url::parse(url).map_err(|e| format!("the task's URL is not an address: {e}"))?;
     if !matches!(url.scheme(), "http" | "https") {
@@ -188,11 +172,12 @@ fn request(client: &Client, job: &Job, identity: &str) -> Result<Request, String
     request
         .headers_mut()
         .insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-    let plain = headers
+    let plain = action
+        .headers
         .iter()
         .map(|header| (&header.name, header.value.clone().into_bytes()));
     let mut headers: Vec<(&String, Vec<u8>)> = plain.collect();
-    for (name, secret) in secret_headers {
+    for (name, secret) in &action.secret_headers {
         headers.push((name, secrets::value(secret, &job.secrets)?));
     }
     let mut own = Vec::new();
@@ -211,10 +196,10 @@ fn request(client: &Client, job: &Job, identity: &str) -> Result<Request, String
         }
         request.headers_mut().append(name, value);
     }
-    if let Some(secret) = secret_input {
+    if let Some(secret) = &action.secret_input {
         *request.body_mut() = Some(secrets::value(secret, &job.secrets)?.into());
-    } else if !body.is_empty() {
-        *request.body_mut() = Some(body.clone().into());
+    } else if !action.body.is_empty() {
+        *request.body_mut() = Some(action.body.clone().into());
     }
     Ok(request)
 }

@@ -9,7 +9,7 @@ mod log;
 mod pod;
 mod template;
 
-use super::{Executor, Outcome, format_timeout};
+use super::{Executor, Outcome, format_timeout, wait_for_cluster_id};
 use crate::config::OwnerRules;
 use crate::output::OutputWriter;
 use crate::stop::{StopCause, StopSignal, Urgency};
@@ -138,7 +138,7 @@ impl KubernetesExecutor {
     /// Finds the Job of this try, or creates it.
     async fn find_or_create_job(&self, job: &Job, template: &Value) -> Result<(Api, String), Outcome> {
         let api = self.api(template).await.map_err(Outcome::failure)?;
-        let cluster = self.wait_for_cluster_id().await?;
+        let cluster = wait_for_cluster_id(&self.cluster).await?;
         let name = template::name(&cluster, job);
         let wanted = template::build_job(&cluster, job, template);
         let give_up = Instant::now() + CREATE_TIMEOUT;
@@ -183,22 +183,12 @@ impl KubernetesExecutor {
         Ok((api, name))
     }
 
-    async fn wait_for_cluster_id(&self) -> Result<String, Outcome> {
-        let mut cluster = self.cluster.clone();
-        let known = cluster
-            .wait_for(|cluster| !cluster.is_empty())
-            .await
-            .map(|cluster| cluster.clone());
-        // The worker is ending.
-        known.map_err(|_| Outcome::stopped())
-    }
-
     /// Obeys the order to end: deletes the Job, unless another worker will follow it.
     async fn handle_stop(&self, job: &Job, template: &Value, stop: &StopSignal) -> Outcome {
         if matches!(stop.cause(), Some(StopCause::ContactLost | StopCause::Leaving)) {
             return Outcome::stopped();
         }
-        let (Ok(api), Ok(cluster)) = (self.api(template).await, self.wait_for_cluster_id().await) else {
+        let (Ok(api), Ok(cluster)) = (self.api(template).await, wait_for_cluster_id(&self.cluster).await) else {
             return Outcome::stopped();
         };
         delete(&api, &template::name(&cluster, job), Outcome::stopped()).await

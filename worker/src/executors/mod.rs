@@ -34,6 +34,7 @@ use sched_core::schedule::format_duration;
 use sched_proto::action::Action;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// Delay of a run that its worker has returned without a start, because it stops.
 const NOT_STARTED_SNOOZE_MS: u64 = 1_000;
@@ -199,6 +200,13 @@ impl Executor for RemoteOnlyExecutor {
         let reason = "this worker serves no queue: a run of a queue is for a remote worker";
         Box::pin(async move { Outcome::failure(reason) })
     }
+}
+
+/// Returns the id of the cluster once it is known, or the outcome of a run whose worker ends first.
+async fn wait_for_cluster_id(cluster: &watch::Receiver<String>) -> Result<String, Outcome> {
+    let mut cluster = cluster.clone();
+    let known = cluster.wait_for(|id| !id.is_empty()).await.map(|id| id.clone());
+    known.map_err(|_| Outcome::stopped())
 }
 
 /// Writes a duration as task documents do: `30s`.
