@@ -200,11 +200,8 @@ impl Worker {
                 .get(at)
                 .unwrap_or_else(|| panic!("{words:?} needs more arguments"))
         };
-        let attempts = || {
-            tokens(words)
-                .into_iter()
-                .map(|token| attempt_to_wire(run_id(token), token))
-        };
+        let attempts = || tokens(words).into_iter().map(wire_attempt);
+        let named = |name: &str| option(words, name).into_iter().map(token).map(wire_attempt);
         let message = |message| Event::Message(Box::new(message));
         let event = match words[0] {
             "nodes" => Event::Nodes(words[1..].iter().map(|word| (*word).to_owned()).collect()),
@@ -218,12 +215,8 @@ impl Worker {
                         heartbeat_ms: 2_000,
                         ..Default::default()
                     }),
-                    recorded: option(words, "recorded")
-                        .into_iter()
-                        .map(token)
-                        .map(wire_attempt)
-                        .collect(),
-                    kills: option(words, "kill").into_iter().map(token).map(wire_attempt).collect(),
+                    recorded: named("recorded").collect(),
+                    kills: named("kill").collect(),
                     ..Default::default()
                 })
             }
@@ -268,14 +261,7 @@ impl Worker {
                     ..Default::default()
                 })
             }
-            "ack" => {
-                let seq = argument(1).parse().expect("the number of a heartbeat");
-                let heartbeat_ack = Some(pb::HeartbeatAck { seq });
-                message(pb::ToWorker {
-                    heartbeat_ack,
-                    ..Default::default()
-                })
-            }
+            "ack" => heartbeat_ack(argument(1).parse().expect("the number of a heartbeat")),
             "written" => Event::Written(std::mem::take(&mut self.pending), self.journal.clone()),
             "journal-failed" => Event::JournalFailed("disk".to_owned()),
             "renewed" => {
@@ -363,16 +349,18 @@ impl Worker {
         while let Some(message) = self.engine.next_message(self.now) {
             done.extend(format_message(&message));
             if let Some(heartbeat) = message.heartbeat.filter(|_| self.acknowledges) {
-                let heartbeat_ack = Some(pb::HeartbeatAck { seq: heartbeat.seq });
-                let message = pb::ToWorker {
-                    heartbeat_ack,
-                    ..Default::default()
-                };
-                self.engine.handle(Event::Message(Box::new(message)), self.now);
+                self.engine.handle(heartbeat_ack(heartbeat.seq), self.now);
             }
         }
         done
     }
+}
+
+fn heartbeat_ack(seq: u64) -> Event {
+    Event::Message(Box::new(pb::ToWorker {
+        heartbeat_ack: Some(pb::HeartbeatAck { seq }),
+        ..Default::default()
+    }))
 }
 
 fn wire_attempt(token: AttemptToken) -> pb::Attempt {

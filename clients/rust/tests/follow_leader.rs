@@ -21,13 +21,13 @@ fn options() -> Options {
     }
 }
 
-fn client_at<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Client {
+fn client_with<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>, options: Options) -> Client {
     let builder = Client::builder().endpoints(endpoints).credentials(credentials());
-    builder.options(options()).build().expect("addresses")
+    builder.options(options).build().expect("addresses")
 }
 
 fn client(cluster: &FakeCluster) -> Client {
-    client_at(cluster.endpoints())
+    client_with(cluster.endpoints(), options())
 }
 
 /// Starts nodes that number the tasks they get, and refuse a name that they have seen.
@@ -100,7 +100,7 @@ async fn client_learns_the_leader_and_calls_it_directly() {
 async fn leader_outside_the_endpoint_list_is_learned() {
     let cluster = accepting_cluster(3);
     cluster.elect(Some(1));
-    let client = client_at(&cluster.endpoints()[..1]);
+    let client = client_with(&cluster.endpoints()[..1], options());
     client.submit(sample_submission()).await.expect("accepted");
 }
 
@@ -264,10 +264,7 @@ async fn no_attempt_starts_just_before_the_deadline() {
         attempt_timeout: options().deadline.mul_f64(0.91),
         ..options()
     };
-    let builder = Client::builder()
-        .endpoints(cluster.endpoints())
-        .credentials(credentials());
-    let client = builder.options(options).build().expect("addresses");
+    let client = client_with(cluster.endpoints(), options);
     client
         .submit(sample_submission())
         .await
@@ -296,7 +293,7 @@ async fn non_tls_server_gives_an_unreachable_error() {
             let _ = peer.write_all(b"SSH-2.0-OpenSSH_9.2\r\n").await;
         }
     });
-    let client = client_at([address.to_string()]);
+    let client = client_with([address.to_string()], options());
     let error = client.status().await.expect_err("no TLS");
     assert!(error.is_unreachable(), "{error:?}");
     assert!(error.to_string().contains(&address.to_string()), "{error}");
@@ -343,10 +340,8 @@ async fn a_long_stream_of_tasks_is_submitted_in_order() {
     cluster.elect(Some(1));
     let many = futures::stream::iter((0..2500).map(|n| named_submission(&format!("task-{n}"))));
     // With the normal limits, because a batch takes a while.
-    let patient = Client::builder()
-        .endpoints(cluster.endpoints())
-        .credentials(credentials());
-    let replies: Vec<_> = patient.build().expect("addresses").submit_all(many).collect().await;
+    let patient = client_with(cluster.endpoints(), Options::default());
+    let replies: Vec<_> = patient.submit_all(many).collect().await;
     assert_eq!(replies.len(), 2500);
     for (n, reply) in replies.into_iter().enumerate() {
         assert_eq!(reply.expect("accepted").name, Some(format!("task-{n}")));

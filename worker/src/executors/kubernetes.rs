@@ -327,28 +327,26 @@ mod tests {
             let status = json!({ "containerStatuses": [{ "name": "c", "state": { "terminated": state } }] });
             json!({ "spec": { "containers": [{ "name": "c" }] }, "status": status })
         };
-        for (end, pod, reason, code) in [
-            (&failed, Value::Null, "its pod was deleted or evicted", None),
+        let unlimited = job(1, command(&["x"]));
+        for (pod, reason, code) in [
+            (Value::Null, "its pod was deleted or evicted", None),
             (
-                &failed,
                 with(json!({ "exitCode": 3, "reason": "Error" })),
                 "exit code 3",
                 Some(3),
             ),
             (
-                &failed,
                 with(json!({ "exitCode": 137, "reason": "OOMKilled" })),
                 "exit code 137, OOMKilled",
                 Some(137),
             ),
             (
-                &failed,
                 json!({ "status": { "reason": "Evicted", "message": "low on memory" } }),
                 "Evicted: low on memory",
                 None,
             ),
         ] {
-            let outcome = outcome_from_job_end(end, &pod, &job(1, command(&["x"])));
+            let outcome = outcome_from_job_end(&failed, &pod, &unlimited);
             assert_eq!(outcome.verdict, Some(failure(reason)));
             assert_eq!(outcome.exit_code, code);
         }
@@ -362,11 +360,11 @@ mod tests {
             Some(StopCause::TimeLimit(Duration::from_secs(9)))
         );
         assert_eq!(
-            outcome_from_job_end(&failed, &late, &job(1, command(&["x"]))).cause,
+            outcome_from_job_end(&failed, &late, &unlimited).cause,
             None,
             "a limit of the template"
         );
-        let done = outcome_from_job_end(&json!({ "type": "Complete" }), &Value::Null, &job(1, command(&["x"])));
+        let done = outcome_from_job_end(&json!({ "type": "Complete" }), &Value::Null, &unlimited);
         assert_eq!(done.verdict, Some(Verdict::Success));
     }
 }
