@@ -1,7 +1,7 @@
 //! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
 use crate::fixture::{Fixture, audit_lines, full_cluster};
-use crate::support::{Endpoints, User, run, run_at, start_node};
+use crate::support::{Endpoints, User, assert_fails, run, run_at, run_ok, start_node};
 use sched_client::v1;
 use sched_core::call::Call;
 use sched_fake::{Fault, admin_token, cluster_key};
@@ -10,22 +10,21 @@ use sched_trust::{ClusterKey, paths};
 use serde_json::{Value, json};
 
 /// Creates a token, and returns it.
-async fn create_token(cluster: &impl Endpoints, arguments: &[&str]) -> String {
-    let json = ["token", "create", "-o", "json"];
-    let created = run(cluster, &[&json[..], arguments].concat()).await.json();
+async fn create_token(cluster: &impl Endpoints, arguments: &str) -> String {
+    let created = run(cluster, &format!("token create -o json {arguments}")).await.json();
     created["token"].as_str().expect("a token").to_owned()
 }
 
 #[tokio::test]
 async fn a_login_gives_a_user_a_token_and_a_context() {
     let (cluster, ann) = (start_node().await, User::new());
-    ann.run("", &["status"], "")
+    ann.run("", "status", "")
         .await
         .expect_failure(2, &["no credentials found", "schedcli login"]);
     let endpoint = cluster.endpoints().remove(0);
-    let token = create_token(&cluster, &["ann", "--role", "submitter"]).await;
+    let token = create_token(&cluster, "ann --role submitter").await;
 
-    let login = ["login", endpoint.as_str(), "--context", "shop", "-o", "json"];
+    let login = format!("login {endpoint} --context shop -o json");
     let context = ann.run("", &login, &format!("{token}\n")).await.json();
     let expected = json!([{
         "name": "shop",
@@ -36,21 +35,19 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
     }]);
     assert_eq!(context, expected);
     // From now on, the context says where the cluster is, also beside a variable that names another one.
-    ann.run("", &["list"], "").await.expect_success();
-    ann.run("127.0.0.1:1", &["list", "--context", "shop"], "")
-        .await
-        .expect_success();
-    ann.run("127.0.0.1:1", &["list", "--deadline", "200ms"], "")
+    ann.run("", "list", "").await.expect_success();
+    ann.run("127.0.0.1:1", "list --context shop", "").await.expect_success();
+    ann.run("127.0.0.1:1", "list --deadline 200ms", "")
         .await
         .expect_failure(3, &["127.0.0.1:1"]);
 
-    let unknown = ann.run("", &["context", "use", "work"], "").await;
+    let unknown = ann.run("", "context use work", "").await;
     unknown.expect_failure(2, &["no context \"work\"", "shop"]);
-    run(&cluster, &["token", "revoke", "2"]).await.expect_success();
-    ann.run("", &["list"], "")
+    run_ok(&cluster, "token revoke 2").await;
+    ann.run("", "list", "")
         .await
         .expect_failure(1, &["token 2 was revoked"]);
-    let removed = ann.run("", &["context", "remove", "shop", "-o", "json"], "").await;
+    let removed = ann.run("", "context remove shop -o json", "").await;
     assert!(removed.stderr.contains("schedcli token revoke 2"), "{removed:?}");
     assert_eq!(removed.json(), json!([]));
 }
@@ -58,7 +55,7 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
 #[tokio::test]
 async fn a_user_without_a_token_is_asked_to_log_in() {
     let (cluster, ann) = (Fixture::start(), User::new());
-    let ran = ann.run_with_own_key(&cluster.endpoints()[0], &["list"]).await;
+    let ran = ann.run_with_own_key(&cluster.endpoints()[0], "list").await;
     ran.expect_failure(3, &["You are not logged in to this cluster", "schedcli token create"]);
 }
 
@@ -68,14 +65,14 @@ async fn login_reads_and_validates_token_from_stdin() {
     let endpoint = cluster.endpoints().remove(0);
     let endpoint = endpoint.as_str();
     for (input, problem) in [("", "the token is empty"), ("password", "a token begins with `sched_`")] {
-        ann.run("", &["login", endpoint], input)
+        ann.run("", &format!("login {endpoint}"), input)
             .await
             .expect_failure(2, &[problem]);
     }
     // A token that is no one-time token is used as it is.
-    let token = create_token(&cluster, &["ann", "--role", "viewer", "--program"]).await;
-    ann.run("", &["login", endpoint], &token).await.expect_success();
-    ann.run("", &["list"], "").await.expect_success();
+    let token = create_token(&cluster, "ann --role viewer --program").await;
+    ann.run("", &format!("login {endpoint}"), &token).await.expect_success();
+    ann.run("", "list", "").await.expect_success();
 }
 
 #[tokio::test]
@@ -87,12 +84,12 @@ async fn the_admin_of_a_node_logs_in_with_its_key() {
         let folder = tempfile::tempdir().expect("a folder");
         key.save(&paths::cluster_key(folder.path())).expect("written");
         let folder = folder.path().to_str().expect("UTF-8");
-        ann.run(&endpoint, &["login", "--data-dir", folder], "").await
+        ann.run(&endpoint, &format!("login --data-dir '{folder}'"), "").await
     };
     let elsewhere = log_in(&other).await;
     elsewhere.expect_failure(3, &["does not belong to cluster", "SCHED_TRUST"]);
     log_in(cluster_key()).await.expect_success();
-    let tokens = ann.run("", &["token", "list", "-o", "json"], "").await.json();
+    let tokens = ann.run("", "token list -o json", "").await.json();
     assert_eq!(
         (&tokens[0]["name"], &tokens[0]["role"]),
         (&json!("ann"), &json!("admin"))
@@ -103,7 +100,7 @@ async fn the_admin_of_a_node_logs_in_with_its_key() {
 async fn login_to_another_cluster_gets_advice_to_log_in_here() {
     let (cluster, ann) = (Fixture::start(), User::new());
     ann.add_context("work", &ClusterKey::generate().expect("random numbers"));
-    let there = ann.run(&cluster.endpoints().remove(0), &["list"], "").await;
+    let there = ann.run(&cluster.endpoints().remove(0), "list", "").await;
     there.expect_failure(
         3,
         &["does not belong to cluster", "schedcli context list", "schedcli login"],
@@ -139,8 +136,7 @@ async fn token_create_prints_ready_to_run_command() {
             "\n".to_owned(),
         ),
     ] {
-        let words: Vec<&str> = ["token", "create"].into_iter().chain(arguments.split(' ')).collect();
-        let shown = run(&cluster, &words).await.expect_success();
+        let shown = run_ok(&cluster, &format!("token create {arguments}")).await;
         assert!(
             shown.starts_with(begins) && shown.ends_with(&ends),
             "{arguments}: {shown}"
@@ -161,15 +157,14 @@ async fn token_limits_and_lifetime_depend_on_role() {
         ("w --role worker --expires 7d", None, Some(7 * day)),
         ("n --role node", Some(1), Some(hour)),
     ] {
-        let arguments: Vec<&str> = arguments.split(' ').collect();
-        create_token(&cluster, &arguments).await;
+        create_token(&cluster, arguments).await;
         let token = cluster.executed::<v1::CreateTokenRequest>().pop().expect("a token");
         assert_eq!((token.uses, token.lifetime_ms), (uses, expires), "{arguments:?}");
         assert_eq!(token.namespaces, None);
     }
     // The namespace of all commands also limits tokens, except those that cannot be limited.
     for (role, namespaces) in [("viewer", Some("shop")), ("admin", None)] {
-        create_token(&cluster, &["ann", "--role", role, "--namespace", "shop"]).await;
+        create_token(&cluster, &format!("ann --role {role} --namespace shop")).await;
         let token = cluster.executed::<v1::CreateTokenRequest>().pop().expect("a token");
         let names = token.namespaces.as_ref().map(|list| list.names.join(","));
         assert_eq!(names.as_deref(), namespaces);
@@ -180,27 +175,23 @@ async fn token_limits_and_lifetime_depend_on_role() {
 async fn the_tasks_of_a_revoked_token_are_paused_when_asked() {
     let cluster = start_node().await;
     let (ann, endpoint) = (User::new(), cluster.endpoint_list());
-    let token = create_token(&cluster, &["ann", "--role", "submitter", "--program"]).await;
-    ann.run("", &["login", &endpoint], &token).await.expect_success();
-    let enqueue = |name| ["enqueue", "--manual", "--name", name, "--sample", "ok"];
+    let token = create_token(&cluster, "ann --role submitter --program").await;
+    ann.run("", &format!("login {endpoint}"), &token).await.expect_success();
+    let enqueue = |name: &str| format!("enqueue --manual --name {name} --sample ok");
     ann.run("", &enqueue("a"), "").await.expect_success();
-    run(&cluster, &enqueue("b")).await.expect_success();
-    let paused = run(&cluster, &["token", "revoke", "1", "--pause-tasks", "-o", "json"])
-        .await
-        .json();
+    run_ok(&cluster, &enqueue("b")).await;
+    let paused = run(&cluster, "token revoke 1 --pause-tasks -o json").await.json();
     assert_eq!((&paused[0]["name"], &paused[1]), (&json!("a"), &Value::Null));
-    run(&cluster, &["token", "revoke", "1"])
-        .await
-        .expect_failure(4, &["token 1 does not exist"]);
+    assert_fails(&cluster, "token revoke 1", 4, &["token 1 does not exist"]).await;
 }
 
 #[tokio::test]
 async fn namespace_set_keeps_omitted_rules() {
     let cluster = start_node().await;
     let set = async |arguments: &str| {
-        let words = "-o json namespace set ".to_owned() + arguments;
-        let words: Vec<&str> = words.split(' ').collect();
-        run(&cluster, &words).await.json()
+        run(&cluster, &format!("-o json namespace set {arguments}"))
+            .await
+            .json()
     };
     let first = set("shop --actions http,queue --http public").await;
     assert_eq!(
@@ -219,10 +210,8 @@ async fn namespace_set_keeps_omitted_rules() {
         json!(["www"]),
         "a new record begins with what applied before"
     );
-    run(&cluster, &["namespace", "delete", "web"]).await.expect_success();
-    run(&cluster, &["namespace", "delete", "web"])
-        .await
-        .expect_failure(4, &["does not exist"]);
+    run_ok(&cluster, "namespace delete web").await;
+    assert_fails(&cluster, "namespace delete web", 4, &["does not exist"]).await;
 }
 
 #[tokio::test]
@@ -232,9 +221,7 @@ async fn namespace_set_reads_again_after_a_conflict() {
         Call::SetNamespace,
         Fault::Refuse(failure(v1::FailureKind::Conflict, "it was changed")),
     );
-    run(&cluster, &["namespace", "set", "shop", "--tasks-max", "100"])
-        .await
-        .expect_success();
+    run_ok(&cluster, "namespace set shop --tasks-max 100").await;
     assert_eq!(cluster.received(), [Call::ListNamespaces, Call::SetNamespace].repeat(2));
 }
 
@@ -243,24 +230,14 @@ async fn secrets_come_from_files_or_standard_input() {
     let cluster = Fixture::start();
     cluster.reply::<v1::SetSecretRequest>(v1::SetSecretReply { version: 1 });
     let endpoint = cluster.endpoints().remove(0);
-    let set = run_at(&endpoint, &["secret", "set", "db"], b"canary\n").await;
+    let set = run_at(&endpoint, "secret set db", b"canary\n").await;
     assert_eq!(set.expect_success(), "db has version 1\n");
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("key");
     std::fs::write(&file, [0xff, b'\n']).expect("written");
     let file = file.to_str().expect("UTF-8");
-    let words = [
-        "--namespace",
-        "shop",
-        "secret",
-        "set",
-        "api",
-        "--from-file",
-        file,
-        "--hosts",
-        "a.org,b.org",
-    ];
-    run(&cluster, &words).await.expect_success();
+    let words = format!("--namespace shop secret set api --from-file '{file}' --hosts a.org,b.org");
+    run_ok(&cluster, &words).await;
     let [db, api] = &cluster.executed::<v1::SetSecretRequest>()[..] else {
         panic!("expected two secrets")
     };
@@ -273,30 +250,30 @@ async fn secrets_come_from_files_or_standard_input() {
         ),
         ("shop", Some(2))
     );
-    run_at(&endpoint, &["secret", "set", "db"], b"\n")
+    run_at(&endpoint, "secret set db", b"\n")
         .await
         .expect_failure(2, &["the value is empty"]);
-    run(&cluster, &["secret", "delete", "db"]).await.expect_success();
+    run_ok(&cluster, "secret delete db").await;
 }
 
 #[tokio::test]
 async fn trust_rotate_now_requires_confirmation() {
     let (cluster, ann) = (start_node().await, User::new());
-    let token = create_token(&cluster, &["ann", "--role", "admin"]).await;
-    ann.run("", &["login", &cluster.endpoints()[0]], &token)
+    let token = create_token(&cluster, "ann --role admin").await;
+    ann.run("", &format!("login {}", cluster.endpoints()[0]), &token)
         .await
         .expect_success();
-    ann.run("", &["trust", "rotate", "--now"], "")
+    ann.run("", "trust rotate --now", "")
         .await
         .expect_failure(2, &["--yes"]);
-    let gentle = run(&start_node().await, &["trust", "rotate"]).await;
+    let gentle = run(&start_node().await, "trust rotate").await;
     assert!(
         gentle.stderr.contains("copies of the old key keep working"),
         "{gentle:?}"
     );
-    let rotated = ann.run("", &["trust", "rotate", "--now", "--yes"], "").await;
+    let rotated = ann.run("", "trust rotate --now --yes", "").await;
 
-    let contexts = ann.run("", &["context", "list", "-o", "json"], "").await.json();
+    let contexts = ann.run("", "context list -o json", "").await.json();
     let newest = contexts[0]["cluster"].as_str().expect("a fingerprint");
     assert_ne!(
         newest,
@@ -309,8 +286,8 @@ async fn trust_rotate_now_requires_confirmation() {
 #[tokio::test]
 async fn the_audit_log_is_read_in_order_and_followed() {
     let cluster = full_cluster().await;
-    let since = ["audit", "--since", "2027-01-01T00:00:00Z"];
-    let json = run(&cluster, &[&since[..], &["-o", "json"]].concat()).await.json();
+    let since = "audit --since 2027-01-01T00:00:00Z";
+    let json = run(&cluster, &format!("{since} -o json")).await.json();
     let calls: Vec<&Value> = json
         .as_array()
         .expect("a list")
@@ -318,7 +295,7 @@ async fn the_audit_log_is_read_in_order_and_followed() {
         .map(|line| &line["call"])
         .collect();
     assert_eq!(calls, ["CreateToken", "Submit", "Shutdown"]);
-    let first = run(&cluster, &[&since[..], &["--limit", "1"]].concat()).await;
+    let first = run(&cluster, &format!("{since} --limit 1")).await;
     assert!(
         first.stderr.contains("more: --since 2027-01-15T08:00:00.005Z"),
         "{first:?}"
@@ -329,7 +306,7 @@ async fn the_audit_log_is_read_in_order_and_followed() {
     );
 
     // New lines come until something ends it.
-    let follow = [&since[..], &["--follow", "-o", "json"]].concat();
+    let follow = format!("{since} --follow -o json");
     let following = run(&cluster, &follow);
     let changing = async {
         // The first lines were read, and it waits.

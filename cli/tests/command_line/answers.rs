@@ -1,23 +1,21 @@
 //! What people read after a change: times in the task's zone, warnings, advice.
 
 use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run, full_status};
-use crate::support::{run, run_at, run_without_cluster, start_node};
+use crate::support::{assert_fails, run, run_at, run_ok, run_without_cluster, start_node};
 use sched_client::v1;
 
 #[tokio::test]
 async fn change_replies_show_times_in_task_zone() {
     let cluster = start_node().await;
     let flags = "enqueue --name x --at 2030-01-17T10:00 --tz Europe/Zurich --sample ok";
-    run(&cluster, &flags.split(' ').collect::<Vec<_>>())
-        .await
-        .expect_success();
+    run_ok(&cluster, flags).await;
     for words in [
-        &["move", "x", "--at", "2030-01-18T10:00"][..],
-        &["update", "x", "--tries", "2"],
-        &["pause", "x", "--until", "2030-01-01T00:00:00Z"],
-        &["resume", "x"],
+        "move x --at 2030-01-18T10:00",
+        "update x --tries 2",
+        "pause x --until 2030-01-01T00:00:00Z",
+        "resume x",
     ] {
-        let shown = run(&cluster, words).await.expect_success();
+        let shown = run_ok(&cluster, words).await;
         assert!(shown.contains("2030-01-18 10:00 CET"), "{words:?}: {shown}");
     }
 }
@@ -26,41 +24,37 @@ async fn change_replies_show_times_in_task_zone() {
 async fn lists_and_explanations_are_in_the_zone_of_the_task() {
     let cluster = full_cluster().await;
     let flags = "enqueue --name x --at 2030-01-17T10:00 --tz Europe/Zurich --sample ok";
-    run(&cluster, &flags.split(' ').collect::<Vec<_>>())
-        .await
-        .expect_success();
+    run_ok(&cluster, flags).await;
     for (words, expected) in [
-        (&["list"][..], "at Thu 2030-01-17 10:00 CET"),
-        (&["explain", "x"], "created at Tue 2023-11-14 23:13:20 CET."),
-        (&["ledger", "report"], "Fri 2027-01-15 09:00 CET"),
+        ("list", "at Thu 2030-01-17 10:00 CET"),
+        ("explain x", "created at Tue 2023-11-14 23:13:20 CET."),
+        ("ledger report", "Fri 2027-01-15 09:00 CET"),
         (
-            &["get", "report"],
+            "get report",
             "since Fri 2027-01-15 09:00 CET until Sat 2027-01-16 09:00 CET",
         ),
     ] {
-        let shown = run(&cluster, words).await.expect_success();
+        let shown = run_ok(&cluster, words).await;
         assert!(shown.contains(expected) && !shown.contains("00Z"), "{words:?}: {shown}");
     }
-    let wide = run(&cluster, &["ledger", "report", "-o", "wide"])
-        .await
-        .expect_success();
+    let wide = run_ok(&cluster, "ledger report -o wide").await;
     assert!(wide.contains("2027-01-15T08:00:00.000Z"), "{wide}");
 }
 
 #[tokio::test]
 async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
     let cluster = full_cluster().await;
-    assert!(run(&cluster, &["status"]).await.stdout.contains("occurrences"));
+    assert!(run(&cluster, "status").await.stdout.contains("occurrences"));
     cluster.reply::<v1::StatusRequest>(v1::StatusReply {
         counts_hidden: true,
         ..full_status()
     });
-    let shown = run(&cluster, &["status"]).await.stdout;
+    let shown = run(&cluster, "status").await.stdout;
     for label in ["tasks ", "runs ", "occurrences"] {
         assert!(!shown.lines().any(|line| line.starts_with(label)), "{label}: {shown}");
     }
     assert!(shown.contains("workers"), "{shown}");
-    let data = run(&cluster, &["status", "-o", "json"]).await.stdout;
+    let data = run(&cluster, "status -o json").await.stdout;
     let data: serde_json::Value = serde_json::from_str(&data).expect("readable");
     for field in ["spooled", "running", "failed", "missed", "stale_reports", "lateness"] {
         assert!(
@@ -92,13 +86,13 @@ async fn typical_run_list_fits_100_columns() {
             state.runs.insert((128, run.id.expect("given").number), run);
         }
     }
-    let shown = run(&cluster, &["runs"]).await.expect_success();
+    let shown = run_ok(&cluster, "runs").await;
     assert!(
         shown.contains("2027-01-15 09:00 CET  09:00:00  12m34s  exit code 1"),
         "{shown}"
     );
     assert!(shown.lines().all(|line| line.chars().count() <= 100), "{shown}");
-    let of_one = run(&cluster, &["runs", "report"]).await.expect_success();
+    let of_one = run_ok(&cluster, "runs report").await;
     assert!(
         !of_one.contains("nightly-backup"),
         "all have the name that was asked for: {of_one}"
@@ -109,7 +103,7 @@ async fn typical_run_list_fits_100_columns() {
 async fn list_state_filter_matches_displayed_state() {
     let cluster = full_cluster().await;
     let rows = async |word: &str| {
-        let list = run(&cluster, &["list", "--state", word, "-o", "json"]).await.json();
+        let list = run(&cluster, &format!("list --state {word} -o json")).await.json();
         list.as_array().map_or(0, Vec::len)
     };
     // The task runs, and is paused.
@@ -126,7 +120,7 @@ async fn list_state_filter_matches_displayed_state() {
     for (word, expected) in [("running", 0), ("WAITING", 1)] {
         assert_eq!(rows(word).await, expected, "{word}");
     }
-    let wrong = run(&cluster, &["list", "--state", "asleep"]).await;
+    let wrong = run(&cluster, "list --state asleep").await;
     wrong.expect_failure(2, &["asleep", "QUEUED", "WAITING", "PAUSED"]);
 }
 
@@ -134,14 +128,14 @@ async fn list_state_filter_matches_displayed_state() {
 async fn skipped_months_are_warned_of() {
     let cluster = start_node().await;
     let warning = "months without day 31 are skipped";
-    let flags = ["enqueue", "--cron", "0 0 31 * *", "--sample", "ok"];
-    for more in [&["--dry-run"][..], &[]] {
-        let ran = run(&cluster, &[&flags[..], more].concat()).await;
+    let flags = "enqueue --cron '0 0 31 * *' --sample ok";
+    for more in ["--dry-run", ""] {
+        let ran = run(&cluster, &format!("{flags} {more}")).await;
         assert!(ran.code == 0 && ran.stderr.contains(warning), "{ran:?}");
     }
     let text = b"{name: m, schedule: {rrule: FREQ=MONTHLY;BYMONTHDAY=31}, action: {sample: ok}}";
-    for more in [&["--dry-run"][..], &[]] {
-        let words = [&["enqueue", "-f", "-"][..], more].concat();
+    for more in ["--dry-run", ""] {
+        let words = format!("enqueue -f - {more}");
         let ran = run_at(&cluster.endpoints()[0], &words, text).await;
         assert!(ran.stderr.contains(&format!("m: {warning}")), "{ran:?}");
     }
@@ -157,7 +151,7 @@ async fn a_run_that_never_started_has_no_output_to_read() {
         ..full_run()
     };
     cluster.state().runs.insert((1, 2), expired);
-    let ran = run(&cluster, &["wait", "1:2"]).await;
+    let ran = run(&cluster, "wait 1:2").await;
     assert!(
         ran.stderr.contains("start by Fri 2027-01-15 09:00 CET") && !ran.stderr.contains("output"),
         "{ran:?}"
@@ -171,14 +165,14 @@ async fn task_may_depend_on_later_task_in_same_file() {
     let follows = |name: &str, parent: &str| {
         format!("- {{name: {name}, schedule: {{after_each: {parent}}}, action: {{sample: ok}}}}\n")
     };
-    let words = ["enqueue", "-f", "-", "-o", "json"];
+    let words = "enqueue -f - -o json";
     let circle = follows("a", "b") + &follows("b", "a");
-    run_at(endpoint, &words, circle.as_bytes())
+    run_at(endpoint, words, circle.as_bytes())
         .await
         .expect_failure(2, &["circle: a, b"]);
     let text = follows("b", "a") + "- {name: a, schedule: {every: 1h}, action: {sample: ok}}\n";
-    for more in [&["--dry-run"][..], &[]] {
-        let tasks = run_at(endpoint, &[&words[..], more].concat(), text.as_bytes())
+    for more in ["--dry-run", ""] {
+        let tasks = run_at(endpoint, &format!("{words} {more}"), text.as_bytes())
             .await
             .json();
         assert_eq!(
@@ -192,9 +186,7 @@ async fn task_may_depend_on_later_task_in_same_file() {
 #[tokio::test]
 async fn an_update_says_that_the_task_is_paused() {
     let cluster = full_cluster().await;
-    let shown = run(&cluster, &["update", "report", "--tries", "4"])
-        .await
-        .expect_success();
+    let shown = run_ok(&cluster, "update report --tries 4").await;
     assert!(shown.contains("(paused)"), "{shown}");
 }
 
@@ -202,7 +194,7 @@ async fn an_update_says_that_the_task_is_paused() {
 async fn two_tasks_of_a_file_with_one_name_are_refused() {
     let cluster = Fixture::start();
     let text = "- {name: a, action: {sample: ok}}\n".repeat(2);
-    let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text.as_bytes()).await;
+    let ran = run_at(&cluster.endpoints()[0], "enqueue -f -", text.as_bytes()).await;
     ran.expect_failure(2, &["tasks 1 and 2", "\"a\""]);
     assert!(cluster.received().is_empty());
 }
@@ -212,7 +204,7 @@ async fn task_files_may_be_in_utf_16() {
     let cluster = Fixture::start();
     let text = "\u{feff}{name: täglich, action: {sample: ok}}\r\n";
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], &wide).await;
+    let ran = run_at(&cluster.endpoints()[0], "enqueue -f -", &wide).await;
     let shown = ran.expect_success();
     assert!(shown.contains("täglich"), "{shown}");
 }
@@ -222,22 +214,22 @@ async fn a_queue_without_workers_is_warned_of() {
     let cluster = Fixture::start();
     let text = b"{name: a, action: {queue: imagess}}";
     let warning = "no worker serves queue \"imagess\"";
-    let enqueued = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text).await;
+    let enqueued = run_at(&cluster.endpoints()[0], "enqueue -f -", text).await;
     assert!(enqueued.stderr.contains(warning), "{enqueued:?}");
-    let triggered = run(&cluster, &["run", "a"]).await;
+    let triggered = run(&cluster, "run a").await;
     assert!(triggered.stderr.contains(warning), "{triggered:?}");
     cluster.set_workers(vec![v1::Worker {
         queues: vec!["imagess".into()],
         ..v1::Worker::default()
     }]);
-    assert_eq!(run(&cluster, &["run", "a"]).await.stderr, "");
+    assert_eq!(run(&cluster, "run a").await.stderr, "");
 }
 
 #[tokio::test]
 async fn a_container_without_workers_is_warned_of() {
     let cluster = Fixture::start();
-    let enqueue = ["enqueue", "--image", "alpine", "--", "true"];
-    let ran = run(&cluster, &enqueue).await;
+    let enqueue = "enqueue --image alpine -- true";
+    let ran = run(&cluster, enqueue).await;
     assert!(
         ran.stderr
             .contains("no worker runs containers now; start one with --containers auto"),
@@ -247,7 +239,7 @@ async fn a_container_without_workers_is_warned_of() {
         queues: vec!["@any".into(), "@container".into()],
         ..v1::Worker::default()
     }]);
-    let ran = run(&cluster, &enqueue).await;
+    let ran = run(&cluster, enqueue).await;
     assert!(!ran.stderr.contains("no worker"), "{ran:?}");
 }
 
@@ -259,33 +251,30 @@ async fn dry_run_refuses_unknown_parent_or_calendar() {
         ("every: 1h, calendars: [holidays]", "there is no calendar \"holidays\""),
     ] {
         let text = format!("{{name: a, schedule: {{{schedule}}}, action: {{sample: ok}}}}");
-        let words = ["enqueue", "-f", "-", "--dry-run"];
-        let ran = run_at(&cluster.endpoints()[0], &words, text.as_bytes()).await;
+        let words = "enqueue -f - --dry-run";
+        let ran = run_at(&cluster.endpoints()[0], words, text.as_bytes()).await;
         assert!(ran.code == 1 && ran.stderr.contains(problem), "{ran:?}");
     }
-    assert_eq!(
-        run(&cluster, &["list", "-o", "json"]).await.json(),
-        serde_json::json!([])
-    );
+    assert_eq!(run(&cluster, "list -o json").await.json(), serde_json::json!([]));
 }
 
 #[tokio::test]
 async fn errors_suggest_similar_verb_or_task_name() {
-    let stop = run_without_cluster(&["stop", "backup"]).await;
+    let stop = run_without_cluster("stop backup").await;
     assert!(!stop.stderr.contains("shutdown"), "{stop:?}");
     stop.expect_failure(2, &["`schedcli cancel`"]);
     let cluster = start_node().await;
-    run(&cluster, &["enqueue", "--manual", "--name", "z18", "--sample", "ok"])
-        .await
-        .expect_success();
-    run(&cluster, &["get", "z8"])
-        .await
-        .expect_failure(4, &["did you mean \"z18\"?"]);
-    run(&cluster, &["enqueue", "--after", "z8", "--sample", "ok"])
-        .await
-        .expect_failure(1, &["--after: there is no task z8", "did you mean \"z18\"?"]);
-    run(&cluster, &["dequeue", "z18"]).await.expect_success();
-    let ran = run(&cluster, &["get", "z8"]).await;
+    run_ok(&cluster, "enqueue --manual --name z18 --sample ok").await;
+    assert_fails(&cluster, "get z8", 4, &["did you mean \"z18\"?"]).await;
+    assert_fails(
+        &cluster,
+        "enqueue --after z8 --sample ok",
+        1,
+        &["--after: there is no task z8", "did you mean \"z18\"?"],
+    )
+    .await;
+    run_ok(&cluster, "dequeue z18").await;
+    let ran = run(&cluster, "get z8").await;
     assert!(ran.code == 4 && !ran.stderr.contains("did you mean"), "{ran:?}");
 }
 
@@ -293,10 +282,8 @@ async fn errors_suggest_similar_verb_or_task_name() {
 async fn passwords_are_masked_and_bounds_are_shown() {
     let cluster = Fixture::start();
     let flags = "enqueue --name x --every 5m --count 7 --http https://ann:pass@x.org/ --header Authorization:abc";
-    run(&cluster, &flags.split(' ').collect::<Vec<_>>())
-        .await
-        .expect_success();
-    let shown = run(&cluster, &["get", "x"]).await.expect_success();
+    run_ok(&cluster, flags).await;
+    let shown = run_ok(&cluster, "get x").await;
     assert!(
         shown.contains("https://ann:***@x.org/") && !shown.contains("abc"),
         "{shown}"
@@ -318,6 +305,6 @@ async fn run_list_shows_duration_measured_by_worker() {
         ..full_run()
     };
     cluster.state().runs.insert((1, 2), late);
-    let shown = run(&cluster, &["runs"]).await.expect_success();
+    let shown = run_ok(&cluster, "runs").await;
     assert!(shown.contains(" 42s ") && !shown.contains("10d"), "{shown}");
 }

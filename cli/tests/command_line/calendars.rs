@@ -1,7 +1,7 @@
 //! Calendars: set by flags, imported from files, shown, deleted.
 
 use crate::fixture::Fixture;
-use crate::support::{run, run_at, start_node};
+use crate::support::{assert_fails, run, run_at, run_ok, start_node};
 use sched_client::v1;
 use sched_tests::cluster::Cluster;
 
@@ -11,103 +11,46 @@ const HOLIDAYS: &str = "BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nSUMMARY:New Year\r\nD
 #[tokio::test]
 async fn calendars_are_set_imported_shown_and_deleted() {
     let cluster = start_node().await;
-    let json = ["-o", "json"];
-    let set = [
-        "calendar",
-        "set",
-        "holidays",
-        "--day",
-        "2027-12-24..2027-12-26",
-        "--day",
-        "2027-01-01",
-    ];
-    let interval = [
-        "--interval",
-        "2027-03-01T18:00/2027-03-02T06:00",
-        "--tz",
-        "Europe/Zurich",
-        "--generation",
-        "0",
-    ];
-    let made = run(&cluster, &[&set[..], &interval[..], &json[..]].concat())
-        .await
-        .json();
+    let set = "calendar set holidays --day 2027-12-24..2027-12-26 --day 2027-01-01";
+    let interval = "--interval 2027-03-01T18:00/2027-03-02T06:00 --tz Europe/Zurich --generation 0";
+    let made = run(&cluster, &format!("{set} {interval} -o json")).await.json();
     assert_eq!(
         (&made["days"], &made["intervals"], &made["generation"]),
         (&4.into(), &1.into(), &1.into())
     );
     // It exists by now.
-    run(&cluster, &[&set[..], &interval[..]].concat())
-        .await
-        .expect_failure(1, &["generation 1"]);
-    let shown = run(&cluster, &["calendar", "get", "holidays", "-o", "json"])
-        .await
-        .json();
+    assert_fails(&cluster, &format!("{set} {interval}"), 1, &["generation 1"]).await;
+    let shown = run(&cluster, "calendar get holidays -o json").await.json();
     assert_eq!(shown["days"][3], "2027-12-26");
     assert_eq!(shown["intervals"][0]["from"], "2027-03-01T17:00:00.000Z");
 
-    let import = [
-        "calendar",
-        "import",
-        "holidays",
-        "-",
-        "--from",
-        "2027-01-01",
-        "--until",
-        "2029-06-01",
-        "--tz",
-        "Europe/Zurich",
-        "-o",
-        "json",
-    ];
+    let import = "calendar import holidays - --from 2027-01-01 --until 2029-06-01 --tz Europe/Zurich -o json";
     let endpoints = cluster.endpoints().join(",");
-    let made = run_at(&endpoints, &import, HOLIDAYS.as_bytes()).await.json();
+    let made = run_at(&endpoints, import, HOLIDAYS.as_bytes()).await.json();
     assert_eq!((&made["days"], &made["intervals"]), (&3.into(), &1.into()));
-    let shown = run(&cluster, &["calendar", "get", "holidays", "-o", "json"])
-        .await
-        .json();
+    let shown = run(&cluster, "calendar get holidays -o json").await.json();
     assert_eq!(
         shown["days"],
         serde_json::json!(["2027-01-01", "2028-01-01", "2029-01-01"])
     );
     assert_eq!(shown["intervals"][0]["to"], "2027-03-02T05:00:00.000Z");
     let broken = HOLIDAYS.replace("PT12H", "12 hours");
-    run_at(&endpoints, &[&import[..], &["--strict"]].concat(), broken.as_bytes())
+    run_at(&endpoints, &format!("{import} --strict"), broken.as_bytes())
         .await
         .expect_failure(2, &["standard input, line 9", "12 hours", "PT2H30M", "--strict"]);
 
-    assert!(
-        run(&cluster, &["calendar", "list"])
-            .await
-            .expect_success()
-            .contains("Europe/Zurich")
-    );
-    run(&cluster, &["calendar", "delete", "holidays"])
-        .await
-        .expect_success();
-    run(&cluster, &["calendar", "get", "holidays"])
-        .await
-        .expect_failure(4, &["does not exist"]);
+    assert!(run_ok(&cluster, "calendar list").await.contains("Europe/Zurich"));
+    run_ok(&cluster, "calendar delete holidays").await;
+    assert_fails(&cluster, "calendar get holidays", 4, &["does not exist"]).await;
 }
 
 #[tokio::test]
 async fn import_from_url_sends_source_with_all_options() {
     let cluster = Fixture::start();
     let url = "https://example.org/private/holidays.ics";
-    let import = ["calendar", "import", "holidays", "--url", url, "--tz", "Europe/Zurich"];
-    let options = [
-        "--only",
-        "holiday",
-        "--except",
-        "school",
-        "--open",
-        "2027-12-24",
-        "--invert",
-        "--strict",
-    ];
-    run(&cluster, &[&import[..], &options[..]].concat())
-        .await
-        .expect_success();
+    let import = format!("calendar import holidays --url {url} --tz Europe/Zurich");
+    let options = "--only holiday --except school --open 2027-12-24 --invert --strict";
+    run_ok(&cluster, &format!("{import} {options}")).await;
     let calendar = cluster.executed::<v1::SetCalendarRequest>().remove(0).calendar;
     let summary = v1::CalendarSummary {
         source: calendar.clone().and_then(|calendar| calendar.source),
@@ -120,9 +63,7 @@ async fn import_from_url_sends_source_with_all_options() {
     cluster.reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
         calendars: vec![summary],
     });
-    let shown = run(&cluster, &["calendar", "get", "holidays", "-o", "json"])
-        .await
-        .json();
+    let shown = run(&cluster, "calendar get holidays -o json").await.json();
     let expected = serde_json::json!({
         "url": url,
         "tz": "Europe/Zurich",
@@ -137,28 +78,19 @@ async fn import_from_url_sends_source_with_all_options() {
         "problem": null,
     });
     assert_eq!(shown["source"], expected);
-    let table = run(&cluster, &["calendar", "get", "holidays"]).await.expect_success();
+    let table = run_ok(&cluster, "calendar get holidays").await;
     assert!(table.contains(url) && table.contains("next read"), "{table}");
-    let list = run(&cluster, &["calendar", "list"]).await.expect_success();
+    let list = run_ok(&cluster, "calendar list").await;
     assert!(list.contains("read 1970-01-01"), "{list}");
 }
 
 /// Imports a file in UTC and returns what it says, and the days and intervals of the calendar.
-async fn import_calendar(cluster: &Cluster, flags: &[&str], file: &str) -> (String, String) {
-    let import = [
-        "calendar",
-        "import",
-        "c",
-        "-",
-        "--from",
-        "2027-01-01",
-        "--until",
-        "2027-12-31",
-    ];
+async fn import_calendar(cluster: &Cluster, flags: &str, file: &str) -> (String, String) {
+    let import = "calendar import c - --from 2027-01-01 --until 2027-12-31";
     let endpoints = cluster.endpoints().join(",");
-    let ran = run_at(&endpoints, &[&import[..], flags].concat(), file.as_bytes()).await;
+    let ran = run_at(&endpoints, &format!("{import} {flags}"), file.as_bytes()).await;
     assert_eq!(ran.code, 0, "{ran:?}");
-    let shown = run(cluster, &["calendar", "get", "c", "-o", "json"]).await.json();
+    let shown = run(cluster, "calendar get c -o json").await.json();
     let closed = format!("{} {}", shown["days"], shown["intervals"]);
     (ran.stderr, closed.replace(":00.000Z", "").replace('"', ""))
 }
@@ -168,7 +100,7 @@ async fn import_reports_skipped_events_and_keeps_open_times() {
     let cluster = start_node().await;
     let file = "BEGIN:VCALENDAR\nBEGIN:VEVENT\nSUMMARY:Christmas\nDTSTART:20271224\nDTEND:20271226\nEND:VEVENT\n\
         BEGIN:VEVENT\nSUMMARY:Party\nDTSTART;TZID=Nowhere:20270601T180000\nDURATION:PT2H\nEND:VEVENT\nEND:VCALENDAR\n";
-    let (said, closed) = import_calendar(&cluster, &[], file).await;
+    let (said, closed) = import_calendar(&cluster, "", file).await;
     assert_eq!(closed, "[2027-12-24,2027-12-25] []");
     for part in [
         "standard input, line 9 (Party)",
@@ -179,26 +111,19 @@ async fn import_reports_skipped_events_and_keeps_open_times() {
         assert!(said.contains(part), "{part:?} is not in {said}");
     }
     // Half a day, and a whole one.
-    let half = [
-        "--tz",
-        "UTC",
-        "--except",
-        "party",
-        "--open",
-        "2027-12-24T00:00/2027-12-24T12:00",
-    ];
-    let (said, closed) = import_calendar(&cluster, &half, file).await;
+    let half = "--tz UTC --except party --open 2027-12-24T00:00/2027-12-24T12:00";
+    let (said, closed) = import_calendar(&cluster, half, file).await;
     assert_eq!(
         (said.as_str(), closed.as_str()),
         ("", "[2027-12-25] [{from:2027-12-24T12:00,to:2027-12-25T00:00}]")
     );
-    let (_, closed) = import_calendar(&cluster, &["--only", "christmas", "--open", "2027-12-25"], file).await;
+    let (_, closed) = import_calendar(&cluster, "--only christmas --open 2027-12-25", file).await;
     assert_eq!(closed, "[2027-12-24] []");
-    let (_, closed) = import_calendar(&cluster, &["--only", "christmas", "--invert"], file).await;
+    let (_, closed) = import_calendar(&cluster, "--only christmas --invert", file).await;
     let expected = "[] [{from:2027-01-01T00:00,to:2027-12-24T00:00},{from:2027-12-26T00:00,to:2027-12-31T00:00}]";
     assert_eq!(closed, expected);
     // An empty feed is valid, but may be unexpected.
-    let (said, closed) = import_calendar(&cluster, &[], "BEGIN:VCALENDAR\nEND:VCALENDAR\n").await;
+    let (said, closed) = import_calendar(&cluster, "", "BEGIN:VCALENDAR\nEND:VCALENDAR\n").await;
     assert_eq!(closed, "[] []");
     assert!(said.contains("closes no time"), "{said}");
 }

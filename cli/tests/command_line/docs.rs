@@ -11,19 +11,6 @@ fn read_page(name: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Splits a command line at spaces, except within single quotes.
-fn split_command_line(line: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    for (index, piece) in line.split('\'').enumerate() {
-        if index % 2 == 1 {
-            words.push(piece.to_owned());
-        } else {
-            words.extend(piece.split_whitespace().map(str::to_owned));
-        }
-    }
-    words
-}
-
 /// Runs the examples of a page, and returns the page with what they print now.
 async fn run_page_examples(page: &str) -> String {
     let mut pieces = page.split("```console\n");
@@ -61,9 +48,8 @@ async fn run_example_block(block: &str) -> String {
             std::fs::write(path, &output).expect("writable");
             output
         } else {
-            let line = split_command_line(command.strip_prefix("schedcli ").expect("a command of schedcli"));
-            let line: Vec<&str> = line.iter().map(String::as_str).collect();
-            let ran = run_in(folder.path(), &cluster, &line).await;
+            let line = command.strip_prefix("schedcli ").expect("a command of schedcli");
+            let ran = run_in(folder.path(), &cluster, line).await;
             match output.strip_prefix("exit 2: ") {
                 Some(part) => {
                     ran.expect_failure(2, &[part.trim()]);

@@ -16,53 +16,50 @@ fn instant_ms_ago(ms: i64) -> String {
 async fn dry_run_reports_whether_past_time_is_refused_or_runs_at_once() {
     let cluster = start_node().await;
     let soon_enough = instant_ms_ago(600_000);
-    let at = async |at: &str, more: &[&str]| {
-        let words = ["enqueue", "--dry-run", "--sample", "ok", "--at", at];
-        run(&cluster, &[&words[..], more].concat()).await
+    let at = async |at: &str, more: &str| {
+        let words = format!("enqueue --dry-run --sample ok --at {at}");
+        run(&cluster, &format!("{words} {more}")).await
     };
-    at("2020-01-01T00:00:00Z", &[])
+    at("2020-01-01T00:00:00Z", "")
         .await
         .expect_failure(1, &["--at: 2020", "in the past", "--late-ok"]);
     for ran in [
-        at("2020-01-01T00:00:00Z", &["--late-ok"]).await,
-        at(&soon_enough, &[]).await,
+        at("2020-01-01T00:00:00Z", "--late-ok").await,
+        at(&soon_enough, "").await,
     ] {
         let shown = ran.expect_success();
         assert!(shown.contains("would be created; runs at once"), "{shown}");
     }
     // The same in a file.
     let text = "{name: a, schedule: {at: \"2020-01-01T00:00:00Z\"}, action: {sample: ok}}";
-    let words = ["enqueue", "-f", "-", "--dry-run"];
-    let ran = run_at(&cluster.endpoints()[0], &words, text.as_bytes()).await;
+    let words = "enqueue -f - --dry-run";
+    let ran = run_at(&cluster.endpoints()[0], words, text.as_bytes()).await;
     assert!(ran.code == 1 && ran.stderr.contains("in the past"), "{ran:?}");
-    assert_eq!(
-        run(&cluster, &["list", "-o", "json"]).await.json(),
-        serde_json::json!([])
-    );
+    assert_eq!(run(&cluster, "list -o json").await.json(), serde_json::json!([]));
 }
 
 #[tokio::test]
 async fn a_dry_run_shows_the_first_run_of_a_new_definition() {
     let cluster = start_node().await;
-    let try_out = async |schedule: &str, more: &[&str]| {
+    let try_out = async |schedule: &str, more: &str| {
         let text = format!("{{name: a, schedule: {{{schedule}}}, action: {{sample: ok}}}}");
-        let words = [&["enqueue", "-f", "-"][..], more].concat();
+        let words = format!("enqueue -f - {more}");
         run_at(&cluster.endpoints()[0], &words, text.as_bytes())
             .await
             .expect_success()
     };
     let at = |year: u32| format!("at: \"{year}-01-15T10:00\", tz: Europe/Zurich");
     assert!(
-        try_out(&at(2030), &["--dry-run"])
+        try_out(&at(2030), "--dry-run")
             .await
             .contains("Tue 2030-01-15 10:00 CET")
     );
-    try_out(&at(2030), &[]).await;
-    let shown = try_out(&at(2031), &["--dry-run"]).await;
+    try_out(&at(2030), "").await;
+    let shown = try_out(&at(2031), "--dry-run").await;
     assert!(
         shown.contains("Wed 2031-01-15 10:00 CET") && shown.contains("would be updated"),
         "{shown}"
     );
-    let taken = run(&cluster, &["enqueue", "--dry-run", "--name", "a", "--sample", "ok"]).await;
+    let taken = run(&cluster, "enqueue --dry-run --name a --sample ok").await;
     taken.expect_failure(1, &["there is a task \"a\" already"]);
 }

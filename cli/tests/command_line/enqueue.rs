@@ -2,9 +2,9 @@
 
 use crate::docs::flags_of_enqueue;
 use crate::fixture::Fixture;
-use crate::support::run;
-use crate::verbs::{decode_action, enqueue_and_read_spec};
-use sched_core::task::POLICIES;
+use crate::support::run_ok;
+use crate::verbs::{command_action, decode_action, enqueue_and_read_spec, http_action};
+use sched_core::task::{POLICIES, PolicyField};
 use sched_proto::action::{Action, ProcessLimits};
 
 #[tokio::test]
@@ -12,13 +12,10 @@ async fn exdate_calendar_user_and_limit_flags_reach_the_cluster() {
     let cluster = Fixture::start();
     let line = "--rrule FREQ=DAILY --exdate 2027-01-06T00:00:00Z --calendar holidays --calendar freeze \
                 --user backup --limit-cpu 90s --limit-memory 64M --limit-files 100 -- ls";
-    let flags: Vec<&str> = line.split_whitespace().collect();
-    let spec = enqueue_and_read_spec(&cluster, &flags).await;
+    let spec = enqueue_and_read_spec(&cluster, line).await;
     assert!(spec.schedule.to_string().contains(" -1 dates"), "{}", spec.schedule);
     assert_eq!(spec.bounds.calendars, ["holidays", "freeze"]);
-    let Action::Command(command) = decode_action(&spec) else {
-        panic!("{:?}", spec.action);
-    };
+    let command = command_action(&spec);
     let expected = ProcessLimits {
         cpu_s: Some(90),
         memory_bytes: Some(64 << 20),
@@ -37,34 +34,20 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
     let file = folder.path().join("value");
     std::fs::write(&file, "from a file\n").expect("written");
     let file = file.display();
-    let env = format!("A=@{file}");
-    let line = "--env B=b@c --secret-env PGPASSWORD=db --secret-input sql -- psql";
-    let flags: Vec<&str> = ["--env", env.as_str()].into_iter().chain(line.split(' ')).collect();
-    let Action::Command(command) = decode_action(&enqueue_and_read_spec(&cluster, &flags).await) else {
-        panic!("no command");
-    };
+    let line = format!("--env 'A=@{file}' --env B=b@c --secret-env PGPASSWORD=db --secret-input sql -- psql");
+    let command = command_action(&enqueue_and_read_spec(&cluster, &line).await);
     assert_eq!(
         (command.env["A"].as_str(), command.env["B"].as_str()),
         ("from a file", "b@c")
     );
     assert_eq!(command.secret_env["PGPASSWORD"].name, "db");
     assert_eq!(command.secret_input.map(|secret| secret.name).as_deref(), Some("sql"));
-    let header = format!("X-Key: @{file}");
-    let flags = [
-        "--http",
-        "http://x",
-        "--header",
-        header.as_str(),
-        "--secret-header",
-        "Authorization=Bearer {api}",
-    ];
-    let Action::Http(http) = decode_action(&enqueue_and_read_spec(&cluster, &flags).await) else {
-        panic!("no http");
-    };
+    let line = format!("--http http://x --header 'X-Key: @{file}' --secret-header 'Authorization=Bearer {{api}}'");
+    let http = http_action(&enqueue_and_read_spec(&cluster, &line).await);
     assert_eq!(http.headers[0].value, "from a file");
     let secret = &http.secret_headers["Authorization"];
     assert_eq!((secret.prefix.as_str(), secret.name.as_str()), ("Bearer ", "api"));
-    let shown = run(&cluster, &["get", "2"]).await.expect_success();
+    let shown = run_ok(&cluster, "get 2").await;
     assert!(shown.contains("Authorization=Bearer {api}"), "{shown}");
 }
 
@@ -72,8 +55,7 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
 async fn containers_and_jobs_reach_the_cluster() {
     let cluster = Fixture::start();
     let line = "--image alpine --entrypoint /bin/sh --volume /srv:/srv:ro --cpus 0.5 --pull always --network none --privileged -- -c ls";
-    let flags: Vec<&str> = line.split_whitespace().collect();
-    let Action::Container(container) = decode_action(&enqueue_and_read_spec(&cluster, &flags).await) else {
+    let Action::Container(container) = decode_action(&enqueue_and_read_spec(&cluster, line).await) else {
         panic!("no container");
     };
     assert_eq!(
@@ -87,7 +69,7 @@ async fn containers_and_jobs_reach_the_cluster() {
     assert!(container.privileged && container.volumes.len() == 1 && container.limits.is_some());
 
     let job = r#"{"spec":{"template":{"spec":{"containers":[{"name":"a","image":"alpine"}]}}}}"#;
-    let spec = enqueue_and_read_spec(&cluster, &["--kubernetes", job]).await;
+    let spec = enqueue_and_read_spec(&cluster, &format!("--kubernetes '{job}'")).await;
     assert!(
         matches!(decode_action(&spec), Action::Kubernetes(_)),
         "{:?}",
@@ -98,12 +80,8 @@ async fn containers_and_jobs_reach_the_cluster() {
 #[tokio::test]
 async fn every_policy_has_a_flag_that_reaches_the_cluster() {
     let cluster = Fixture::start();
-    let flag = |name: &str| format!("--{}", name.replace('_', "-"));
-    let flags = POLICIES
-        .iter()
-        .flat_map(|policy| [flag(policy.name), policy.example.to_owned()]);
-    let flags: Vec<String> = flags.chain(["--sample".to_owned(), "ok".to_owned()]).collect();
-    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    let flag = |policy: &PolicyField| format!("--{} '{}' ", policy.name.replace('_', "-"), policy.example);
+    let flags = POLICIES.iter().map(flag).collect::<String>() + "--sample ok";
     let spec = enqueue_and_read_spec(&cluster, &flags).await;
     for policy in POLICIES {
         assert_eq!(spec.policy.get(policy.name), Some(policy.example), "{}", policy.name);

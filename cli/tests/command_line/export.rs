@@ -1,8 +1,7 @@
 //! `export`: what it writes can be applied to another cluster.
 
 use crate::fixture::Fixture;
-use crate::support::{run, run_at, start_node};
-use sched_client::v1;
+use crate::support::{run, run_at, run_ok, start_node};
 
 const FILE: &str = r#"
 - {name: last, schedule: {after_each: first}, action: {sample: ok}}
@@ -20,30 +19,25 @@ const FILE: &str = r#"
 #[tokio::test]
 async fn an_export_applied_to_an_empty_cluster_gives_the_same_export() {
     let cluster = start_node().await;
-    run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], FILE.as_bytes())
+    run_at(&cluster.endpoints()[0], "enqueue -f -", FILE.as_bytes())
         .await
         .expect_success();
     // By id, which another cluster would not know.
-    run(
-        &cluster,
-        &["enqueue", "--name", "by-id", "--after-each", "1", "--sample", "ok"],
-    )
-    .await
-    .expect_success();
+    run_ok(&cluster, "enqueue --name by-id --after-each 1 --sample ok").await;
     for format in ["table", "json"] {
-        let words = ["export", "--all", "-o", format];
-        let exported = run(&cluster, &words).await.expect_success();
+        let words = format!("export --all -o {format}");
+        let exported = run_ok(&cluster, &words).await;
         for number in ["9007199254740993", "1800000000000000001"] {
             assert!(exported.contains(number), "{exported}");
         }
         let other = start_node().await;
-        run_at(&other.endpoints()[0], &["enqueue", "-f", "-"], exported.as_bytes())
+        run_at(&other.endpoints()[0], "enqueue -f -", exported.as_bytes())
             .await
             .expect_success();
 
-        assert_eq!(run(&other, &words).await.expect_success(), exported);
+        assert_eq!(run_ok(&other, &words).await, exported);
     }
-    let one = run(&cluster, &["export", "by-id", "-o", "json"]).await.json();
+    let one = run(&cluster, "export by-id -o json").await.json();
     assert_eq!(one[0]["schedule"]["after_each"], serde_json::json!(["first"]));
 }
 
@@ -51,22 +45,10 @@ async fn an_export_applied_to_an_empty_cluster_gives_the_same_export() {
 async fn export_skips_and_reports_tasks_with_binary_fields() {
     let cluster = Fixture::start();
     for name in ["bytes", "text"] {
-        run(&cluster, &["enqueue", "--manual", "--name", name, "--", "cat"])
-            .await
-            .expect_success();
+        run_ok(&cluster, &format!("enqueue --manual --name {name} -- cat")).await;
     }
-    {
-        let mut state = cluster.state();
-        let spec = state.tasks.get_mut(&1).expect("task 1").spec.as_mut().expect("a task");
-        let Some(v1::Action {
-            kind: Some(v1::action::Kind::Command(command)),
-        }) = &mut spec.action
-        else {
-            panic!("{spec:?}");
-        };
-        command.stdin = vec![0xff, 0].into();
-    }
-    let ran = run(&cluster, &["export", "--all"]).await;
+    cluster.set_stdin(1, vec![0xff, 0]);
+    let ran = run(&cluster, "export --all").await;
     assert!(
         ran.code == 1 && ran.stderr.contains("task 1 is left out: action.stdin"),
         "{ran:?}"

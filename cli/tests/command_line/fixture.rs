@@ -1,10 +1,10 @@
 //! A fake node that shows the records which a test gives it.
 
-use crate::support::run;
+use crate::support::run_ok;
 use parking_lot::{Mutex, MutexGuard};
 use sched_client::v1::{self, task_ref::By, wait_request::Subject};
 use sched_core::Timestamp;
-use sched_core::task::Policy;
+use sched_core::task::{Policy, TaskSpec};
 use sched_core::validate;
 use sched_fake::FakeCluster;
 use sched_proto::convert::{from_wire, to_wire};
@@ -133,6 +133,22 @@ impl Fixture {
         self.records.lock()
     }
 
+    /// Returns a task as the cluster has it.
+    pub(crate) fn stored_spec(&self, id: u64) -> TaskSpec {
+        let spec = self.state().tasks[&id].spec.clone().expect("a task");
+        from_wire::task_spec(spec, Timestamp::from_millis(BASE_TIME_MS)).expect("acceptable")
+    }
+
+    /// Replaces the standard input of a task that is a command.
+    pub(crate) fn set_stdin(&self, id: u64, bytes: Vec<u8>) {
+        let mut state = self.state();
+        let spec = state.tasks.get_mut(&id).expect("a task").spec.as_mut().expect("a task");
+        match spec.action.as_mut().and_then(|action| action.kind.as_mut()) {
+            Some(v1::action::Kind::Command(command)) => command.stdin = bytes.into(),
+            other => panic!("{other:?}"),
+        }
+    }
+
     pub(crate) fn set_workers(&self, workers: Vec<v1::Worker>) {
         self.reply::<v1::WorkersRequest>(v1::WorkersReply {
             workers,
@@ -228,12 +244,9 @@ pub(crate) fn pending_run() -> v1::Run {
 /// A cluster with a task in which every field is set, its runs, a spool, findings, and a reply to every change.
 pub(crate) async fn full_cluster() -> Fixture {
     let cluster = Fixture::start();
-    let flags = "--tz Europe/Zurich --name report --label team=a --owner ann --description daily --overlap queue-one --tries 3 -- ls";
-    let words = ["enqueue", "--cron", "0 9 * * 1-5"]
-        .into_iter()
-        .chain(flags.split(' '))
-        .chain(["a b"]);
-    run(&cluster, &words.collect::<Vec<_>>()).await.expect_success();
+    let line = "enqueue --cron '0 9 * * 1-5' --tz Europe/Zurich --name report --label team=a --owner ann \
+                --description daily --overlap queue-one --tries 3 -- ls 'a b'";
+    run_ok(&cluster, line).await;
     {
         let mut state = cluster.state();
         populate_task(state.tasks.get_mut(&1).expect("just enqueued"));
@@ -493,6 +506,7 @@ pub(crate) fn full_status() -> v1::StatusReply {
         zone_data: "2026a".into(),
         clock_ahead_ms: (id != 1).then_some(if id == 2 { 94_608_000_000 } else { -3 }),
     };
+    let bucket = |late_ms_max, runs| v1::LatenessBucket { late_ms_max, runs };
     v1::StatusReply {
         delayed: 3,
         lost: 1,
@@ -507,20 +521,7 @@ pub(crate) fn full_status() -> v1::StatusReply {
             "Free some space: low disk on node 2.".into(),
         ],
         replica: None,
-        lateness: vec![
-            v1::LatenessBucket {
-                late_ms_max: Some(1),
-                runs: 60,
-            },
-            v1::LatenessBucket {
-                late_ms_max: Some(50),
-                runs: 39,
-            },
-            v1::LatenessBucket {
-                late_ms_max: None,
-                runs: 1,
-            },
-        ],
+        lateness: vec![bucket(Some(1), 60), bucket(Some(50), 39), bucket(None, 1)],
         state: v1::SchedulerState::Shutdown.into(),
         shutdown_message: "moving house".into(),
         leader: Some(1),

@@ -8,10 +8,9 @@ use std::fmt::Write as _;
 
 #[tokio::test]
 async fn help_matches_golden_file() {
-    let mut text = run_without_cluster(&["--help"]).await.expect_success();
+    let mut text = run_without_cluster("--help").await.expect_success();
     for verb in documented_verbs() {
-        let words: Vec<&str> = verb.split(' ').chain(["-h"]).collect();
-        let help = run_without_cluster(&words).await.expect_success();
+        let help = run_without_cluster(&format!("{verb} -h")).await.expect_success();
         // The same for every verb; shown once, above.
         let (own, _) = help.split_once("\nGlobal options:").expect("global options");
         let example = help.find("\nExample").map_or("", |at| &help[at..]);
@@ -60,8 +59,7 @@ async fn output_formats_match_golden_files() {
             "trust show",
             "audit --since 2027-01-01T00:00:00Z",
         ] {
-            let words: Vec<&str> = ["--output", format].into_iter().chain(line.split(' ')).collect();
-            let ran = run(&cluster, &words).await;
+            let ran = run(&cluster, &format!("--output {format} {line}")).await;
             // No quorum confirms what this cluster says of itself.
             let code = i32::from(line == "status");
             assert_eq!(ran.code, code, "{ran:?}");
@@ -75,7 +73,9 @@ async fn output_formats_match_golden_files() {
 #[tokio::test]
 async fn completion_scripts_contain_the_verbs() {
     for shell in ["bash", "zsh", "fish"] {
-        let script = run_without_cluster(&["completions", shell]).await.expect_success();
+        let script = run_without_cluster(&format!("completions {shell}"))
+            .await
+            .expect_success();
         for verb in ["enqueue", "clear-spool", "--rrule"] {
             assert!(script.contains(verb.trim_start_matches('-')), "{shell} lacks {verb}");
         }
@@ -85,7 +85,7 @@ async fn completion_scripts_contain_the_verbs() {
 #[tokio::test]
 async fn the_schema_needs_no_cluster() {
     let schema: serde_json::Value =
-        serde_json::from_str(&run_without_cluster(&["schema"]).await.expect_success()).expect("JSON");
+        serde_json::from_str(&run_without_cluster("schema").await.expect_success()).expect("JSON");
     assert_eq!(schema["definitions"]["task"]["required"][0], "action");
 }
 

@@ -4,15 +4,15 @@ use crate::support::{run_at, run_without_cluster};
 
 const CRONTAB: &[u8] =
     b"MAILTO=ops@example.org\n# Nightly\n30 2 */2 * MON /usr/bin/backup --full\n@reboot /usr/bin/mount\n";
-const FLAGS: [&str; 7] = ["import", "crontab", "-", "--from", "debian", "--tz", "Europe/Berlin"];
+const FLAGS: &str = "import crontab - --from debian --tz Europe/Berlin";
 
-async fn import(more: &[&str], input: &[u8]) -> crate::support::CliOutput {
-    run_at("127.0.0.1:1", &[&FLAGS[..], more].concat(), input).await
+async fn import(more: &str, input: &[u8]) -> crate::support::CliOutput {
+    run_at("127.0.0.1:1", &format!("{FLAGS} {more}"), input).await
 }
 
 #[tokio::test]
 async fn import_shows_a_plan_and_sends_nothing() {
-    let text = import(&[], CRONTAB).await.expect_success();
+    let text = import("", CRONTAB).await.expect_success();
     for part in [
         "NEXT THERE",
         "-backup-",
@@ -28,7 +28,7 @@ async fn import_shows_a_plan_and_sends_nothing() {
 
 #[tokio::test]
 async fn import_writes_documents_that_can_be_enqueued() {
-    let tasks = import(&["--require", "disk=large", "-o", "json"], CRONTAB).await.json();
+    let tasks = import("--require disk=large -o json", CRONTAB).await.json();
     let task = &tasks[0];
     assert_eq!(
         task["schedule"],
@@ -51,47 +51,44 @@ async fn import_writes_documents_that_can_be_enqueued() {
 
 #[tokio::test]
 async fn import_refuses_empty_or_invalid_input() {
-    import(&[], b"# nothing\n")
+    import("", b"# nothing\n")
         .await
         .expect_failure(2, &["no job of crontab"]);
-    import(&[], b"\0\x01\xff")
+    import("", b"\0\x01\xff")
         .await
         .expect_failure(2, &["is not UTF-8 text"]);
-    import(&["--as", "container"], CRONTAB)
+    import("--as container", CRONTAB)
         .await
         .expect_failure(2, &["--as", "only for kubernetes"]);
-    run_without_cluster(&["import", "kubernetes", "/dev/zero"])
+    run_without_cluster("import kubernetes /dev/zero")
         .await
         .expect_failure(2, &["neither a file nor a folder"]);
-    run_without_cluster(&["import", "quartz", "/absent"])
+    run_without_cluster("import quartz /absent")
         .await
         .expect_failure(2, &["/absent"]);
     for system in ["kubernetes", "dkron", "quartz"] {
-        let ran = run_at("127.0.0.1:1", &["import", system, "-", "--tz", "UTC"], b"{[<").await;
+        let ran = run_at("127.0.0.1:1", &format!("import {system} - --tz UTC"), b"{[<").await;
         ran.expect_failure(2, &["-: "]);
     }
 }
 
 #[tokio::test]
 async fn next_explains_expressions_of_other_systems() {
-    let next =
-        async |more: &[&str]| run_without_cluster(&[&["next", "--after", "2027-01-01T00:00:00Z"], more].concat()).await;
-    let json = next(&["--from", "quartz", "0 0 12 ? * 2-6", "-n", "1", "-o", "json"])
-        .await
-        .json();
+    let next = async |more: &str| run_without_cluster(&format!("next --after 2027-01-01T00:00:00Z {more}")).await;
+    let json = next("--from quartz '0 0 12 ? * 2-6' -n 1 -o json").await.json();
     assert_eq!(json["schedule"], "cron 0 12 * * 1-5");
     assert_eq!(
         (&json["there"], &json["differences"]),
         (&json["here"], &serde_json::json!([]))
     );
-    next(&["--from", "debian", "5/15 * * * *"])
+    next("--from debian '5/15 * * * *'")
         .await
         .expect_failure(2, &["is refused there"]);
-    next(&["--from", "systemd", "00:00:00.5"])
+    next("--from systemd 00:00:00.5")
         .await
         .expect_failure(2, &["cannot be carried over"]);
-    next(&["--from", "quartz"]).await.expect_failure(2, &["EXPRESSION"]);
-    next(&["--cron", "@daily", "@daily"])
+    next("--from quartz").await.expect_failure(2, &["EXPRESSION"]);
+    next("--cron @daily @daily")
         .await
         .expect_failure(2, &["cannot be used with"]);
 }

@@ -1,7 +1,7 @@
 //! What is said when something is wrong, and with which exit code.
 
 use crate::fixture::Fixture;
-use crate::support::{run, run_at, run_without_cluster, start_node};
+use crate::support::{assert_fails, run, run_at, run_ok, run_without_cluster, start_node};
 use crate::wrong_values::{InvalidValueCase, invalid_value_cases};
 use sched_client::v1;
 use sched_core::call::Call;
@@ -19,7 +19,7 @@ async fn promote_reports_unknown_node_while_waiting_for_it_to_join() {
     };
     let set_nodes = |nodes| cluster.reply::<v1::NodesRequest>(v1::NodesReply { nodes, confirmed: true });
     set_nodes(vec![node(1, "n1")]);
-    let promoting = run(&cluster, &["--deadline", "60s", "cluster", "promote", "n2"]);
+    let promoting = run(&cluster, "--deadline 60s cluster promote n2");
     let joining = async {
         while cluster.received().iter().filter(|call| **call == Call::Nodes).count() < 2 {
             tokio::task::yield_now().await;
@@ -39,280 +39,146 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
     let cluster = Fixture::start();
     let long = "x".repeat(257);
     for (arguments, parts) in [
+        ("enqueue --at noon --sample ok", &["--at", "2027-03-01T09:00:00Z"][..]),
+        ("enqueue --in soon --sample ok", &["--in", "90m"]),
+        ("enqueue --every 1ms --sample ok", &["--every", "10ms"]),
+        ("enqueue --cron '99 * * * *' --sample ok", &["--cron", "99"]),
         (
-            &["enqueue", "--at", "noon", "--sample", "ok"][..],
-            &["--at", "2027-03-01T09:00:00Z"][..],
-        ),
-        (&["enqueue", "--in", "soon", "--sample", "ok"], &["--in", "90m"]),
-        (&["enqueue", "--every", "1ms", "--sample", "ok"], &["--every", "10ms"]),
-        (
-            &["enqueue", "--cron", "99 * * * *", "--sample", "ok"],
-            &["--cron", "99"],
-        ),
-        (
-            &[
-                "enqueue",
-                "--rrule",
-                "FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30",
-                "--sample",
-                "ok",
-            ],
+            "enqueue --rrule FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30 --sample ok",
             &["--rrule", "never occurs"],
         ),
         (
-            &["enqueue", "--cron", "@daily", "--tz", "Mars/Olympus", "--sample", "ok"],
+            "enqueue --cron @daily --tz Mars/Olympus --sample ok",
             &["--tz", "Mars/Olympus"],
         ),
+        ("enqueue --in 1s --dtstart x --sample ok", &["--dtstart", "--rrule"]),
+        ("enqueue --sample perhaps", &["--sample", "ok,500"]),
+        ("enqueue --after , --sample ok", &["--after", "42,nightly"]),
+        ("enqueue --on any --sample ok", &["--on", "--after"]),
+        ("enqueue --in 1s --count 3 --sample ok", &["--count", "--every"]),
+        ("enqueue --in 1s --jitter 3s --sample ok", &["--jitter", "--cron"]),
+        ("enqueue --every 1s --jitter x --sample ok", &["--jitter", "90m"]),
         (
-            &["enqueue", "--in", "1s", "--dtstart", "x", "--sample", "ok"],
-            &["--dtstart", "--rrule"],
-        ),
-        (&["enqueue", "--sample", "perhaps"], &["--sample", "ok,500"]),
-        (
-            &["enqueue", "--after", ",", "--sample", "ok"],
-            &["--after", "42,nightly"],
-        ),
-        (&["enqueue", "--on", "any", "--sample", "ok"], &["--on", "--after"]),
-        (
-            &["enqueue", "--in", "1s", "--count", "3", "--sample", "ok"],
-            &["--count", "--every"],
-        ),
-        (
-            &["enqueue", "--in", "1s", "--jitter", "3s", "--sample", "ok"],
-            &["--jitter", "--cron"],
-        ),
-        (
-            &["enqueue", "--every", "1s", "--jitter", "x", "--sample", "ok"],
-            &["--jitter", "90m"],
-        ),
-        (
-            &[
-                "enqueue",
-                "--every",
-                "1s",
-                "--expires",
-                "2027-01-01T00:00Z",
-                "--sample",
-                "ok",
-            ],
+            "enqueue --every 1s --expires 2027-01-01T00:00Z --sample ok",
             &["--expires", "--at"],
         ),
+        ("enqueue --every 1s --until noon --sample ok", &["--until", "2027"]),
         (
-            &["enqueue", "--every", "1s", "--until", "noon", "--sample", "ok"],
-            &["--until", "2027"],
-        ),
-        (
-            &["enqueue", "--every", "1s", "--not-before", "noon", "--sample", "ok"],
+            "enqueue --every 1s --not-before noon --sample ok",
             &["--not-before", "2027"],
         ),
+        ("enqueue --every 1s --count 0 --sample ok", &["--count", "at least 1"]),
         (
-            &["enqueue", "--every", "1s", "--count", "0", "--sample", "ok"],
-            &["--count", "at least 1"],
-        ),
-        (
-            &[
-                "enqueue",
-                "--every",
-                "1s",
-                "--not-before",
-                "2027-02-01T00:00Z",
-                "--until",
-                "2027-01-01T00:00Z",
-                "--sample",
-                "ok",
-            ],
+            "enqueue --every 1s --not-before 2027-02-01T00:00Z --until 2027-01-01T00:00Z --sample ok",
             &["--until", "before not_before"],
         ),
+        ("enqueue --group reports --sample ok", &["--group", "reports:2"]),
+        ("enqueue --group reports:0 --sample ok", &["--group", "1 to"]),
+        ("enqueue --require gpu --sample ok", &["--require", "KEY=VALUE"]),
+        ("enqueue --prefer a=1 --prefer a=2 --sample ok", &["--prefer", "twice"]),
+        ("backfill 1 --from noon --to 2027-01-01T00:00Z", &["--from", "2027"]),
+        ("enqueue --dir x --sample ok", &["--dir", "CMD"]),
+        ("enqueue --before 15m --in 1h --sample ok", &["--before", "--at"]),
         (
-            &["enqueue", "--group", "reports", "--sample", "ok"],
-            &["--group", "reports:2"],
-        ),
-        (
-            &["enqueue", "--group", "reports:0", "--sample", "ok"],
-            &["--group", "1 to"],
-        ),
-        (
-            &["enqueue", "--require", "gpu", "--sample", "ok"],
-            &["--require", "KEY=VALUE"],
-        ),
-        (
-            &["enqueue", "--prefer", "a=1", "--prefer", "a=2", "--sample", "ok"],
-            &["--prefer", "twice"],
-        ),
-        (
-            &["backfill", "1", "--from", "noon", "--to", "2027-01-01T00:00Z"],
-            &["--from", "2027"],
-        ),
-        (&["enqueue", "--dir", "x", "--sample", "ok"], &["--dir", "CMD"]),
-        (
-            &["enqueue", "--before", "15m", "--in", "1h", "--sample", "ok"],
-            &["--before", "--at"],
-        ),
-        (
-            &[
-                "enqueue",
-                "--at",
-                "2030-01-01T09:00:00Z",
-                "--before",
-                "early",
-                "--sample",
-                "ok",
-            ],
+            "enqueue --at 2030-01-01T09:00:00Z --before early --sample ok",
             &["--before", "early", "90m"],
         ),
         (
-            &["enqueue", "--mail-to", "Ann <ann@x.org>", "--subject", "s"],
+            "enqueue --mail-to 'Ann <ann@x.org>' --subject s",
             &["--mail-to", "Ann <ann@x.org>", "ann@example.org"],
         ),
         (
-            &["enqueue", "--mail-to", "a@x.org", "--mail-cc", "bob", "--subject", "s"],
+            "enqueue --mail-to a@x.org --mail-cc bob --subject s",
             &["--mail-cc", "bob", "ann@example.org"],
         ),
         (
-            &["enqueue", "--mail-to", "a@x.org", "--mail-from", "me", "--subject", "s"],
+            "enqueue --mail-to a@x.org --mail-from me --subject s",
             &["--mail-from", "me", "ann@example.org"],
         ),
-        (&["enqueue", "--mail-to", "a@x.org"], &["--subject", "Backup is due"]),
+        ("enqueue --mail-to a@x.org", &["--subject", "Backup is due"]),
         (
-            &["enqueue", "--mail-to", "a@x.org", "--subject", "a\nBcc: x@y"],
+            "enqueue --mail-to a@x.org --subject 'a\nBcc: x@y'",
             &["--subject", "Bcc", "one line"],
         ),
         (
-            &[
-                "enqueue",
-                "--mail-to",
-                "a@x.org",
-                "--subject",
-                "s",
-                "--text",
-                "@/no/such/file",
-            ],
+            "enqueue --mail-to a@x.org --subject s --text @/no/such/file",
             &["--text", "/no/such/file"],
         ),
+        ("enqueue --subject s --sample ok", &["--subject", "--mail-to"]),
+        ("enqueue --http http://x --expect (ok", &["--expect", "(ok", "ok|done"]),
+        ("enqueue --expect ok --sample ok", &["--expect", "--http"]),
         (
-            &["enqueue", "--subject", "s", "--sample", "ok"],
-            &["--subject", "--mail-to"],
-        ),
-        (
-            &["enqueue", "--http", "http://x", "--expect", "(ok"],
-            &["--expect", "(ok", "ok|done"],
-        ),
-        (
-            &["enqueue", "--expect", "ok", "--sample", "ok"],
-            &["--expect", "--http"],
-        ),
-        (
-            &["enqueue", "--queue", "q", "--payload", "{width: 640}"],
+            "enqueue --queue q --payload '{width: 640}'",
             &["--payload", "not JSON", "640"],
         ),
         (
-            &["enqueue", "--queue", "q", "--payload", "@/no/such/file"],
+            "enqueue --queue q --payload @/no/such/file",
             &["--payload", "/no/such/file"],
         ),
+        ("enqueue --payload 1 --sample ok", &["--payload", "--queue"]),
         (
-            &["enqueue", "--payload", "1", "--sample", "ok"],
-            &["--payload", "--queue"],
-        ),
-        (
-            &["enqueue", "--http", "http://x", "--http-timeout", "soon"],
+            "enqueue --http http://x --http-timeout soon",
             &["--http-timeout", "soon", "90m"],
         ),
         (
-            &["enqueue", "--http", "http://x", "--http-status", "99"],
+            "enqueue --http http://x --http-status 99",
             &["--http-status", "99", "HTTP status"],
         ),
         (
-            &["enqueue", "--http", "http://x", "--header", "nonsense"],
+            "enqueue --http http://x --header nonsense",
             &["--header", "nonsense", "Name: value"],
         ),
-        (&["enqueue", "--user", "a b", "--", "ls"], &["--user", "a b", "backup"]),
+        ("enqueue --user 'a b' -- ls", &["--user", "a b", "backup"]),
+        ("enqueue --limit-cpu 1500ms -- ls", &["--limit-cpu", "1500ms", "90s"]),
+        ("enqueue --limit-memory 9x -- ls", &["--limit-memory", "9x", "512M"]),
+        ("enqueue --limit-memory 9K -- ls", &["--limit-memory", "9216", "64 MiB"]),
+        ("enqueue --limit-files 2 -- ls", &["--limit-files", "2", "at least 4"]),
+        ("enqueue --limit-files 9 --sample ok", &["--limit-files", "CMD"]),
         (
-            &["enqueue", "--limit-cpu", "1500ms", "--", "ls"],
-            &["--limit-cpu", "1500ms", "90s"],
-        ),
-        (
-            &["enqueue", "--limit-memory", "9x", "--", "ls"],
-            &["--limit-memory", "9x", "512M"],
-        ),
-        (
-            &["enqueue", "--limit-memory", "9K", "--", "ls"],
-            &["--limit-memory", "9216", "64 MiB"],
-        ),
-        (
-            &["enqueue", "--limit-files", "2", "--", "ls"],
-            &["--limit-files", "2", "at least 4"],
-        ),
-        (
-            &["enqueue", "--limit-files", "9", "--sample", "ok"],
-            &["--limit-files", "CMD"],
-        ),
-        (
-            &["enqueue", "--notify", "failure", "--sample", "ok"],
+            "enqueue --notify failure --sample ok",
             &["--notify", "\"failure\"", "failure=mailto:ann@example.org"],
         ),
         (
-            &["enqueue", "--notify", "sometimes=https://x", "--sample", "ok"],
+            "enqueue --notify sometimes=https://x --sample ok",
             &["--notify", "sometimes", "recovery"],
         ),
         (
-            &["enqueue", "--notify", "miss=mailto:ann", "--sample", "ok"],
+            "enqueue --notify miss=mailto:ann --sample ok",
             &["--notify", "\"ann\"", "ann@example.org"],
         ),
         (
-            &["enqueue", "--notify", "miss=ftp://x", "--sample", "ok"],
+            "enqueue --notify miss=ftp://x --sample ok",
             &["--notify", "ftp://x", "http"],
         ),
-        (&["enqueue", "--http", "GET nowhere"], &["--http", "http"]),
-        (&["enqueue", "--name", &long, "--sample", "ok"], &["name", "257", "256"]),
-        (&["enqueue", "--name", "42", "--sample", "ok"], &["name", "letter"]),
-        (
-            &["enqueue", "--name", "+3", "--sample", "ok"],
-            &["name", "for example t3"],
-        ),
-        (
-            &["enqueue", "--name", "x:+3", "--sample", "ok"],
-            &["name", "run 3 of task"],
-        ),
-        (&["enqueue", "--tries", "0", "--sample", "ok"], &["tries"]),
-        (
-            &["enqueue", "--label", "a=1", "--label", "a=2", "--sample", "ok"],
-            &["--label", "twice"],
-        ),
-        (
-            &["enqueue", "--stdin", "@/no/such/file", "--", "cat"],
-            &["--stdin", "/no/such/file"],
-        ),
-        (&["enqueue", "-f", "/no/such/file.yaml"], &["/no/such/file.yaml"]),
-        (&["move", "1", "--at", "noon"], &["--at"]),
-        (&["run", "1", "--param", "a b=c"], &["params", "a b"]),
-        (&["wait", "1", "--timeout", "x"], &["--timeout"]),
-        (&["clear-spool"], &["--yes"]),
-        (
-            &["--endpoint", "http://x", "status"],
-            &["http://x", "leave out http://"],
-        ),
-        (&["--endpoint", "", "status"], &["0 addresses"]),
-        (&["--deadline", "x", "status"], &["--deadline"]),
+        ("enqueue --http 'GET nowhere'", &["--http", "http"]),
+        (&format!("enqueue --name {long} --sample ok"), &["name", "257", "256"]),
+        ("enqueue --name 42 --sample ok", &["name", "letter"]),
+        ("enqueue --name +3 --sample ok", &["name", "for example t3"]),
+        ("enqueue --name x:+3 --sample ok", &["name", "run 3 of task"]),
+        ("enqueue --tries 0 --sample ok", &["tries"]),
+        ("enqueue --label a=1 --label a=2 --sample ok", &["--label", "twice"]),
+        ("enqueue --stdin @/no/such/file -- cat", &["--stdin", "/no/such/file"]),
+        ("enqueue -f /no/such/file.yaml", &["/no/such/file.yaml"]),
+        ("move 1 --at noon", &["--at"]),
+        ("run 1 --param 'a b=c'", &["params", "a b"]),
+        ("wait 1 --timeout x", &["--timeout"]),
+        ("clear-spool", &["--yes"]),
+        ("--endpoint http://x status", &["http://x", "leave out http://"]),
+        ("--endpoint '' status", &["0 addresses"]),
+        ("--deadline x status", &["--deadline"]),
     ] {
-        run(&cluster, arguments).await.expect_failure(2, parts);
+        assert_fails(&cluster, arguments, 2, parts).await;
     }
     assert!(cluster.received().is_empty());
 }
 
-/// Returns the words of the command line: verb, what is beside, flag and value, and a command, which comes last.
-fn build_command_line(row: &InvalidValueCase) -> Vec<String> {
-    let command = row.beside.strip_prefix("-- ");
-    let before = if command.is_some() { "" } else { row.beside };
-    let mut words: Vec<String> = [row.verb, before]
-        .iter()
-        .flat_map(|text| text.split_whitespace())
-        .map(str::to_owned)
-        .collect();
-    words.extend([format!("--{}", row.flag), row.value.to_owned()]);
-    if let Some(command) = command {
-        words.extend(["--".to_owned(), command.to_owned()]);
+/// Returns the command line: verb, what is beside, flag and value, and a command, which comes last.
+fn build_command_line(row: &InvalidValueCase) -> String {
+    let flag = format!("--{} '{}'", row.flag, row.value);
+    match row.beside.starts_with("-- ") {
+        true => format!("{} {flag} {}", row.verb, row.beside),
+        false => format!("{} {} {flag}", row.verb, row.beside),
     }
-    words
 }
 
 /// Each message names the flag, the value, and what would be right.
@@ -322,7 +188,6 @@ async fn invalid_value_error_names_flag_value_and_valid_example() {
     let mut wrong = Vec::new();
     for row in invalid_value_cases() {
         let words = build_command_line(&row);
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let ran = run(&cluster, &words).await;
         let flag = format!("--{}", row.flag);
         // A file is named by its own name, and what a client is given otherwise than by flags as it is there.
@@ -339,27 +204,25 @@ async fn invalid_value_error_names_flag_value_and_valid_example() {
 #[tokio::test]
 async fn refusal_exits_with_1_and_not_found_with_4() {
     let cluster = start_node().await;
-    let ran = run(&cluster, &["enqueue", "--at", "2020-01-01T00:00:00Z", "--sample", "ok"]).await;
+    let ran = run(&cluster, "enqueue --at 2020-01-01T00:00:00Z --sample ok").await;
     ran.expect_failure(1, &["--late-ok"]);
     for arguments in [
-        &["get", "9"][..],
-        &["get", "nobody"],
-        &["get", "9:1"],
-        &["dequeue", "9"],
-        &["run", "9"],
-        &["cancel", "9:1"],
-        &["runs", "9"],
-        &["logs", "9:1"],
-        &["logs", "9"],
-        &["wait", "9"],
+        "get 9",
+        "get nobody",
+        "get 9:1",
+        "dequeue 9",
+        "run 9",
+        "cancel 9:1",
+        "runs 9",
+        "logs 9:1",
+        "logs 9",
+        "wait 9",
     ] {
-        run(&cluster, arguments).await.expect_failure(4, &["does not exist"]);
+        assert_fails(&cluster, arguments, 4, &["does not exist"]).await;
     }
     // The first failure decides, the rest is done all the same.
-    run(&cluster, &["enqueue", "--manual", "--name", "here", "--sample", "ok"])
-        .await
-        .expect_success();
-    let ran = run(&cluster, &["dequeue", "nobody", "here"]).await;
+    run_ok(&cluster, "enqueue --manual --name here --sample ok").await;
+    let ran = run(&cluster, "dequeue nobody here").await;
     assert_eq!(ran.code, 4, "{ran:?}");
     assert!(
         ran.stdout.contains("TERMINATED") && ran.stderr.contains("nobody"),
@@ -369,7 +232,7 @@ async fn refusal_exits_with_1_and_not_found_with_4() {
 
 #[tokio::test]
 async fn unreachable_cluster_exits_with_3_and_lists_endpoints() {
-    let ran = run_at("127.0.0.1:1,127.0.0.1:2", &["status", "--deadline", "300ms"], b"").await;
+    let ran = run_at("127.0.0.1:1,127.0.0.1:2", "status --deadline 300ms", b"").await;
     ran.expect_failure(
         3,
         &["127.0.0.1:1: Connection refused", "127.0.0.1:2: Connection refused"],
@@ -382,18 +245,15 @@ async fn control_sequences_from_cluster_are_escaped() {
     let evil = "\x1b]0;owned\x07";
     let refusal = failure(v1::FailureKind::WrongState, format!("bad {evil}"));
     cluster.fault(0, [Fault::Refuse(refusal)]);
-    run(&cluster, &["resume", "x"])
-        .await
-        .expect_failure(1, &["bad \\u{1b}]0;owned\\u{7}"]);
-    run(
+    assert_fails(&cluster, "resume x", 1, &["bad \\u{1b}]0;owned\\u{7}"]).await;
+    run_ok(
         &cluster,
-        &["enqueue", "--manual", "--description", evil, "--sample", "ok"],
+        &format!("enqueue --manual --description '{evil}' --sample ok"),
     )
-    .await
-    .expect_success();
-    let shown = run(&cluster, &["get", "1"]).await.expect_success();
+    .await;
+    let shown = run_ok(&cluster, "get 1").await;
     assert!(shown.contains("\\u{1b}]0;owned"), "{shown}");
-    let json = run(&cluster, &["get", "1", "-o", "json"]).await.json();
+    let json = run(&cluster, "get 1 -o json").await.json();
     assert_eq!(json["description"], evil, "programs get the text itself");
 }
 
@@ -413,7 +273,7 @@ async fn a_closed_pipe_is_no_error() {
 
 #[tokio::test]
 async fn without_arguments_the_help_is_shown() {
-    let ran = run_without_cluster(&[]).await;
+    let ran = run_without_cluster("").await;
     assert_eq!(ran.code, 2);
     assert!(ran.stderr.contains("Usage: schedcli"), "{ran:?}");
 }

@@ -4,58 +4,40 @@ use crate::support::run_without_cluster;
 
 #[tokio::test]
 async fn next_lists_occurrences_without_a_cluster() {
-    let after = ["--after", "2027-01-01T00:00:00Z"];
-    let next = async |flags: &[&str]| {
-        run_without_cluster(&[&["next"], flags, &after[..]].concat())
+    let after = "--after 2027-01-01T00:00:00Z";
+    let next = async |flags: &str| {
+        run_without_cluster(&format!("next {flags} {after}"))
             .await
             .expect_success()
     };
     assert_eq!(
-        next(&["--cron", "0 9 * * 1-5", "--tz", "Europe/Zurich", "-n", "2"]).await,
+        next("--cron '0 9 * * 1-5' --tz Europe/Zurich -n 2").await,
         "Fri 2027-01-01 09:00 CET\nMon 2027-01-04 09:00 CET\n"
     );
     // For programs, and in a wide table, in UTC.
     assert_eq!(
-        next(&["--cron", "@daily", "--tz", "Europe/Zurich", "-n", "1", "-o", "wide"]).await,
+        next("--cron @daily --tz Europe/Zurich -n 1 -o wide").await,
         "2027-01-01T23:00:00.000Z\n"
     );
     assert_eq!(
-        next(&["--every", "500ms", "-n", "2"]).await,
+        next("--every 500ms -n 2").await,
         "Fri 2027-01-01 00:00:00.5 UTC\nFri 2027-01-01 00:00:01 UTC\n"
     );
-    assert_eq!(next(&["--every", "1d", "-n", "1"]).await, "Sat 2027-01-02 00:00 UTC\n");
-    let rule = [
-        "--rrule",
-        "FREQ=YEARLY;BYEASTER=0",
-        "--dtstart",
-        "2026-01-01T12:00:00Z",
-        "-n",
-        "2",
-    ];
-    assert_eq!(
-        next(&rule).await,
-        "Sun 2027-03-28 12:00 UTC\nSun 2028-04-16 12:00 UTC\n"
-    );
-    let ended = [
-        "next",
-        "--rrule",
-        "FREQ=DAILY;COUNT=1",
-        "--dtstart",
-        "2026-01-01T12:00:00Z",
-        "-o",
-        "json",
-    ];
-    let ran = run_without_cluster(&[&ended[..], &after[..]].concat()).await;
+    assert_eq!(next("--every 1d -n 1").await, "Sat 2027-01-02 00:00 UTC\n");
+    let rule = "--rrule FREQ=YEARLY;BYEASTER=0 --dtstart 2026-01-01T12:00:00Z -n 2";
+    assert_eq!(next(rule).await, "Sun 2027-03-28 12:00 UTC\nSun 2028-04-16 12:00 UTC\n");
+    let ended = "next --rrule FREQ=DAILY;COUNT=1 --dtstart 2026-01-01T12:00:00Z -o json";
+    let ran = run_without_cluster(&format!("{ended} {after}")).await;
     assert!(ran.stderr.contains("does not occur"), "{ran:?}");
     assert_eq!(ran.json(), serde_json::json!([]));
 }
 
 #[tokio::test]
 async fn next_explain_describes_schedule_and_clock_changes() {
-    let next = async |flags: &[&str]| run_without_cluster(&[&["next", "--explain"], flags].concat()).await;
-    let flags = ["--cron", "30 2 * * *", "--tz", "Europe/Berlin", "-n", "1"];
-    let after = ["--after", "2027-03-27T12:00:00Z"];
-    let text = next(&[&flags[..], &after[..]].concat()).await.expect_success();
+    let next = async |flags: &str| run_without_cluster(&format!("next --explain {flags}")).await;
+    let flags = "--cron '30 2 * * *' --tz Europe/Berlin -n 1";
+    let after = "--after 2027-03-27T12:00:00Z";
+    let text = next(&format!("{flags} {after}")).await.expect_success();
     let first: Vec<&str> = text.lines().take(3).collect();
     assert_eq!(
         first,
@@ -65,7 +47,7 @@ async fn next_explain_describes_schedule_and_clock_changes() {
             "2027-03-28: 02:30 does not exist in Europe/Berlin; runs at 03:00 instead (dst=shift)",
         ]
     );
-    let json = next(&[&flags[..], &after[..], &["-o", "json"]].concat()).await.json();
+    let json = next(&format!("{flags} {after} -o json")).await.json();
     assert_eq!(json["meaning"], "every day at 02:30, Europe/Berlin");
     assert_eq!(json["clock"], "wall");
     assert_eq!(json["times"], serde_json::json!(["2027-03-28T01:00:00.000Z"]));
@@ -74,16 +56,12 @@ async fn next_explain_describes_schedule_and_clock_changes() {
     // Two years from the end of March have three of its last Sundays.
     assert_eq!(kinds, ["gap", "fold", "gap", "fold", "gap"].map(Some));
     assert_eq!(changes[0]["runs_at"], "2027-03-28T01:00:00.000Z");
-    let skipped = next(&[&flags[..], &after[..], &["--dst", "skip", "-o", "json"]].concat())
-        .await
-        .json();
+    let skipped = next(&format!("{flags} {after} --dst skip -o json")).await.json();
     assert_eq!(skipped["clock_changes"][0]["runs_at"], serde_json::Value::Null);
-    let text = next(&["--cron", "*/30 * * * *", "--tz", "Europe/Berlin", "-n", "1"])
+    let text = next("--cron '*/30 * * * *' --tz Europe/Berlin -n 1")
         .await
         .expect_success();
     assert!(text.contains("absolute time"), "{text}");
     // What is refused is refused the same way.
-    next(&["--cron", "0 0 30 2 *"])
-        .await
-        .expect_failure(2, &["never occurs"]);
+    next("--cron '0 0 30 2 *'").await.expect_failure(2, &["never occurs"]);
 }

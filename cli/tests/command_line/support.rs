@@ -37,7 +37,20 @@ impl CliOutput {
     }
 }
 
-fn command(endpoints: &str, arguments: &[&str]) -> Command {
+/// Splits a command line at spaces, except within single quotes.
+fn split_command_line(line: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    for (index, piece) in line.split('\'').enumerate() {
+        if index % 2 == 1 {
+            words.push(piece.to_owned());
+        } else {
+            words.extend(piece.split_whitespace().map(str::to_owned));
+        }
+    }
+    words
+}
+
+fn command(endpoints: &str, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_schedcli"));
     for (variable, _) in std::env::vars_os() {
         if variable.to_string_lossy().starts_with("SCHED_") {
@@ -53,7 +66,7 @@ fn command(endpoints: &str, arguments: &[&str]) -> Command {
         .env("USER", "ann")
         // The width of help texts.
         .env("COLUMNS", "100")
-        .args(arguments)
+        .args(split_command_line(line))
         .kill_on_drop(true);
     command
 }
@@ -66,8 +79,8 @@ fn to_cli_output(output: Output) -> CliOutput {
     }
 }
 
-pub(crate) async fn run_at(endpoints: &str, arguments: &[&str], input: &[u8]) -> CliOutput {
-    run_to_completion(command(endpoints, arguments), input).await
+pub(crate) async fn run_at(endpoints: &str, line: &str, input: &[u8]) -> CliOutput {
+    run_to_completion(command(endpoints, line), input).await
 }
 
 /// A user with a home folder, and without credentials before the first login.
@@ -98,8 +111,8 @@ impl User {
     }
 
     /// Runs a command that can create a cluster key of this user.
-    pub(crate) async fn run_with_own_key(&self, endpoints: &str, arguments: &[&str]) -> CliOutput {
-        let mut command = command(endpoints, arguments);
+    pub(crate) async fn run_with_own_key(&self, endpoints: &str, line: &str) -> CliOutput {
+        let mut command = command(endpoints, line);
         command
             .env_remove("SCHED_TOKEN")
             .env("XDG_STATE_HOME", self.home.path());
@@ -107,8 +120,8 @@ impl User {
     }
 
     /// Runs a command. Without `endpoints`, the context says where the cluster is.
-    pub(crate) async fn run(&self, endpoints: &str, arguments: &[&str], input: &str) -> CliOutput {
-        let mut command = command(endpoints, arguments);
+    pub(crate) async fn run(&self, endpoints: &str, line: &str, input: &str) -> CliOutput {
+        let mut command = command(endpoints, line);
         command
             .env_remove("SCHED_TOKEN")
             .env("XDG_CONFIG_HOME", self.home.path());
@@ -130,20 +143,30 @@ async fn run_to_completion(mut command: Command, input: &[u8]) -> CliOutput {
     to_cli_output(child.wait_with_output().await.expect("ends"))
 }
 
-pub(crate) async fn run(cluster: &impl Endpoints, arguments: &[&str]) -> CliOutput {
-    run_at(&cluster.endpoint_list(), arguments, b"").await
+pub(crate) async fn run(cluster: &impl Endpoints, line: &str) -> CliOutput {
+    run_at(&cluster.endpoint_list(), line, b"").await
+}
+
+/// Runs a command that must succeed, and returns its output.
+pub(crate) async fn run_ok(cluster: &impl Endpoints, line: &str) -> String {
+    run(cluster, line).await.expect_success()
+}
+
+/// Runs a command that must fail with `code` and say all of `parts`.
+pub(crate) async fn assert_fails(cluster: &impl Endpoints, line: &str, code: i32, parts: &[&str]) {
+    run(cluster, line).await.expect_failure(code, parts);
 }
 
 /// Runs a command in a folder.
-pub(crate) async fn run_in(folder: &Path, cluster: &impl Endpoints, arguments: &[&str]) -> CliOutput {
-    let mut command = command(&cluster.endpoint_list(), arguments);
+pub(crate) async fn run_in(folder: &Path, cluster: &impl Endpoints, line: &str) -> CliOutput {
+    let mut command = command(&cluster.endpoint_list(), line);
     command.current_dir(folder);
     run_to_completion(command, b"").await
 }
 
 /// Runs what needs no cluster.
-pub(crate) async fn run_without_cluster(arguments: &[&str]) -> CliOutput {
-    run_at("127.0.0.1:1", arguments, b"").await
+pub(crate) async fn run_without_cluster(line: &str) -> CliOutput {
+    run_at("127.0.0.1:1", line, b"").await
 }
 
 fn golden_path(name: &str) -> PathBuf {

@@ -1,30 +1,37 @@
 //! What the verbs do.
 
 use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run};
-use crate::support::{run, run_at, start_node};
+use crate::support::{run, run_at, run_ok, start_node};
 use sched_client::v1;
 use sched_core::Timestamp;
 use sched_core::call::Call;
 use sched_core::schedule::{ClosedTimePolicy, Schedule};
 use sched_core::task::TaskSpec;
-use sched_proto::action::{Action, Header, MailAction, SampleAction, WorkerAction};
-use sched_proto::convert::from_wire;
+use sched_proto::action::{Action, CommandAction, Header, HttpAction, MailAction, SampleAction, WorkerAction};
 
 /// Enqueues with these flags and returns the task as the cluster got it.
-pub(crate) async fn enqueue_and_read_spec(cluster: &Fixture, flags: &[&str]) -> TaskSpec {
-    let id: u64 = run(cluster, &[&["enqueue"], flags].concat())
-        .await
-        .expect_success()
-        .trim()
-        .parse()
-        .expect("an id");
-    let spec = cluster.state().tasks[&id].spec.clone().expect("a task");
-    from_wire::task_spec(spec, Timestamp::from_millis(BASE_TIME_MS)).expect("acceptable")
+pub(crate) async fn enqueue_and_read_spec(cluster: &Fixture, flags: &str) -> TaskSpec {
+    let id = run_ok(cluster, &format!("enqueue {flags}")).await;
+    cluster.stored_spec(id.trim().parse().expect("an id"))
 }
 
 /// Returns what a task does.
 pub(crate) fn decode_action(spec: &TaskSpec) -> Action {
     Action::decode(&spec.action.bytes).expect("known")
+}
+
+pub(crate) fn command_action(spec: &TaskSpec) -> CommandAction {
+    match decode_action(spec) {
+        Action::Command(command) => command,
+        _ => panic!("no command: {spec:?}"),
+    }
+}
+
+pub(crate) fn http_action(spec: &TaskSpec) -> HttpAction {
+    match decode_action(spec) {
+        Action::Http(http) => http,
+        _ => panic!("no http: {spec:?}"),
+    }
 }
 
 #[tokio::test]
@@ -34,12 +41,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
                  --not-before 2027-01-02 --until 2027-06-01 --count 9 --jitter 30s --calendar holidays --on-closed before";
     let rest = "--namespace n --name x --label a=b --label c=d=e --owner o --description text --dir . --env K=V --stdin in \
                 --success-code 0 --success-code 7 --keep-processes";
-    let flags: Vec<&str> = [first, rest]
-        .iter()
-        .flat_map(|part| part.split_whitespace())
-        .chain(["--", "cat", "-n"])
-        .collect();
-    let spec = enqueue_and_read_spec(&cluster, &flags).await;
+    let spec = enqueue_and_read_spec(&cluster, &format!("{first} {rest} -- cat -n")).await;
     let Schedule::Rrule {
         rules,
         dtstart,
@@ -74,9 +76,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
         ("n", Some("x"), "o")
     );
     assert_eq!(spec.labels["c"], "d=e");
-    let Action::Command(command) = decode_action(&spec) else {
-        panic!("{:?}", spec.action);
-    };
+    let command = command_action(&spec);
     let here = std::env::current_dir().expect("a folder");
     assert_eq!(
         command.dir.as_deref(),
@@ -96,63 +96,37 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
 #[tokio::test]
 async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
     let cluster = Fixture::start();
-    let sample = ["--sample", "ok"];
-    let schedule = async |flags: &[&str]| {
-        enqueue_and_read_spec(&cluster, &[flags, &sample[..]].concat())
+    let schedule = async |flags: &str| {
+        enqueue_and_read_spec(&cluster, &format!("{flags} --sample ok"))
             .await
             .schedule
     };
-    assert_eq!(schedule(&[]).await, Schedule::Now);
-    assert_eq!(schedule(&["--in", "1h30m"]).await, Schedule::In { delay_ms: 5_400_000 });
+    assert_eq!(schedule("").await, Schedule::Now);
+    assert_eq!(schedule("--in 1h30m").await, Schedule::In { delay_ms: 5_400_000 });
     assert_eq!(
-        schedule(&["--at", "2027-01-15T08:00:00Z"]).await,
+        schedule("--at 2027-01-15T08:00:00Z").await,
         Schedule::At(Timestamp::from_millis(BASE_TIME_MS))
     );
-    assert_eq!(schedule(&["--manual"]).await, Schedule::Manual);
+    assert_eq!(schedule("--manual").await, Schedule::Manual);
     let alarm = Schedule::Before {
         event: Timestamp::from_millis(BASE_TIME_MS),
         before_ms: 900_000,
     };
-    assert_eq!(
-        schedule(&["--at", "2027-01-15T08:00:00Z", "--before", "15m"]).await,
-        alarm
-    );
+    assert_eq!(schedule("--at 2027-01-15T08:00:00Z --before 15m").await, alarm);
     let every = Schedule::Every {
         every_ms: 300_000,
         anchor: Timestamp::from_millis(BASE_TIME_MS),
     };
-    assert_eq!(
-        schedule(&["--every", "5m", "--anchor", "2027-01-15T08:00:00Z"]).await,
-        every
-    );
+    assert_eq!(schedule("--every 5m --anchor 2027-01-15T08:00:00Z").await, every);
     // No dtstart is sent: the leader says when the rule begins. Here it is read as `T`.
-    let Schedule::Rrule { dtstart, .. } = schedule(&["--rrule", "FREQ=MINUTELY;BYSECOND=40"]).await else {
+    let Schedule::Rrule { dtstart, .. } = schedule("--rrule FREQ=MINUTELY;BYSECOND=40").await else {
         panic!("no rule");
     };
     assert_eq!(dtstart, Timestamp::from_millis(BASE_TIME_MS));
-    let action = async |flags: &[&str]| decode_action(&enqueue_and_read_spec(&cluster, flags).await);
-    let Action::Http(http) = action(&[
-        "--http",
-        "post http://x/y",
-        "--header",
-        "A: b: c",
-        "--header",
-        "D:e",
-        "--body",
-        "{}",
-        "--http-status",
-        "202",
-        "--http-timeout",
-        "5s",
-        "--expect",
-        "ok|done",
-        "--expect-header",
-        "Content-Type: ^a/(b|c)$",
-    ])
-    .await
-    else {
-        panic!("no http");
-    };
+    let action = async |flags: &str| decode_action(&enqueue_and_read_spec(&cluster, flags).await);
+    let flags = "--http 'post http://x/y' --header 'A: b: c' --header D:e --body {} --http-status 202 \
+                 --http-timeout 5s --expect ok|done --expect-header 'Content-Type: ^a/(b|c)$'";
+    let http = http_action(&enqueue_and_read_spec(&cluster, flags).await);
     assert_eq!(
         (http.method.as_str(), http.url.as_str(), &http.body[..]),
         ("POST", "http://x/y", &b"{}"[..])
@@ -170,37 +144,20 @@ async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
     std::fs::write(file.path(), [0, 255, b'{']).expect("written");
     let bytes = format!("@{}", file.path().display());
     for (flags, expected, progress_timeout_ms) in [
-        (
-            &["--payload", "{\"b\": 1,  \"a\": [2]}"][..],
-            &b"{\"a\":[2],\"b\":1}"[..],
-            None,
-        ),
-        (&["--payload", &bytes], &[0, 255, b'{'], None),
-        (&[], b"", None),
-        (&["--progress-timeout", "1m30s"], b"", Some(90_000)),
+        ("--payload '{\"b\": 1,  \"a\": [2]}'", &b"{\"a\":[2],\"b\":1}"[..], None),
+        (&format!("--payload '{bytes}'"), &[0, 255, b'{'], None),
+        ("", b"", None),
+        ("--progress-timeout 1m30s", b"", Some(90_000)),
     ] {
         let worker = Action::Worker(WorkerAction {
             queue: "images".into(),
             payload: expected.to_vec().into(),
             progress_timeout_ms,
         });
-        assert_eq!(action(&[&["--queue", "images"], flags].concat()).await, worker);
+        assert_eq!(action(&format!("--queue images {flags}")).await, worker);
     }
-    let mail = action(&[
-        "--mail-to",
-        "a@x.org",
-        "--mail-to",
-        "b@x.org",
-        "--mail-cc",
-        "c@x.org",
-        "--mail-from",
-        "d@x.org",
-        "--subject",
-        "s",
-        "--text",
-        "t",
-    ])
-    .await;
+    let mail =
+        action("--mail-to a@x.org --mail-to b@x.org --mail-cc c@x.org --mail-from d@x.org --subject s --text t").await;
     assert_eq!(
         mail,
         Action::Mail(MailAction {
@@ -211,7 +168,7 @@ async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
             text: "t".into(),
         })
     );
-    let sample = action(&["--sample", "fail,250"]).await;
+    let sample = action("--sample fail,250").await;
     assert_eq!(
         sample,
         Action::Sample(SampleAction {
@@ -219,7 +176,7 @@ async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
             ..SampleAction::default()
         })
     );
-    let Action::Command(command) = action(&["--", "/bin/sh", "-c", "date >> out.txt"]).await else {
+    let Action::Command(command) = action("-- /bin/sh -c 'date >> out.txt'").await else {
         panic!("no command");
     };
     assert_eq!(command.dir, None, "it runs in the worker's work folder");
@@ -228,40 +185,15 @@ async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
 #[tokio::test]
 async fn enqueue_prints_the_id() {
     let cluster = start_node().await;
-    assert_eq!(
-        run(&cluster, &["enqueue", "--manual", "--sample", "ok"])
-            .await
-            .expect_success(),
-        "1\n"
-    );
-    let json = run(
-        &cluster,
-        &[
-            "-o",
-            "json",
-            "enqueue",
-            "--at",
-            "2037-01-15T08:00:00Z",
-            "--sample",
-            "ok",
-        ],
-    )
-    .await
-    .json();
+    assert_eq!(run_ok(&cluster, "enqueue --manual --sample ok").await, "1\n");
+    let json = run(&cluster, "-o json enqueue --at 2037-01-15T08:00:00Z --sample ok")
+        .await
+        .json();
     let expected = serde_json::json!({"id": 2, "name": null, "state": "QUEUED", "paused": false,
         "next_run": "2037-01-15T08:00:00.000Z"});
     assert_eq!(json, expected);
-    let again = [
-        "-o",
-        "json",
-        "enqueue",
-        "--manual",
-        "--request-id",
-        "r",
-        "--sample",
-        "ok",
-    ];
-    assert_eq!(run(&cluster, &again).await.json(), run(&cluster, &again).await.json());
+    let again = "-o json enqueue --manual --request-id r --sample ok";
+    assert_eq!(run(&cluster, again).await.json(), run(&cluster, again).await.json());
 }
 
 const FILE: &str = "
@@ -284,6 +216,7 @@ async fn a_file_is_applied_again_without_effect() {
     let path = folder.path().join("tasks.yaml");
     std::fs::write(&path, FILE).expect("writable");
     let path = path.to_str().expect("UTF-8");
+    let enqueue = format!("-o json enqueue -f '{path}'");
     let results = |json: &serde_json::Value| -> Vec<(u64, String)> {
         let row = |row: &serde_json::Value| {
             (
@@ -293,12 +226,12 @@ async fn a_file_is_applied_again_without_effect() {
         };
         json.as_array().expect("a list").iter().map(row).collect()
     };
-    let first = run(&cluster, &["-o", "json", "enqueue", "-f", path]).await.json();
+    let first = run(&cluster, &enqueue).await.json();
     assert_eq!(
         results(&first),
         [(1, "created".into()), (2, "created".into()), (3, "created".into())]
     );
-    let again = run(&cluster, &["-o", "json", "enqueue", "-f", path]).await.json();
+    let again = run(&cluster, &enqueue).await.json();
     assert_eq!(
         results(&again),
         [
@@ -307,7 +240,7 @@ async fn a_file_is_applied_again_without_effect() {
             (3, "unchanged".into())
         ]
     );
-    let stored = run(&cluster, &["-o", "json", "get", "a"]).await.json();
+    let stored = run(&cluster, "-o json get a").await.json();
     assert_eq!(
         stored["document"]["action"]["dir"].as_str(),
         folder.path().join("sub").to_str(),
@@ -320,12 +253,12 @@ async fn a_file_is_applied_again_without_effect() {
             .replace("sample: ok", "sample: fail"),
     )
     .expect("writable");
-    let changed = run(&cluster, &["-o", "json", "enqueue", "-f", path]).await.json();
+    let changed = run(&cluster, &enqueue).await.json();
     assert_eq!(
         results(&changed),
         [(1, "updated".into()), (2, "updated".into()), (3, "updated".into())]
     );
-    let again = run(&cluster, &["-o", "json", "enqueue", "-f", path]).await.json();
+    let again = run(&cluster, &enqueue).await.json();
     assert!(results(&again).iter().all(|(_, result)| result == "unchanged"));
 }
 
@@ -333,7 +266,7 @@ async fn a_file_is_applied_again_without_effect() {
 async fn file_with_invalid_task_sends_nothing() {
     let cluster = Fixture::start();
     let text = b"- {action: {sample: ok}}\n- {name: late, schedule: {cron: nonsense}, action: {sample: ok}}\n";
-    let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text).await;
+    let ran = run_at(&cluster.endpoints()[0], "enqueue -f -", text).await;
     ran.expect_failure(2, &["standard input, task 2 (late): schedule.cron"]);
     assert!(cluster.received().is_empty());
 }
@@ -344,12 +277,7 @@ async fn large_file_is_submitted_in_batches() {
     let text: String = (0..2_500)
         .map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n"))
         .collect();
-    let ran = run_at(
-        &cluster.endpoints()[0],
-        &["-o", "json", "enqueue", "-f", "-"],
-        text.as_bytes(),
-    )
-    .await;
+    let ran = run_at(&cluster.endpoints()[0], "-o json enqueue -f -", text.as_bytes()).await;
     assert_eq!(ran.stderr, "", "no bar without a terminal");
     let json: serde_json::Value = serde_json::from_str(&ran.stdout).expect("JSON");
     assert_eq!(json.as_array().expect("a list").len(), 2_500);
@@ -362,7 +290,7 @@ async fn lists_are_read_in_pages_up_to_their_limit() {
     let text: String = (0..30)
         .map(|_| "- {schedule: {manual: true}, action: {sample: ok}}\n")
         .collect();
-    run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text.as_bytes())
+    run_at(&cluster.endpoints()[0], "enqueue -f -", text.as_bytes())
         .await
         .expect_success();
     let ids = |json: serde_json::Value| -> Vec<u64> {
@@ -372,7 +300,7 @@ async fn lists_are_read_in_pages_up_to_their_limit() {
             .filter_map(|task| task["id"].as_u64())
             .collect()
     };
-    let first = run(&cluster, &["-o", "json", "list", "--limit", "7"]).await;
+    let first = run(&cluster, "-o json list --limit 7").await;
     let cursor = first
         .stderr
         .trim()
@@ -380,7 +308,7 @@ async fn lists_are_read_in_pages_up_to_their_limit() {
         .expect("a cursor")
         .to_owned();
     assert_eq!(ids(first.json()), (1..=7).collect::<Vec<_>>());
-    let rest = run(&cluster, &["-o", "json", "list", "--limit", "0", "--cursor", &cursor]).await;
+    let rest = run(&cluster, &format!("-o json list --limit 0 --cursor {cursor}")).await;
     assert_eq!(rest.stderr, "");
     assert_eq!(ids(rest.json()), (8..=30).collect::<Vec<_>>());
 }
@@ -389,15 +317,12 @@ async fn lists_are_read_in_pages_up_to_their_limit() {
 async fn logs_writes_raw_output_to_a_pipe() {
     let cluster = full_cluster().await;
     let expected = "looking\n\x1b[31mbroken";
-    assert_eq!(run(&cluster, &["logs", "1:2"]).await.expect_success(), expected);
-    assert_eq!(
-        run(&cluster, &["logs", "1:2", "--raw"]).await.expect_success(),
-        expected
-    );
-    assert_eq!(run(&cluster, &["logs", "1:2", "-f"]).await.expect_success(), expected);
+    assert_eq!(run_ok(&cluster, "logs 1:2").await, expected);
+    assert_eq!(run_ok(&cluster, "logs 1:2 --raw").await, expected);
+    assert_eq!(run_ok(&cluster, "logs 1:2 -f").await, expected);
 
     assert_eq!(
-        run(&cluster, &["logs", "report"]).await.expect_success(),
+        run_ok(&cluster, "logs report").await,
         expected,
         "a task stands for its newest run"
     );
@@ -406,7 +331,7 @@ async fn logs_writes_raw_output_to_a_pipe() {
 #[tokio::test]
 async fn wait_prints_final_state_and_sets_exit_code() {
     let cluster = full_cluster().await;
-    let failed = run(&cluster, &["wait", "1:2"]).await;
+    let failed = run(&cluster, "wait 1:2").await;
     assert_eq!((failed.code, failed.stdout.as_str()), (1, "FAILED\n"));
     assert!(failed.stderr.contains("exit code 3"), "{failed:?}");
     cluster.state().runs.insert(
@@ -416,34 +341,26 @@ async fn wait_prints_final_state_and_sets_exit_code() {
             ..full_run()
         },
     );
-    assert_eq!(run(&cluster, &["wait", "1:2"]).await.expect_success(), "FINISHED\n");
-    let late = run(&cluster, &["wait", "report", "--timeout", "10ms"]).await;
+    assert_eq!(run_ok(&cluster, "wait 1:2").await, "FINISHED\n");
+    let late = run(&cluster, "wait report --timeout 10ms").await;
     assert_eq!((late.code, late.stdout.as_str()), (1, "RUNNING\n"));
     assert!(late.stderr.contains("time passed"), "{late:?}");
     cluster.state().tasks.get_mut(&1).expect("task 1").state = v1::TaskState::Finished.into();
-    assert_eq!(run(&cluster, &["wait", "report"]).await.expect_success(), "FINISHED\n");
+    assert_eq!(run_ok(&cluster, "wait report").await, "FINISHED\n");
 }
 
 #[tokio::test]
 async fn the_scheduler_is_stopped_cleared_and_started() {
     let cluster = full_cluster().await;
 
-    assert_eq!(
-        run(&cluster, &["shutdown", "--message", "moving"])
-            .await
-            .expect_success(),
-        "SHUTDOWN\n"
-    );
-    assert_eq!(
-        run(&cluster, &["clear-spool", "--yes"]).await.expect_success(),
-        "1 operations removed\n"
-    );
-    assert_eq!(run(&cluster, &["start"]).await.expect_success(), "RUNNING\n");
+    assert_eq!(run_ok(&cluster, "shutdown --message moving").await, "SHUTDOWN\n");
+    assert_eq!(run_ok(&cluster, "clear-spool --yes").await, "1 operations removed\n");
+    assert_eq!(run_ok(&cluster, "start").await, "RUNNING\n");
     assert_eq!(cluster.executed::<v1::ShutdownRequest>()[0].message, "moving");
     assert!(cluster.received().contains(&Call::Start));
     cluster.set_finding(v1::Severity::Error);
     assert_eq!(
-        run(&cluster, &["check"]).await.code,
+        run(&cluster, "check").await.code,
         1,
         "an error is told by the exit code"
     );
@@ -454,16 +371,7 @@ async fn after_flag_accepts_task_ids_and_names() {
     let cluster = Fixture::start();
     let spec = enqueue_and_read_spec(
         &cluster,
-        &[
-            "--after",
-            "42,fetch",
-            "--on",
-            "any",
-            "--expires",
-            "2027-01-01T00:00Z",
-            "--sample",
-            "ok",
-        ],
+        "--after 42,fetch --on any --expires 2027-01-01T00:00Z --sample ok",
     )
     .await;
     assert_eq!(spec.schedule.to_string(), "after 42,fetch on any");
@@ -471,32 +379,18 @@ async fn after_flag_accepts_task_ids_and_names() {
         spec.bounds.expires.expect("given").to_string(),
         "2027-01-01T00:00:00.000Z"
     );
-    let spec = enqueue_and_read_spec(&cluster, &["--after-each", "42,fetch", "--sample", "ok"]).await;
+    let spec = enqueue_and_read_spec(&cluster, "--after-each 42,fetch --sample ok").await;
     assert_eq!(spec.schedule.to_string(), "after each 42,fetch on success");
 }
 
 #[tokio::test]
 async fn backfill_and_explain_print_the_cluster_reply() {
     let cluster = full_cluster().await;
-    let backfilled = run(
-        &cluster,
-        &[
-            "backfill",
-            "1",
-            "--from",
-            "2026-01-01T00:00Z",
-            "--to",
-            "2026-01-02T00:00Z",
-        ],
-    )
-    .await;
+    let backfilled = run(&cluster, "backfill 1 --from 2026-01-01T00:00Z --to 2026-01-02T00:00Z").await;
     assert_eq!(backfilled.expect_success(), "1:1\n1:2\n");
-    let explained = run(&cluster, &["explain", "1"]).await.expect_success().to_owned();
+    let explained = run_ok(&cluster, "explain 1").await;
     assert!(explained.starts_with("Task 1 is "), "{explained}");
-    let json = run(&cluster, &["explain", "1", "-o", "json"])
-        .await
-        .expect_success()
-        .to_owned();
+    let json = run_ok(&cluster, "explain 1 -o json").await;
     let lines: Vec<String> = serde_json::from_str(&json).expect("an array of lines");
     assert_eq!(lines.len(), 1);
 }

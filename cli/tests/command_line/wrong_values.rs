@@ -52,6 +52,16 @@ const fn with_displayed_value(shown: &'static str, row: InvalidValueCase) -> Inv
     InvalidValueCase { shown, ..row }
 }
 
+/// A name with a control character, which the message makes visible.
+const fn invalid_name_case(verb: &'static str, flag: &'static str, beside: &'static str) -> InvalidValueCase {
+    with_displayed_value("a\\tb", invalid_case(verb, flag, beside, "a\tb", NAME))
+}
+
+/// A value of `enqueue` that refers to `/no/such/file`.
+const fn missing_file_case(flag: &'static str, beside: &'static str, value: &'static str) -> InvalidValueCase {
+    with_displayed_value("/no/such/file", enqueue_case(flag, beside, value, "No such file"))
+}
+
 const INSTANT: &str = "2027-03-01T09:00:00Z";
 const DURATION: &str = "90m";
 const ZONE: &str = "Europe/Zurich";
@@ -75,10 +85,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("", "endpoint", "status", "ftp://x", "127.0.0.1:7400"),
     invalid_case("", "context", "status", "nowhere", "known contexts"),
     invalid_case("", "output", "status", "xml", "yaml"),
-    with_displayed_value(
-        "a\\tb",
-        invalid_case("", "namespace", "enqueue --sample ok", "a\tb", NAME),
-    ),
+    invalid_name_case("", "namespace", "enqueue --sample ok"),
     invalid_case("", "deadline", "status", "soon", DURATION),
     // Schedules.
     enqueue_case("at", "--sample ok", "noon", INSTANT),
@@ -106,25 +113,16 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("count", "--sample ok --every 1h", "0", NUMBER),
     enqueue_case("count", "--sample ok --every 1h", "x", NUMBER),
     enqueue_case("jitter", "--sample ok --every 1h", "some", DURATION),
-    with_displayed_value(
-        "a\\tb",
-        enqueue_case("calendar", "--sample ok --every 1h", "a\tb", NAME),
-    ),
+    invalid_name_case("enqueue", "calendar", "--sample ok --every 1h"),
     enqueue_case("tz", "--sample ok --cron @daily", "Mars/Olympus", ZONE),
     enqueue_case("dst", "--sample ok --cron @daily", "maybe", "shift"),
     enqueue_case("before", "--sample ok --at 2030-01-01T09:00:00Z", "early", DURATION),
     // Actions.
     enqueue_case("env", "-- ls", "nonsense", "KEY=VALUE"),
-    with_displayed_value(
-        "/no/such/file",
-        enqueue_case("env", "-- ls", "K=@/no/such/file", "No such file"),
-    ),
+    missing_file_case("env", "-- ls", "K=@/no/such/file"),
     enqueue_case("secret-env", "-- ls", "nonsense", "PGPASSWORD=db-password"),
     enqueue_case("secret-input", "-- cat", "{}", "db-password"),
-    with_displayed_value(
-        "/no/such/file",
-        enqueue_case("stdin", "-- cat", "@/no/such/file", "No such file"),
-    ),
+    missing_file_case("stdin", "-- cat", "@/no/such/file"),
     enqueue_case("success-code", "-- ls", "x", NUMBER),
     enqueue_case("user", "-- ls", "a b", "backup"),
     enqueue_case("limit-cpu", "-- ls", "1500ms", "90s"),
@@ -135,40 +133,28 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("cpus", "--image alpine", "many", "0.5"),
     enqueue_case("pull", "--image alpine", "maybe", "always"),
     enqueue_case("network", "--image alpine", "a b", "host"),
-    with_displayed_value(
-        "/no/such/file",
-        enqueue_case("kubernetes", "", "@/no/such/file", "No such file"),
-    ),
+    missing_file_case("kubernetes", "", "@/no/such/file"),
     enqueue_case("expect-header", "--http http://x", "nonsense", "Content-Type: json"),
     with_displayed_value(
         "nowhere",
         enqueue_case("http", "", "GET nowhere", "https://example.org/hook"),
     ),
     enqueue_case("header", "--http http://x", "nonsense", "Name: value"),
-    with_displayed_value(
-        "/no/such/file",
-        enqueue_case("header", "--http http://x", "Name: @/no/such/file", "No such file"),
-    ),
+    missing_file_case("header", "--http http://x", "Name: @/no/such/file"),
     enqueue_case(
         "secret-header",
         "--http http://x",
         "nonsense",
         "Authorization=Bearer {api}",
     ),
-    with_displayed_value(
-        "/no/such/file",
-        enqueue_case("body", "--http http://x", "@/no/such/file", "No such file"),
-    ),
+    missing_file_case("body", "--http http://x", "@/no/such/file"),
     enqueue_case("http-status", "--http http://x", "x", NUMBER),
     enqueue_case("http-timeout", "--http http://x", "soon", DURATION),
     enqueue_case("progress-timeout", "--queue q", "soon", DURATION),
     enqueue_case("expect", "--http http://x", "(ok", "ok|done"),
-    with_displayed_value("a\\tb", enqueue_case("queue", "", "a\tb", NAME)),
+    invalid_name_case("enqueue", "queue", ""),
     enqueue_case("payload", "--queue q", "{x", "{\"width\": 640}"),
-    with_displayed_value(
-        "/no/such/file",
-        enqueue_case("payload", "--queue q", "@/no/such/file", "No such file"),
-    ),
+    missing_file_case("payload", "--queue q", "@/no/such/file"),
     enqueue_case("sample", "", "perhaps", "ok,500"),
     enqueue_case("mail-to", "--subject s", "Ann <ann@x.org>", "ann@example.org"),
     enqueue_case("mail-cc", "--mail-to a@x.org --subject s", "bob", "ann@example.org"),
@@ -177,15 +163,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
         "a\\nBcc: x@y",
         enqueue_case("subject", "--mail-to a@x.org", "a\nBcc: x@y", "one line"),
     ),
-    with_displayed_value(
-        "/no/such/file",
-        enqueue_case(
-            "text",
-            "--mail-to a@x.org --subject s",
-            "@/no/such/file",
-            "No such file",
-        ),
-    ),
+    missing_file_case("text", "--mail-to a@x.org --subject s", "@/no/such/file"),
     // Policies, where a value is nearly right.
     enqueue_case("missed", "--sample ok", "all:0", "1 to 1000"),
     enqueue_case("tries", "--sample ok", "0", "1 to 1000"),
@@ -197,8 +175,8 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("enqueue", "prune", "--file x.yaml", "nonsense", "gpu=yes"),
     enqueue_case("name", "--sample ok", "42", "t42"),
     enqueue_case("label", "--sample ok", "nonsense", "gpu=yes"),
-    with_displayed_value("a\\tb", enqueue_case("owner", "--sample ok", "a\tb", NAME)),
-    with_displayed_value("a\\tb", enqueue_case("request-id", "--sample ok", "a\tb", NAME)),
+    invalid_name_case("enqueue", "owner", "--sample ok"),
+    invalid_name_case("enqueue", "request-id", "--sample ok"),
     // Other verbs.
     invalid_case("move", "at", "1", "noon", INSTANT),
     invalid_case("move", "in", "1", "soon", DURATION),
@@ -215,7 +193,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     ),
     invalid_case("delete-history", "state", "1 --yes", "SLEEPING", "finished"),
     invalid_case("run", "param", "1", "nonsense", "gpu=yes"),
-    with_displayed_value("a\\tb", invalid_case("run", "request-id", "1", "a\tb", NAME)),
+    invalid_name_case("run", "request-id", "1"),
     invalid_case("backfill", "from", "1 --to 2027-01-01T00:00Z", "noon", INSTANT),
     invalid_case("backfill", "to", "1 --from 2027-01-01T00:00Z", "noon", INSTANT),
     invalid_case(
@@ -258,7 +236,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("import", "as", "kubernetes x", "pod", "container"),
     invalid_case("import", "tz", "systemd Cargo.toml", "Mars/Olympus", ZONE),
     invalid_case("import", "require", "crontab x", "nonsense", "gpu=yes"),
-    with_displayed_value("a\\tb", invalid_case("next", "calendar", "--cron @daily", "a\tb", NAME)),
+    invalid_name_case("next", "calendar", "--cron @daily"),
     invalid_case("next", "on-closed", "--cron @daily --calendar c", "maybe", "before"),
     invalid_case("next", "count", "--cron @daily", "0", NUMBER),
     invalid_case("next", "count", "--cron @daily", "10001", NUMBER),
@@ -291,27 +269,12 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("calendar delete", "generation", "c", "x", NUMBER),
     // Access.
     invalid_case("login", "data-dir", "", "/no/such/folder", "data folder"),
-    with_displayed_value(
-        "a\\tb",
-        invalid_case("login", "name", "--data-dir /no/such/folder", "a\tb", NAME),
-    ),
+    invalid_name_case("login", "name", "--data-dir /no/such/folder"),
     invalid_case("token create", "role", "ann", "boss", "submitter"),
-    with_displayed_value(
-        "a\\tb",
-        invalid_case("token create", "namespaces", "ann --role viewer", "a\tb", NAME),
-    ),
-    with_displayed_value(
-        "a\\tb",
-        invalid_case("token create", "queues", "w --role worker", "a\tb", NAME),
-    ),
-    with_displayed_value(
-        "a\\tb",
-        invalid_case("token create", "labels", "w --role worker", "a\tb", NAME),
-    ),
-    with_displayed_value(
-        "a\\tb",
-        invalid_case("token create", "workers", "w --role worker", "a\tb", NAME),
-    ),
+    invalid_name_case("token create", "namespaces", "ann --role viewer"),
+    invalid_name_case("token create", "queues", "w --role worker"),
+    invalid_name_case("token create", "labels", "w --role worker"),
+    invalid_name_case("token create", "workers", "w --role worker"),
     invalid_case("token create", "expires", "ann --role viewer", "soon", DURATION),
     invalid_case("token create", "expires", "ann --role viewer", "0s", "or never"),
     invalid_case("token create", "expires", "ann --role viewer", "4000d", "3660d"),
@@ -319,15 +282,12 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("token create", "rate", "ann --role viewer", "0", NUMBER),
     invalid_case("token list", "limit", "", "x", NUMBER),
     invalid_case("namespace set", "actions", "shop", "dance", "http"),
-    with_displayed_value("a\\tb", invalid_case("namespace set", "users", "shop", "a\tb", NAME)),
+    invalid_name_case("namespace set", "users", "shop"),
     invalid_case("namespace set", "users", "shop", "root", "never run as root"),
-    with_displayed_value("a\\tb", invalid_case("namespace set", "programs", "shop", "a\tb", NAME)),
-    with_displayed_value("a\\tb", invalid_case("namespace set", "images", "shop", "a\tb", NAME)),
+    invalid_name_case("namespace set", "programs", "shop"),
+    invalid_name_case("namespace set", "images", "shop"),
     invalid_case("namespace set", "http", "shop", "everywhere", "10.0.0.0/8"),
-    with_displayed_value(
-        "a\\tb",
-        invalid_case("namespace set", "mail-domains", "shop", "a\tb", NAME),
-    ),
+    invalid_name_case("namespace set", "mail-domains", "shop"),
     invalid_case("namespace set", "tasks-max", "shop", "x", NUMBER),
     invalid_case("secret set", "from-file", "db", "/no/such/file", "No such file"),
     invalid_case(
@@ -337,8 +297,8 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
         "/no/such/file",
         "No such file",
     ),
-    with_displayed_value("a\\tb", invalid_case("secret set", "hosts", "db", "a\tb", NAME)),
-    with_displayed_value("a\\tb", invalid_case("ui", "name", "--print", "a\tb", NAME)),
+    invalid_name_case("secret set", "hosts", "db"),
+    invalid_name_case("ui", "name", "--print"),
     invalid_case("ui", "role", "--print", "boss", "submitter"),
     invalid_case("ui", "port", "", "x", NUMBER),
     invalid_case("top", "every", "", "soon", DURATION),
