@@ -15,7 +15,7 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         cluster.start(order[1]).await;
         let waiting = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.len() == 1);
         for node in &order[..2] {
-            let mut bootstrap = cluster.nodes[*node].replica().bootstrap();
+            let mut bootstrap = cluster.replica(*node).bootstrap();
             wait_or_panic("two of three to wait for the third", bootstrap.wait_for(waiting))
                 .await
                 .unwrap();
@@ -36,15 +36,8 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
             "{results:?}"
         );
         for node in 0..3 {
-            assert_eq!(
-                cluster.nodes[node]
-                    .replica()
-                    .members()
-                    .iter()
-                    .filter(|m| m.voter)
-                    .count(),
-                3
-            );
+            let members = cluster.replica(node).members();
+            assert_eq!(members.iter().filter(|m| m.voter).count(), 3);
             cluster.stop(node).await;
         }
         // Once a node has data, its list of initial members is ignored.
@@ -100,7 +93,7 @@ async fn member_that_lost_its_folder_must_join() {
         matches!(&refused, Err(RaftError::Bootstrap(why)) if why.contains("join")),
         "{refused:?}"
     );
-    submit_one(cluster.nodes[leader].replica()).await.unwrap();
+    submit_one(cluster.replica(leader)).await.unwrap();
     drop(replica);
     cluster.stop_all().await;
 }
@@ -172,7 +165,7 @@ async fn crash_at_any_step_of_bootstrap_is_harmless() {
         }
         cluster.wait_bootstrapped().await;
         let leader = cluster.leader().await;
-        submit_one(cluster.nodes[leader].replica()).await.unwrap();
+        submit_one(cluster.replica(leader)).await.unwrap();
         cluster.stop_all().await;
     }
 }

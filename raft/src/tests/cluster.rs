@@ -13,13 +13,13 @@ async fn single_node_keeps_acknowledged_tasks_after_restart() {
     let mut cluster = Cluster::start_and_bootstrap(1, keep_default_options).await;
     let mut tasks = Vec::new();
     for _ in 0..10 {
-        tasks.push(submit_one(cluster.nodes[0].replica()).await.unwrap());
+        tasks.push(submit_one(cluster.replica(0)).await.unwrap());
     }
     cluster.stop(0).await;
     cluster.start(0).await;
     cluster.leader().await;
-    cluster.nodes[0].replica().read_barrier().await.unwrap();
-    assert!(tasks.iter().all(|task| has_task(cluster.nodes[0].replica(), *task)));
+    cluster.replica(0).read_barrier().await.unwrap();
+    assert!(tasks.iter().all(|task| has_task(cluster.replica(0), *task)));
     cluster.stop_all().await;
 }
 
@@ -27,7 +27,7 @@ async fn single_node_keeps_acknowledged_tasks_after_restart() {
 async fn concurrent_callers_share_entries_and_replicas_agree() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
-    let replica = cluster.nodes[leader].replica().clone();
+    let replica = cluster.replica(leader).clone();
     let before = replica.metrics();
     let callers = (0..64).map(|_| {
         let replica = replica.clone();
@@ -58,7 +58,7 @@ async fn concurrent_callers_share_entries_and_replicas_agree() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_call_is_answered_in_order() {
     let mut cluster = Cluster::start_and_bootstrap(1, keep_default_options).await;
-    let replica = cluster.nodes[0].replica().clone();
+    let replica = cluster.replica(0).clone();
     let again = new_request_key();
     let mut items: Vec<_> = (0..3000).map(|_| submit_item(new_request_key(), 10)).collect();
     items[0] = submit_item(again.clone(), 10);
@@ -82,15 +82,9 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
     let mut acknowledged = Vec::new();
     for _ in 0..3 {
         let leader = cluster.leader().await;
-        let replica = cluster.nodes[leader].replica().clone();
+        let replica = cluster.replica(leader).clone();
         let key = new_request_key();
-        let first = task_id_from_reply(
-            replica
-                .propose(Origin::default(), vec![submit_item(key.clone(), 10)])
-                .await
-                .remove(0),
-        )
-        .unwrap();
+        let first = task_id_from_reply(propose_one(&replica, submit_item(key.clone(), 10)).await).unwrap();
         acknowledged.push(first);
         for _ in 0..20 {
             acknowledged.push(submit_one(&replica).await.unwrap());
@@ -106,12 +100,7 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
     }
     cluster.wait_bootstrapped().await;
     for node in &cluster.nodes {
-        wait_or_panic("the others", async {
-            while node.replica().read_barrier().await.is_err() {
-                tokio::task::yield_now().await;
-            }
-        })
-        .await;
+        wait_until_readable(node.replica()).await;
         assert!(acknowledged.iter().all(|task| has_task(node.replica(), *task)));
         assert_eq!(meta(node.replica()).tasks, acknowledged.len() as u64);
     }
@@ -122,17 +111,14 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
 async fn follower_read_sees_acknowledged_tasks() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
-    let follower = cluster.nodes[cluster.follower(leader)].replica().clone();
+    let follower = cluster.replica(cluster.follower(leader)).clone();
     for _ in 0..50 {
-        let task = submit_one(cluster.nodes[leader].replica()).await.unwrap();
+        let task = submit_one(cluster.replica(leader)).await.unwrap();
         follower.read_barrier().await.unwrap();
         assert!(has_task(&follower, task));
     }
-    let answer = follower
-        .propose(Origin::default(), vec![submit_item(new_request_key(), 10)])
-        .await
-        .remove(0);
-    let expected = cluster.nodes[leader].replica().node();
+    let answer = propose_one(&follower, submit_item(new_request_key(), 10)).await;
+    let expected = cluster.replica(leader).node();
     assert!(matches!(answer, Err(ProposeError::NotLeader { leader: Some(l) }) if l.node == expected));
     drop(follower);
     cluster.stop_all().await;
@@ -151,11 +137,8 @@ async fn no_command_succeeds_without_quorum() {
             cluster.stop(node).await;
         }
     }
-    let replica = cluster.nodes[leader].replica().clone();
-    let answer = replica
-        .propose(Origin::default(), vec![submit_item(new_request_key(), 10)])
-        .await
-        .remove(0);
+    let replica = cluster.replica(leader).clone();
+    let answer = propose_one(&replica, submit_item(new_request_key(), 10)).await;
     assert!(
         matches!(
             answer,
@@ -173,10 +156,10 @@ async fn leadership_transfer_takes_less_than_a_second() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     for _ in 0..3 {
         let leader = cluster.leader().await;
-        submit_one(cluster.nodes[leader].replica()).await.unwrap();
+        submit_one(cluster.replica(leader)).await.unwrap();
         let begun = Instant::now();
-        cluster.nodes[leader]
-            .replica()
+        cluster
+            .replica(leader)
             .transfer_leadership(Duration::from_secs(5))
             .await
             .unwrap();
@@ -200,7 +183,7 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
     let leader = cluster.leader().await;
     let away = cluster.follower(leader);
     cluster.stop(away).await;
-    let replica = cluster.nodes[leader].replica().clone();
+    let replica = cluster.replica(leader).clone();
     for _ in 0..400 {
         submit_one(&replica).await.unwrap();
     }
@@ -247,7 +230,7 @@ async fn effects_reach_every_node() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
     let mut effects: Vec<_> = cluster.nodes.iter().map(|node| node.replica().effects()).collect();
-    let task = submit_one(cluster.nodes[leader].replica()).await.unwrap();
+    let task = submit_one(cluster.replica(leader)).await.unwrap();
     for effects in &mut effects {
         wait_or_panic("the hint", async {
             let changed = sched_core::Effect::TaskChanged { task };

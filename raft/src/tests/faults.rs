@@ -6,7 +6,7 @@ use sched_proto::peer;
 use sched_trust::NodeKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tonic::Code;
+use tonic::{Code, Status};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_closes_only_its_connection() {
@@ -36,14 +36,14 @@ async fn garbage_closes_only_its_connection() {
     stream.write_all(b"PRI * HTTP/2.0").await.unwrap();
     let mut answer = Vec::new();
     let _ = wait_or_panic("the end of a silent connection", stream.read_to_end(&mut answer)).await;
-    submit_one(cluster.nodes[0].replica()).await.unwrap();
+    submit_one(cluster.replica(0)).await.unwrap();
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misrouted_messages_are_refused() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
-    let replica = cluster.nodes[0].replica().clone();
+    let replica = cluster.replica(0).clone();
     let node = replica.node().0;
     let name = replica.core().peers.cluster().unwrap().to_vec();
     let good = peer::Route {
@@ -54,11 +54,7 @@ async fn misrouted_messages_are_refused() {
     };
     let sender = identity(&CLUSTER_KEY, &NodeKey::generate().unwrap(), 5);
     let mut client = client_with_identity(sender, cluster.nodes[0].address);
-    let ballot = Some(peer::Ballot {
-        term: 1,
-        node: 5,
-        committed: false,
-    });
+    let ballot = |term, node, committed| Some(peer::Ballot { term, node, committed });
     for bad in [
         None,
         Some(peer::Route {
@@ -78,41 +74,26 @@ async fn misrouted_messages_are_refused() {
             ..good.clone()
         }),
     ] {
+        let assert_refused = |status: Status| assert_eq!(status.code(), Code::FailedPrecondition, "{bad:?}");
         let request = peer::VoteRequest {
             route: bad.clone(),
-            ballot,
+            ballot: ballot(1, 5, false),
             last: None,
             transfer: false,
         };
-        assert_eq!(
-            client.pre_vote(request.clone()).await.unwrap_err().code(),
-            Code::FailedPrecondition,
-            "{bad:?}"
-        );
-        assert_eq!(
-            client.vote(request).await.unwrap_err().code(),
-            Code::FailedPrecondition,
-            "{bad:?}"
-        );
+        assert_refused(client.pre_vote(request.clone()).await.unwrap_err());
+        assert_refused(client.vote(request).await.unwrap_err());
         let append = peer::AppendRequest {
             route: bad.clone(),
             ..Default::default()
         };
-        assert_eq!(
-            client.append(append.clone()).await.unwrap_err().code(),
-            Code::FailedPrecondition,
-            "{bad:?}"
-        );
+        assert_refused(client.append(append.clone()).await.unwrap_err());
         let mut replies = client
             .append_stream(tokio_stream::iter([append]))
             .await
             .unwrap()
             .into_inner();
-        assert_eq!(
-            replies.message().await.unwrap_err().code(),
-            Code::FailedPrecondition,
-            "{bad:?}"
-        );
+        assert_refused(replies.message().await.unwrap_err());
         let head = peer::SnapshotHead {
             route: bad.clone(),
             ..Default::default()
@@ -120,37 +101,22 @@ async fn misrouted_messages_are_refused() {
         let part = peer::SnapshotPart {
             part: Some(peer::snapshot_part::Part::Head(head)),
         };
-        let refused = client.snapshot(tokio_stream::iter([part])).await.unwrap_err();
-        assert_eq!(refused.code(), Code::FailedPrecondition, "{bad:?}");
+        assert_refused(client.snapshot(tokio_stream::iter([part])).await.unwrap_err());
         let read = peer::ReadIndexRequest { route: bad.clone() };
-        assert_eq!(
-            client.read_index(read).await.unwrap_err().code(),
-            Code::FailedPrecondition,
-            "{bad:?}"
-        );
+        assert_refused(client.read_index(read).await.unwrap_err());
     }
     // A valid route with invalid content is refused, and the node keeps running.
     let entries = vec![bytes::Bytes::from_static(b"no record")];
-    let leader = Some(peer::Ballot {
-        term: 1,
-        node: 5,
-        committed: true,
-    });
     let append = peer::AppendRequest {
         route: Some(good.clone()),
-        ballot: leader,
+        ballot: ballot(1, 5, true),
         entries,
         ..Default::default()
     };
     assert_eq!(client.append(append).await.unwrap_err().code(), Code::InvalidArgument);
-    let other = Some(peer::Ballot {
-        term: 9,
-        node: 6,
-        committed: false,
-    });
     let vote = peer::VoteRequest {
         route: Some(good),
-        ballot: other,
+        ballot: ballot(9, 6, false),
         last: None,
         transfer: false,
     };
@@ -168,7 +134,7 @@ async fn misrouted_messages_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_entry_stops_the_node_with_advice() {
     let mut cluster = Cluster::start_and_bootstrap(1, |options| options.propose_timeout_ms = 2_000).await;
-    let replica = cluster.nodes[0].replica().clone();
+    let replica = cluster.replica(0).clone();
     submit_one(&replica).await.unwrap();
     let junk = Commands(bytes::Bytes::from_static(b"written by a release of the future"));
     replica.core().raft.write(junk).await.unwrap();
@@ -178,18 +144,9 @@ async fn unreadable_entry_stops_the_node_with_advice() {
         .unwrap()
         .clone();
     assert_eq!(told.len(), 1);
-    assert!(
-        told[0].problem.contains("cannot be read by this release"),
-        "{}",
-        told[0]
-    );
-    assert!(
-        told[0]
-            .to_string()
-            .contains(&cluster.nodes[0].dir.path().display().to_string()),
-        "{}",
-        told[0]
-    );
+    let (error, folder) = (&told[0], cluster.nodes[0].dir.path().display().to_string());
+    assert!(error.problem.contains("cannot be read by this release"), "{error}");
+    assert!(error.to_string().contains(&folder), "{error}");
     assert!(submit_one(&replica).await.is_err());
     drop(replica);
     cluster.stop_all().await;
@@ -201,49 +158,39 @@ async fn follower_with_restored_log_does_not_affect_others() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower(leader);
-    submit_one(cluster.nodes[leader].replica()).await.unwrap();
+    submit_one(cluster.replica(leader)).await.unwrap();
     cluster.stop(follower).await;
     let backup = tempfile::tempdir().unwrap();
     copy_tree(cluster.nodes[follower].dir.path(), backup.path());
     let replica = cluster.start(follower).await;
     for _ in 0..20 {
-        submit_one(cluster.nodes[leader].replica()).await.unwrap();
+        submit_one(cluster.replica(leader)).await.unwrap();
     }
     // The leader detects the loss only of entries whose acknowledgement it has received.
-    let (leads, lags) = (cluster.nodes[leader].replica().clone(), replica.node());
+    let (leads, lags) = (cluster.replica(leader).clone(), replica.node());
     let acknowledged = || {
         let mut members = leads.members().into_iter();
         members.any(|member| member.node == lags && member.lag_entries == Some(0))
     };
-    wait_or_panic("the leader to hear that the follower has everything", async {
-        while !acknowledged() {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    wait_until("the leader to hear that the follower has everything", acknowledged).await;
     drop(leads);
     drop(replica);
     cluster.stop(follower).await;
     std::fs::remove_dir_all(cluster.nodes[follower].dir.path()).unwrap();
     copy_tree(backup.path(), cluster.nodes[follower].dir.path());
     drop(cluster.start(follower).await);
-    let before = cluster.nodes[leader].replica().metrics().term;
+    let before = cluster.replica(leader).metrics().term;
     for _ in 0..20 {
-        submit_one(cluster.nodes[leader].replica()).await.unwrap();
+        submit_one(cluster.replica(leader)).await.unwrap();
     }
     let reached = |cluster: &Cluster| {
-        let members = cluster.nodes[leader].replica().members();
+        let members = cluster.replica(leader).members();
         members.iter().filter(|member| member.reachable == Some(true)).count()
     };
-    wait_or_panic("the leader to take it for gone", async {
-        while reached(&cluster) != 2 {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    })
-    .await;
-    submit_one(cluster.nodes[leader].replica()).await.unwrap();
+    wait_until("the leader to take it for gone", || reached(&cluster) == 2).await;
+    submit_one(cluster.replica(leader)).await.unwrap();
     assert_eq!(
-        cluster.nodes[leader].replica().metrics().term,
+        cluster.replica(leader).metrics().term,
         before,
         "the leader did not change"
     );

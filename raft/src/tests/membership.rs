@@ -9,7 +9,7 @@ use sched_proto::peer::{Route, VoteRequest};
 async fn joined_node_replaces_a_voter() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
-    let replica = cluster.nodes[leader].replica().clone();
+    let replica = cluster.replica(leader).clone();
     let task = submit_one(&replica).await.unwrap();
 
     // Any member works, as it names the leader.
@@ -19,21 +19,11 @@ async fn joined_node_replaces_a_voter() {
     joined.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
     assert!(is_member(&replica, joined.node()));
     assert!(!replica.members().iter().any(|m| m.node == joined.node() && m.voter));
-    wait_or_panic("the newcomer to have everything", async {
-        while joined.read_barrier().await.is_err() || !has_task(&joined, task) {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    wait_for_task(&joined, task).await;
 
     let leaves = cluster.follower(leader);
-    let old = cluster.nodes[leaves].replica().node();
-    let voters: Vec<NodeId> = replica
-        .members()
-        .iter()
-        .map(|m| m.node)
-        .filter(|node| *node != old)
-        .collect();
+    let old = cluster.replica(leaves).node();
+    let voters = members_except(&replica, old);
     replica.change_voters(voters).await.unwrap();
     replica.remove(old).await.unwrap();
     assert!(!is_member(&replica, old));
@@ -53,7 +43,7 @@ async fn joined_node_replaces_a_voter() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn add_learner_verifies_the_address() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
-    let replica = cluster.nodes[0].replica().clone();
+    let replica = cluster.replica(0).clone();
     let own = cluster.nodes[0].address.to_string();
     let wrong = replica.add_learner(NodeId(4711), own).await;
     assert!(matches!(wrong, Err(RaftError::Membership(_))), "{wrong:?}");
@@ -79,7 +69,7 @@ async fn restarted_node_updates_its_address_in_membership() {
     node.address = address;
     node.listener = Some(listener);
     let moved = node.start(|_| {}).await;
-    let replica = cluster.nodes[leader].replica().clone();
+    let replica = cluster.replica(leader).clone();
     wait_or_panic("the new address in the membership", async {
         let mut metrics = replica.core().raft.server_metrics();
         use openraft::async_runtime::watch::WatchReceiver;
@@ -93,12 +83,7 @@ async fn restarted_node_updates_its_address_in_membership() {
     })
     .await;
     let task = submit_one(&replica).await.unwrap();
-    wait_or_panic("the entry at the new address", async {
-        while moved.read_barrier().await.is_err() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    wait_until_readable(&moved).await;
     assert!(has_task(&moved, task));
     drop((moved, replica));
     cluster.stop_all().await;
@@ -129,28 +114,19 @@ async fn restarted_node_catches_up_only_after_leader_contact() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_knows_whether_members_have_its_new_address() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
-    for node in 0..3 {
-        cluster.stop(node).await;
-    }
+    cluster.stop_all().await;
     let (listener, address) = bind();
     let node = &mut cluster.nodes[0];
     (node.address, node.listener) = (address, Some(listener));
     let moved = cluster.start(0).await;
-    wait_or_panic("the old address from the log; alone, it can tell no leader", async {
-        while moved.is_own_address_published() {
-            tokio::task::yield_now().await;
-        }
+    wait_until("the old address from the log; alone, it can tell no leader", || {
+        !moved.is_own_address_published()
     })
     .await;
     for node in 1..3 {
         cluster.start(node).await;
     }
-    wait_or_panic("the new address in the membership", async {
-        while !moved.is_own_address_published() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    wait_until("the new address in the membership", || moved.is_own_address_published()).await;
     drop(moved);
     cluster.stop_all().await;
 }
@@ -158,7 +134,7 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_from_another_cluster_is_refused_with_short_advice() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
-    let replica = cluster.nodes[0].replica().clone();
+    let replica = cluster.replica(0).clone();
     let own = replica.core().peers.cluster().unwrap().to_vec();
     let mut client = replica
         .core()

@@ -3,10 +3,11 @@
 use super::support::*;
 use crate::{Channel, EnrollError, KeyHolder, Metrics, Replica, enroll};
 use parking_lot::Mutex;
-use sched_core::NodeId;
 use sched_proto::peer::join_reply::Outcome;
 use sched_proto::peer::peer_client::PeerClient;
-use sched_proto::peer::{Ballot, JoinRequest, Route, SnapshotHead, SnapshotPart, VoteRequest, snapshot_part};
+use sched_proto::peer::{
+    Ballot, HelloRequest, JoinRequest, Route, SnapshotHead, SnapshotPart, VoteRequest, snapshot_part,
+};
 use sched_trust::{ClusterKey, NodeCertificate, NodeKey, Peer, TrustAnchor};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,29 +24,37 @@ fn client_with_certificate(certificate: Option<&NodeCertificate>, address: Socke
     PeerClient::new(Channel::new(channel))
 }
 
-/// Sends votes, a snapshot and a new address as node `from`. Returns the answers. Each message has a connection of its own, because the
-/// first refusal closes it.
-async fn send_forged_messages(connect: impl Fn() -> PeerClient<Channel>, target: &Replica, from: u64) -> Vec<Status> {
-    let route = Some(Route {
+fn route_to(target: &Replica, from: u64) -> Option<Route> {
+    Some(Route {
         cluster: target.core().peers.cluster().unwrap().to_vec().into(),
         from,
         to: target.node().0,
         group: 0,
-    });
-    let ballot = |committed| {
-        let term = u64::MAX - 1;
-        let node = from;
-        Some(Ballot { term, node, committed })
-    };
-    let vote = VoteRequest {
-        route: route.clone(),
-        ballot: ballot(false),
+    })
+}
+
+fn forged_ballot(node: u64, committed: bool) -> Option<Ballot> {
+    let term = u64::MAX - 1;
+    Some(Ballot { term, node, committed })
+}
+
+fn forged_vote(target: &Replica, from: u64) -> VoteRequest {
+    VoteRequest {
+        route: route_to(target, from),
+        ballot: forged_ballot(from, false),
         last: None,
         transfer: true,
-    };
+    }
+}
+
+/// Sends votes, a snapshot and a new address as node `from`. Returns the answers. Each message has a connection of its own, because the
+/// first refusal closes it.
+async fn send_forged_messages(connect: impl Fn() -> PeerClient<Channel>, target: &Replica, from: u64) -> Vec<Status> {
+    let route = route_to(target, from);
+    let vote = forged_vote(target, from);
     let head = SnapshotHead {
         route: route.clone(),
-        ballot: ballot(true),
+        ballot: forged_ballot(from, true),
         manifest: bytes::Bytes::new(),
     };
     let snapshot = SnapshotPart {
@@ -82,8 +91,8 @@ async fn messages_from_unauthenticated_peers_are_refused() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let (member, posed_as) = ((leader + 1) % 3, (leader + 2) % 3);
-    let replica = cluster.nodes[leader].replica().clone();
-    let number = |node: usize| cluster.nodes[node].replica().node().0;
+    let replica = cluster.replica(leader).clone();
+    let number = |node: usize| cluster.replica(node).node().0;
     let key = node_key(cluster.nodes[member].dir.path());
     let before = consensus_state(&replica);
 
@@ -129,7 +138,7 @@ async fn messages_from_unauthenticated_peers_are_refused() {
 
     // A member is known by its key, whatever authority has certified it.
     let mut client = client_with_certificate(Some(&of_other_cluster), cluster.nodes[leader].address);
-    client.hello(sched_proto::peer::HelloRequest::default()).await.unwrap();
+    client.hello(HelloRequest::default()).await.unwrap();
     drop((client, replica));
     cluster.stop_all().await;
 }
@@ -139,40 +148,21 @@ async fn removed_member_can_only_query_its_membership() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let leaves = cluster.follower(leader);
-    let replica = cluster.nodes[leader].replica().clone();
-    let removed = cluster.nodes[leaves].replica().node();
+    let replica = cluster.replica(leader).clone();
+    let removed = cluster.replica(leaves).node();
     let certificate = CLUSTER_KEY
         .certify(&node_key(cluster.nodes[leaves].dir.path()), removed.0)
         .unwrap();
     let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
-    client.hello(sched_proto::peer::HelloRequest::default()).await.unwrap();
+    client.hello(HelloRequest::default()).await.unwrap();
     cluster.stop(leaves).await;
-    let voters: Vec<NodeId> = replica
-        .members()
-        .iter()
-        .map(|m| m.node)
-        .filter(|node| *node != removed)
-        .collect();
+    let voters = members_except(&replica, removed);
     replica.change_voters(voters).await.unwrap();
     replica.remove(removed).await.unwrap();
     let before = consensus_state(&replica);
 
-    let route = Some(Route {
-        cluster: replica.core().peers.cluster().unwrap().to_vec().into(),
-        from: removed.0,
-        to: replica.node().0,
-        group: 0,
-    });
-    let vote = VoteRequest {
-        route: route.clone(),
-        ballot: Some(Ballot {
-            term: u64::MAX - 1,
-            node: removed.0,
-            committed: false,
-        }),
-        last: None,
-        transfer: true,
-    };
+    let route = route_to(&replica, removed.0);
+    let vote = forged_vote(&replica, removed.0);
     let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
     let refused = client.vote(vote).await.unwrap_err();
     assert!(refused.message().contains("was removed from the cluster"), "{refused}");
@@ -232,10 +222,7 @@ async fn client_refuses_server_with_another_cluster_key() {
     let certificate = Arc::new(other.certify(&key, 5).unwrap());
     let identity = crate::Identity::new(key.hash(), certificate, &other, other.fingerprint()).unwrap();
     let mut client = client_with_identity(identity, cluster.nodes[0].address);
-    let refused = client
-        .hello(sched_proto::peer::HelloRequest::default())
-        .await
-        .unwrap_err();
+    let refused = client.hello(HelloRequest::default()).await.unwrap_err();
     let (theirs, own) = (CLUSTER_KEY.fingerprint(), other.fingerprint());
     let expected = format!("has another cluster key: its fingerprint is {theirs}, that of this node {own}");
     assert_eq!(refused.code(), Code::FailedPrecondition);
@@ -309,7 +296,7 @@ async fn join_token_is_valid_for_only_one_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
-    let first = cluster.nodes[0].replica().clone();
+    let first = cluster.replica(0).clone();
     let address = cluster.nodes[0].address.to_string();
     let mut second = Node::new();
     let join = vec![address];
@@ -327,12 +314,7 @@ async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
     let join = vec![second.address.to_string()];
     let joined = third.start(|options| options.join = join).await;
     joined.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
-    wait_or_panic("the new node to have everything", async {
-        while joined.read_barrier().await.is_err() || !has_task(&joined, task) {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    wait_for_task(&joined, task).await;
     drop((first, leader, joined, roles));
     third.stop().await;
     second.stop().await;

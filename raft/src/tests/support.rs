@@ -139,13 +139,7 @@ impl Node {
         let Some(replica) = self.replica.take() else { return };
         replica.shutdown().await;
         drop(replica);
-        let path = self.dir.path().to_owned();
-        wait_or_panic("the folder to be free", async {
-            while DataDir::open(&path).is_err() {
-                tokio::task::yield_now().await;
-            }
-        })
-        .await;
+        wait_until("the folder to be free", || DataDir::open(self.dir.path()).is_ok()).await;
     }
 }
 
@@ -179,6 +173,10 @@ impl Cluster {
         cluster
     }
 
+    pub(super) fn replica(&self, node: usize) -> &Replica {
+        self.nodes[node].replica()
+    }
+
     pub(super) async fn start(&mut self, node: usize) -> Replica {
         let (list, change) = (self.list.clone(), self.change.clone());
         let start = |options: &mut Options| {
@@ -204,13 +202,13 @@ impl Cluster {
         wait_or_panic("a leader", async {
             loop {
                 let running = (0..self.nodes.len()).filter(|n| self.nodes[*n].is_running());
-                let mut roles: Vec<_> = running.map(|n| (n, self.nodes[n].replica().roles())).collect();
+                let mut roles: Vec<_> = running.map(|n| (n, self.replica(n).roles())).collect();
                 let seen: Vec<Role> = roles
                     .iter_mut()
                     .map(|(_, role)| role.borrow_and_update().clone())
                     .collect();
                 if let Some(leader) = seen.iter().position(|role| role.leading).map(|at| roles[at].0) {
-                    let node = self.nodes[leader].replica().node();
+                    let node = self.replica(leader).node();
                     if seen
                         .iter()
                         .all(|role| role.leader.as_ref().is_some_and(|l| l.node == node))
@@ -244,6 +242,36 @@ pub(super) async fn wait_or_panic<T>(what: &str, wait: impl Future<Output = T>) 
     tokio::time::timeout(TEST_TIMEOUT, wait)
         .await
         .unwrap_or_else(|_| panic!("waited {TEST_TIMEOUT:?} for {what}"))
+}
+
+/// Polls a condition, or panics after [`TEST_TIMEOUT`].
+pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    wait_or_panic(what, async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+}
+
+/// Waits until a read on a node succeeds.
+pub(super) async fn wait_until_readable(replica: &Replica) {
+    wait_or_panic("a read to succeed", async {
+        while replica.read_barrier().await.is_err() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+}
+
+/// Waits until a read on a node sees a task.
+pub(super) async fn wait_for_task(replica: &Replica, task: TaskId) {
+    wait_or_panic("the node to have the task", async {
+        while replica.read_barrier().await.is_err() || !has_task(replica, task) {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
 }
 
 static NONCE: AtomicU64 = AtomicU64::new(1);
@@ -282,14 +310,14 @@ pub(super) fn submit_item(request: RequestKey, payload: usize) -> Item {
     }
 }
 
+/// Proposes one command and returns its answer.
+pub(super) async fn propose_one(replica: &Replica, item: Item) -> Result<Reply, ProposeError> {
+    replica.propose(Origin::default(), vec![item]).await.remove(0)
+}
+
 /// Submits one task and returns its id.
 pub(super) async fn submit_one(replica: &Replica) -> Result<TaskId, ProposeError> {
-    task_id_from_reply(
-        replica
-            .propose(Origin::default(), vec![submit_item(new_request_key(), 100)])
-            .await
-            .remove(0),
-    )
+    task_id_from_reply(propose_one(replica, submit_item(new_request_key(), 100)).await)
 }
 
 pub(super) fn task_id_from_reply(answer: Result<Reply, ProposeError>) -> Result<TaskId, ProposeError> {
@@ -304,11 +332,7 @@ pub(super) async fn submit_until_done(cluster: &Cluster, key: RequestKey) -> Tas
     wait_or_panic("a submit to be carried out", async {
         loop {
             let leader = cluster.leader().await;
-            let answer = cluster.nodes[leader]
-                .replica()
-                .propose(Origin::default(), vec![submit_item(key.clone(), 100)])
-                .await
-                .remove(0);
+            let answer = propose_one(cluster.replica(leader), submit_item(key.clone(), 100)).await;
             match task_id_from_reply(answer) {
                 Ok(id) => return id,
                 Err(ProposeError::Reject(reject)) => panic!("refused: {reject}"),
@@ -343,4 +367,10 @@ pub(super) async fn wait_applied(replica: &Replica, index: u64) {
 
 pub(super) fn is_member(replica: &Replica, node: NodeId) -> bool {
     replica.members().iter().any(|member| member.node == node)
+}
+
+/// Returns all members but one.
+pub(super) fn members_except(replica: &Replica, node: NodeId) -> Vec<NodeId> {
+    let members = replica.members().into_iter().map(|member| member.node);
+    members.filter(|member| *member != node).collect()
 }
