@@ -212,11 +212,7 @@ fn run_child(path: &Path, seed: u64, ops: u64, acknowledgements: usize) -> Optio
 
 #[test]
 fn no_acknowledged_operation_is_lost_after_sigkill() {
-    let seed = std::env::var("SEED")
-        .ok()
-        .and_then(|s| s.parse().ok())
-        .unwrap_or_else(rand::random);
-    println!("SEED={seed}");
+    let seed = choose_seed();
     let mut dice = StdRng::seed_from_u64(seed);
     let tmp = temp_folder();
     let mut model = Model::default();
@@ -244,7 +240,7 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
         let applied = group.state.applied().unwrap().index().unwrap_or(0);
         assert_eq!(
             dump(&group.state.view()),
-            crate::support::expected_tables(applied),
+            expected_tables(applied),
             "round {round}: tables match their log position"
         );
         assert!(

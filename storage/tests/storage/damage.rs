@@ -67,7 +67,7 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
             assert!(said.contains("damaged"), "{said}");
             return group
                 .state
-                .write(Vec::new(), &crate::support::applied_at(applied))
+                .write(Vec::new(), &applied_at(applied))
                 .and(Err(view_error(said)));
         }
     }
@@ -78,7 +78,7 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
     }
     // The node must also be able to continue.
     append_and_wait(&group.log, long_entries(LOG_END_INDEX..LOG_END_INDEX + 1));
-    group.state.write(Vec::new(), &crate::support::applied_at(applied))?;
+    group.state.write(Vec::new(), &applied_at(applied))?;
     Ok(())
 }
 
@@ -150,11 +150,7 @@ fn sample_files_by_kind(whole: &Path, rng: &mut StdRng) -> Vec<PathBuf> {
 
 #[test]
 fn damage_is_reported_or_repaired() {
-    let seed = std::env::var("SEED")
-        .ok()
-        .and_then(|s| s.parse().ok())
-        .unwrap_or_else(rand::random);
-    println!("SEED={seed}");
+    let seed = choose_seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let tmp = temp_folder();
     let (whole, copy) = (tmp.path().join("whole"), tmp.path().join("copy"));

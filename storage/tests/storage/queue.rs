@@ -80,11 +80,7 @@ fn random_batch(rng: &mut StdRng, keys: u64) -> Changes {
 #[test]
 fn old_and_new_views_stay_consistent() {
     const KEYS: u64 = 1500;
-    let seed = std::env::var("SEED")
-        .ok()
-        .and_then(|s| s.parse().ok())
-        .unwrap_or_else(rand::random);
-    println!("SEED={seed}");
+    let seed = choose_seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
@@ -154,16 +150,13 @@ fn reading_the_head_stays_fast_while_a_deep_queue_drains() {
     };
     let dir = sched_storage::DataDir::open_with(tmp.path(), options).unwrap();
     let state = dir.group(0).unwrap().state;
+    let write = |changes: Changes| state.write(changes, &AppliedState::default()).unwrap();
     let keys = |round: u64| round * ROUND..(round + 1) * ROUND;
     for round in 0..=ROUNDS {
-        state
-            .write(keys(round).map(put).collect(), &AppliedState::default())
-            .unwrap();
+        write(keys(round).map(put).collect());
     }
     for round in 0..ROUNDS {
-        state
-            .write(keys(round).map(delete).collect(), &AppliedState::default())
-            .unwrap();
+        write(keys(round).map(delete).collect());
         // This view fails if it has to skip a thousand tombstones.
         let view = loop {
             match state.nonblocking_view() {

@@ -81,11 +81,8 @@ fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
             "received, but not installed"
         );
         assert_eq!(received.install().unwrap(), info);
-        assert_eq!(
-            (to.state.applied().unwrap(), newest(&to)),
-            (applied_at(2000), Some(info.clone()))
-        );
-        assert_eq!(dump(&to.state.view()), expected_tables(2000));
+        assert_eq!(newest(&to), Some(info.clone()));
+        assert_applied_up_to(&to, 2000);
         assert_eq!(
             dump(&before),
             expected_tables(30),
@@ -105,11 +102,8 @@ fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
         assert_eq!(to.state.applied().unwrap(), applied_at(2000));
     }
     let (dir, again) = open(b.path()).unwrap();
-    assert_eq!(
-        (again.state.applied().unwrap(), newest(&again)),
-        (applied_at(2000), Some(info))
-    );
-    assert_eq!(dump(&again.state.view()), expected_tables(2000));
+    assert_eq!(newest(&again), Some(info));
+    assert_applied_up_to(&again, 2000);
     assert_eq!(list_names(&dir.tmp_dir()), [""; 0], "no temporary files remain");
 }
 
@@ -393,8 +387,7 @@ fn an_interrupted_install_leaves_the_old_or_the_new_tables() {
     };
     let holds = |last: u64| {
         let (_dir, to) = open(b.path()).unwrap();
-        assert_eq!(to.state.applied().unwrap(), applied_at(last));
-        assert_eq!(dump(&to.state.view()), expected_tables(last));
+        assert_applied_up_to(&to, last);
         newest(&to).map(|s| s.id)
     };
     // 1: interrupted during the transfer.

@@ -49,8 +49,7 @@ fn closing_keeps_all_changes_without_syncs() {
         apply(&group.state, from + 1..=last);
     }
     let (_dir, group) = open(tmp.path()).unwrap();
-    assert_eq!(group.state.applied().unwrap(), applied_at(3000));
-    assert_eq!(dump(&group.state.view()), expected_tables(3000));
+    assert_applied_up_to(&group, 3000);
 }
 
 #[test]

@@ -42,6 +42,14 @@ pub(crate) fn open(path: &Path) -> Result<(DataDir, Group), StorageError> {
     Ok((dir, group))
 }
 
+/// Returns the seed in `SEED` or a random one, and prints it.
+pub(crate) fn choose_seed() -> u64 {
+    let given = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
+    let seed = given.unwrap_or_else(rand::random);
+    println!("SEED={seed}");
+    seed
+}
+
 struct Unpark(Thread);
 
 impl Wake for Unpark {
@@ -146,6 +154,13 @@ pub(crate) fn expected_tables(last: u64) -> Vec<Vec<Pair>> {
     let mut model = sched_core::tables::MemTables::new();
     (1..=last).for_each(|index| model.write(changes(index)));
     dump(&model)
+}
+
+/// Checks the log position and the contents of the tables.
+#[track_caller]
+pub(crate) fn assert_applied_up_to(group: &Group, last: u64) {
+    assert_eq!(group.state.applied().unwrap(), applied_at(last));
+    assert_eq!(dump(&group.state.view()), expected_tables(last));
 }
 
 /// Copies a folder recursively.
