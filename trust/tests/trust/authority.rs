@@ -1,15 +1,11 @@
 //! Cluster keys that another authority has certified.
 
-use crate::support::{Client, Cluster, serve_one};
+use crate::support::{Client, Cluster, browser_verifier, serve_one};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose,
     NameConstraints, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
-use rustls::RootCertStore;
-use rustls::client::WebPkiServerVerifier;
-use rustls::crypto::ring::default_provider;
-use sched_trust::{ClusterKey, Fingerprint, TrustAnchor};
-use std::sync::Arc;
+use sched_trust::{ClusterKey, Fingerprint};
 
 /// 1 July 2020.
 const SUMMER_2020_S: u64 = 1_593_561_600;
@@ -38,16 +34,11 @@ async fn cluster_key_signed_by_external_ca_is_accepted() {
 
     // Its certificate has expired, which does not matter.
     let (address, _) = serve_one(cluster.tls(), &cluster).await;
-    let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
+    let trusted = cluster.anchor();
     Client::default().connect(address, trusted).await.unwrap();
 
     // Clients that know only the company's root accept the nodes too, while its certificates are valid.
-    let mut roots = RootCertStore::empty();
-    roots.add(root.der().clone()).unwrap();
-    let provider = Arc::new(default_provider());
-    let company = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
-        .build()
-        .unwrap();
+    let company = browser_verifier(root.der().clone());
     for (now_unix_s, accepted) in [(SUMMER_2020_S, true), (2 * SUMMER_2020_S, false)] {
         let client = Client {
             now_unix_s,

@@ -3,7 +3,7 @@
 use crate::support::{Client, Cluster, listen};
 use futures::future::BoxFuture;
 use futures::stream;
-use sched_trust::{Listener, PlaintextHandler, TrustAnchor, endpoint};
+use sched_trust::{Listener, PlaintextHandler, endpoint};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -121,7 +121,7 @@ async fn grpc_works_over_tls_and_plaintext_gets_tls_required_error() {
     });
     let server = tokio::spawn(Server::builder().add_service(Echo).serve_with_incoming(incoming));
 
-    let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
+    let trusted = cluster.anchor();
     let endpoint = endpoint(&address.to_string(), trusted, None, TIMEOUT).unwrap();
     let channel = endpoint.connect_lazy();
     for text in ["one", "two"] {
@@ -190,7 +190,7 @@ async fn assert_no_eviction_within_limit() {
     let _crowd = create_half_open_connections(address).await;
     // All before it are accepted by then.
     assert!(http(address, "GET /livez").await.ends_with("alive\n"));
-    let trusted = Arc::new(TrustAnchor::Cluster(cluster.key.fingerprint()));
+    let trusted = Arc::new(cluster.anchor());
     Client::default().handshake(first, trusted).await.unwrap();
     assert!(listener.accept().await.is_some());
 }
@@ -204,7 +204,7 @@ async fn assert_flood_evicts_only_own_connections() {
 
     let mut flood = create_half_open_connections(address).await;
     wait_until_closed(flood.remove(0)).await;
-    let trusted = Arc::new(TrustAnchor::Cluster(cluster.key.fingerprint()));
+    let trusted = Arc::new(cluster.anchor());
     Client::default().handshake(elsewhere, trusted.clone()).await.unwrap();
     assert!(listener.accept().await.is_some());
     assert!(http(address, "GET /livez").await.ends_with("alive\n"));

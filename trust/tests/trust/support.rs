@@ -1,10 +1,11 @@
 //! Servers and clients over loopback.
 
+use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use sched_trust::{CLUSTER_NAME, ClusterKey, NodeCertificate, NodeKey, Peer, ServerTls, TrustAnchor};
 use std::io;
 use std::net::SocketAddr;
@@ -40,6 +41,10 @@ impl Cluster {
             key: Arc::new(key),
             node_key,
         }
+    }
+
+    pub(crate) fn anchor(&self) -> TrustAnchor {
+        TrustAnchor::Cluster(self.key.fingerprint())
     }
 
     pub(crate) fn tls(&self) -> ServerTls {
@@ -81,10 +86,7 @@ pub(crate) struct Client {
 
 impl Default for Client {
     fn default() -> Self {
-        Self {
-            name: CLUSTER_NAME,
-            now_unix_s: now_unix_s(),
-        }
+        Self::for_host(CLUSTER_NAME)
     }
 }
 
@@ -98,6 +100,11 @@ impl TimeProvider for Clock {
 }
 
 impl Client {
+    pub(crate) fn for_host(name: &'static str) -> Self {
+        let now_unix_s = now_unix_s();
+        Self { name, now_unix_s }
+    }
+
     pub(crate) async fn connect(&self, address: SocketAddr, trusted: TrustAnchor) -> io::Result<TlsStream<TcpStream>> {
         self.connect_with(address, Arc::new(trusted)).await
     }
@@ -132,4 +139,14 @@ impl Client {
 pub(crate) fn certificates(stream: &TlsStream<TcpStream>) -> Vec<CertificateDer<'static>> {
     let sent = stream.get_ref().1.peer_certificates().unwrap();
     sent.iter().map(|der| der.clone().into_owned()).collect()
+}
+
+/// Checks certificates as browsers and monitoring do: by dates, names and a known authority.
+pub(crate) fn browser_verifier(root: CertificateDer<'static>) -> Arc<dyn ServerCertVerifier> {
+    let mut store = RootCertStore::empty();
+    store.add(root).unwrap();
+    let provider = Arc::new(ring::default_provider());
+    WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider)
+        .build()
+        .unwrap()
 }

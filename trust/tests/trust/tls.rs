@@ -23,10 +23,7 @@ async fn handshake_succeeds_with_any_client_clock() {
             now_unix_s,
             ..Client::default()
         };
-        for trusted in [
-            TrustAnchor::Cluster(cluster.key.fingerprint()),
-            TrustAnchor::Node(cluster.node_key.hash()),
-        ] {
+        for trusted in [cluster.anchor(), TrustAnchor::Node(cluster.node_key.hash())] {
             let (address, served) = serve_one(cluster.tls(), &cluster).await;
             let stream = client.connect(address, trusted).await.unwrap();
             assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
@@ -82,7 +79,7 @@ impl ResolvesServerCert for Impostor {
 #[tokio::test]
 async fn copied_certificate_without_private_key_is_refused() {
     let cluster = Cluster::new();
-    let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
+    let trusted = cluster.anchor();
     let (address, _) = serve_one(cluster.tls(), &cluster).await;
     let copied = certificates(&Client::default().connect(address, trusted).await.unwrap());
 
@@ -110,34 +107,20 @@ async fn server_identifies_peer_by_client_certificate() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
     let joining = NodeKey::generate().unwrap();
     let itself = joining.self_signed_certificate(9).unwrap();
-    let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
+    let trusted = cluster.anchor();
     let (key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
+    let peer = |node, key, is_certified| {
+        Some(Peer {
+            node,
+            key,
+            is_certified,
+        })
+    };
     for (certificate, expected) in [
         (None, None),
-        (
-            Some(&cluster.certificate),
-            Some(Peer {
-                node: 7,
-                key,
-                is_certified: true,
-            }),
-        ),
-        (
-            Some(&other.certificate),
-            Some(Peer {
-                node: 7,
-                key: other_key,
-                is_certified: false,
-            }),
-        ),
-        (
-            Some(&itself),
-            Some(Peer {
-                node: 9,
-                key: joining.hash(),
-                is_certified: false,
-            }),
-        ),
+        (Some(&cluster.certificate), peer(7, key, true)),
+        (Some(&other.certificate), peer(7, other_key, false)),
+        (Some(&itself), peer(9, joining.hash(), false)),
     ] {
         let (address, served) = serve_one(cluster.tls(), &cluster).await;
         let endpoint = endpoint(&address.to_string(), trusted, certificate, TIMEOUT).unwrap();
@@ -155,7 +138,7 @@ async fn older_versions_of_tls_are_refused() {
         .with_protocol_versions(&[&rustls::version::TLS12])
         .unwrap()
         .dangerous();
-    let verifier = Arc::new(TrustAnchor::Cluster(cluster.key.fingerprint()));
+    let verifier = Arc::new(cluster.anchor());
     let config = config.with_custom_certificate_verifier(verifier).with_no_client_auth();
     let stream = TcpStream::connect(address).await.unwrap();
     let name = "sched.internal".try_into().unwrap();
@@ -172,7 +155,7 @@ async fn connect_to_unresponsive_server_times_out() {
     // The system accepts the connection for a process that is stopped.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let trusted = TrustAnchor::Cluster(Cluster::new().key.fingerprint());
+    let trusted = Cluster::new().anchor();
     let endpoint = endpoint(&address, trusted, None, Duration::from_millis(100)).unwrap();
     let error = tokio::time::timeout(TIMEOUT, endpoint.connect())
         .await

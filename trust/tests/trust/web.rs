@@ -1,30 +1,18 @@
 //! The certificate for browsers.
 
-use crate::support::{Client, Cluster, certificates, now_unix_s, serve_one};
+use crate::support::{Client, Cluster, browser_verifier, certificates, now_unix_s, serve_one};
 use rcgen::{CertificateParams, CertifiedKey, KeyPair, date_time_ymd, generate_simple_self_signed};
-use rustls::RootCertStore;
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
-use sched_trust::{TrustAnchor, UntrustedServerError, WebCertificate, WebFiles};
+use sched_trust::{UntrustedServerError, WebCertificate, WebFiles};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 const DAY_S: u64 = 24 * 60 * 60;
-
-/// Checks certificates as browsers and monitoring do: by dates, names and known authorities.
-fn browser_verifier(roots: &[CertificateDer<'static>]) -> Arc<dyn ServerCertVerifier> {
-    let mut store = RootCertStore::empty();
-    roots.iter().for_each(|root| store.add(root.clone()).unwrap());
-    let provider = Arc::new(default_provider());
-    WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider)
-        .build()
-        .unwrap()
-}
 
 /// Connects with a name other than the cluster's, and returns the server's certificate.
 async fn fetch_web_certificate(
@@ -38,10 +26,7 @@ async fn fetch_web_certificate(
         name: "localhost",
         now_unix_s,
     };
-    let stream = client
-        .connect_with(address, browser_verifier(&[authority]))
-        .await
-        .ok()?;
+    let stream = client.connect_with(address, browser_verifier(authority)).await.ok()?;
     certificates(&stream).into_iter().next()
 }
 
@@ -70,25 +55,13 @@ async fn a_generated_certificate_is_renewed_in_time() {
     // Without a name in the request: the address is checked.
     let (address, _) = serve_one(cluster.tls().with_web(web.clone()), &cluster).await;
     let authority = CertificateDer::from_pem_slice(cluster.key.certificates().as_bytes()).unwrap();
-    let client = Client {
-        name: "127.0.0.1",
-        ..Client::default()
-    };
-    client
-        .connect_with(address, browser_verifier(&[authority]))
-        .await
-        .unwrap();
+    let client = Client::for_host("127.0.0.1");
+    client.connect_with(address, browser_verifier(authority)).await.unwrap();
 
     // It is no node's certificate.
     let (address, _) = serve_one(cluster.tls().with_web(web), &cluster).await;
-    let client = Client {
-        name: "localhost",
-        ..Client::default()
-    };
-    let error = client
-        .connect(address, TrustAnchor::Cluster(cluster.key.fingerprint()))
-        .await
-        .unwrap_err();
+    let client = Client::for_host("localhost");
+    let error = client.connect(address, cluster.anchor()).await.unwrap_err();
     assert!(
         matches!(
             UntrustedServerError::find_in_error_chain(&error),
