@@ -33,6 +33,11 @@ pub(crate) enum CliError {
 }
 
 impl CliError {
+    /// Returns wrong usage with the message of another error.
+    pub(crate) fn usage(problem: impl fmt::Display) -> Self {
+        CliError::Usage(problem.to_string())
+    }
+
     /// Returns the exit code.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {

@@ -46,6 +46,7 @@ use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
 use sched_proto::rpc::PagedRpc;
 use sched_trust::{Credentials, UntrustedServerError, is_loopback};
+use serde::Serialize;
 use std::ffi::OsString;
 use std::future::Future;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -257,9 +258,13 @@ fn print_completions(shell: clap_complete::Shell) -> Result<(), CliError> {
     output::write(&script)
 }
 
-/// Whether there is a terminal at which to ask the user.
-fn is_interactive() -> bool {
-    std::io::stdin().is_terminal()
+/// Refuses to go on without a terminal at which to ask the user. `consequence` says what the command does.
+fn require_terminal(consequence: &str) -> Result<(), CliError> {
+    if std::io::stdin().is_terminal() {
+        return Ok(());
+    }
+    let problem = format!("{consequence}; without a terminal to ask at, it needs --yes");
+    Err(CliError::Usage(problem))
 }
 
 /// Asks the person at the terminal.
@@ -279,6 +284,11 @@ enum TaskOrRun {
 }
 
 impl Cluster {
+    /// Writes data in the format of `--output`.
+    fn print<T: Serialize>(&self, value: &T, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
+        output::print_data(self.global.output, value, table)
+    }
+
     /// Reads a task: digits are an id, everything else is a name.
     fn task_ref(&self, word: &str) -> TaskRef {
         TaskRef::parse(word, self.global.namespace())
@@ -340,7 +350,7 @@ fn to_core_run_id(run: v1::RunId) -> RunId {
 /// Checks names of a flag before anything is sent.
 fn validate_names(flag: &str, names: &[String]) -> Result<(), CliError> {
     let checked = names.iter().try_for_each(|name| validate::name(flag, name));
-    checked.map_err(|reject| CliError::Usage(reject.to_string()))
+    checked.map_err(CliError::usage)
 }
 
 fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
@@ -352,14 +362,16 @@ fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
 
 /// Returns the zone of `--tz`.
 fn zone(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> {
-    let find = |name| {
-        SystemZones::open().zone(name).ok_or_else(|| {
-            CliError::Usage(format!(
-                "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
-            ))
-        })
-    };
-    tz.map(find).transpose()
+    tz.map(|name| find_zone(&SystemZones::open(), name)).transpose()
+}
+
+/// Returns the zone that `--tz` names.
+fn find_zone(zones: &SystemZones, name: &str) -> Result<TimeZone, CliError> {
+    zones.zone(name).ok_or_else(|| {
+        CliError::Usage(format!(
+            "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
+        ))
+    })
 }
 
 /// Reads the instant of a flag, in the zone of `--tz`.
@@ -423,17 +435,11 @@ async fn newest_runs(
         states: states.iter().map(|state| (*state).into()).collect(),
         ..Default::default()
     };
-    Ok(client
-        .list(
-            request,
-            Page {
-                limit,
-                ..Page::default()
-            },
-            |_| true,
-        )
-        .await?
-        .0)
+    let page = Page {
+        limit,
+        ..Page::default()
+    };
+    Ok(client.list(request, page, |_| true).await?.0)
 }
 
 /// Returns the context for reading task documents and flags.

@@ -5,7 +5,7 @@ use super::{Cluster, current_folder, document_context, runs, tasks, to_submissio
 use crate::args::{Enqueue, Prune};
 use crate::error::{CliError, REFUSED};
 use crate::view::time::now;
-use crate::{output, view};
+use crate::{input, output, view};
 use futures::{StreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use sched_client::zones::SystemZones;
@@ -17,7 +17,6 @@ use sched_core::text::decode_bom;
 use sched_document::view::{Applied, Handle, TaskView};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read as _;
 use std::path::Path;
 
 /// Largest file, in bytes: hundreds of thousands of tasks.
@@ -86,9 +85,7 @@ pub(super) async fn apply_text(
     let ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();
     let removed = if args.dry_run { "would be removed" } else { "removed" };
     applied.extend(pruned.into_iter().map(|task| Applied::new(task, removed)));
-    output::print_data(cluster.global.output, &applied, |applied| {
-        view::format_apply_results(applied)
-    })?;
+    cluster.print(&applied, |applied| view::format_apply_results(applied))?;
     if args.dry_run {
         return refusals.outcome();
     }
@@ -192,21 +189,8 @@ async fn find_tasks_to_prune_in_namespace(
 
 /// Reads the file, or standard input for `-`.
 fn read_file(file: &Path) -> Result<(String, String), CliError> {
-    let is_stdin = file.as_os_str() == "-";
-    let name = if is_stdin {
-        "standard input".to_owned()
-    } else {
-        file.display().to_string()
-    };
+    let (name, bytes) = input::read_file_or_stdin(file, FILE_BYTES_MAX)?;
     let problem = |what: String| CliError::Usage(format!("{name}: {what}"));
-    let source: Box<dyn std::io::Read> = if is_stdin {
-        Box::new(std::io::stdin())
-    } else {
-        Box::new(std::fs::File::open(file).map_err(|error| problem(error.to_string()))?)
-    };
-    let mut bytes = Vec::new();
-    let bounded = source.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
-    bounded.map_err(|error| problem(error.to_string()))?;
     if bytes.len() > FILE_BYTES_MAX {
         return Err(problem(format!("is larger than {FILE_BYTES_MAX} bytes; split it")));
     }

@@ -93,7 +93,7 @@ pub(super) async fn audit(cluster: &Cluster, args: &Audit) -> Result<(), CliErro
         lines.truncate(limit);
     }
     let lines: Vec<_> = lines.into_iter().map(AuditLineView::from).collect();
-    output::print_data(cluster.global.output, &lines, |lines| view::audit(lines))
+    cluster.print(&lines, |lines| view::audit(lines))
 }
 
 /// Prints new lines of a part as they come.

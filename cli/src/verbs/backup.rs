@@ -52,7 +52,7 @@ pub(super) async fn back_up(cluster: &Cluster, args: &Backup) -> Result<(), CliE
     if !args.without_key && args.passphrase_file.is_none() {
         output::print_hint("the file contains the cluster key: every reader of it is an admin");
     }
-    output::print_data(cluster.global.output, &written, |written| {
+    cluster.print(&written, |written| {
         format!("{}: {} bytes, as of {}\n", written.file, written.bytes, written.at)
     })
 }

@@ -1,21 +1,20 @@
 //! Verbs on calendars.
 
-use super::{Cluster, call_for_each};
+use super::{Cluster, call_for_each, find_zone};
 use crate::args::calendar::{CalendarName, CalendarVerb, ChangeOptions, Delete, Import, Set};
 use crate::error::CliError;
 use crate::flags::replace_fields_with_flags;
-use crate::output;
 use crate::view::{calendar as view, time};
+use crate::{input, output};
 use jiff::tz::TimeZone;
 use sched_client::v1;
 use sched_client::zones::SystemZones;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::schedule::{Interval, Zones as _};
+use sched_core::schedule::Interval;
 use sched_core::validate;
 use sched_document::view::{CalendarHandle, CalendarSummary, CalendarView};
 use sched_document::{parse_day_range, parse_instant, parse_interval};
 use sched_import::calendar::{self, Effect, SkippedEntry};
-use std::io::Read as _;
 
 /// Maximum number of entries that are named when a file is not read completely.
 const SKIPPED_ENTRIES_PRINTED_MAX: usize = 20;
@@ -33,12 +32,7 @@ pub(super) async fn calendar(cluster: &Cluster, verb: &CalendarVerb) -> Result<(
 /// Returns the zone data, and the zone that the flags name.
 fn resolve_zone(zones: &SystemZones, tz: Option<&str>) -> Result<(String, TimeZone), CliError> {
     let name = tz.unwrap_or("UTC");
-    let zone = zones.zone(name).ok_or_else(|| {
-        CliError::Usage(format!(
-            "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
-        ))
-    })?;
-    Ok((name.to_owned(), zone))
+    Ok((name.to_owned(), find_zone(zones, name)?))
 }
 
 async fn set(cluster: &Cluster, args: &Set) -> Result<(), CliError> {
@@ -73,7 +67,7 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
         let problem = format!("--until: {until} is not after {from}, from when on the events count; --from sets that");
         return Err(CliError::Usage(problem));
     }
-    let (file, bytes) = read_file(file)?;
+    let (file, bytes) = input::read_file_or_stdin(file, calendar::FILE_BYTES_MAX)?;
     let options = calendar::Options {
         zones: &zones,
         zone: args.change.tz.as_deref(),
@@ -170,35 +164,14 @@ fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool
     Ok(())
 }
 
-fn read_file(file: &std::path::Path) -> Result<(String, Vec<u8>), CliError> {
-    let is_stdin = file.as_os_str() == "-";
-    let name = if is_stdin {
-        "standard input".to_owned()
-    } else {
-        file.display().to_string()
-    };
-    let problem = |error: std::io::Error| CliError::Usage(format!("{name}: {error}"));
-    let source: Box<dyn std::io::Read> = if is_stdin {
-        Box::new(std::io::stdin())
-    } else {
-        Box::new(std::fs::File::open(file).map_err(problem)?)
-    };
-    let mut bytes = Vec::new();
-    // One byte more shows that the file is too large.
-    let most = calendar::FILE_BYTES_MAX as u64 + 1;
-    source.take(most).read_to_end(&mut bytes).map_err(problem)?;
-    Ok((name, bytes))
-}
-
 async fn save_calendar(
     cluster: &Cluster,
     name: &str,
     spec: &CalendarSpec,
     change: &ChangeOptions,
 ) -> Result<(), CliError> {
-    let refused = |reject: sched_core::Reject| CliError::Usage(reject.to_string());
-    validate::name("name", name).map_err(refused)?;
-    validate::calendar(spec).map_err(refused)?;
+    validate::name("name", name).map_err(CliError::usage)?;
+    validate::calendar(spec).map_err(CliError::usage)?;
     let namespace = cluster.global.namespace();
     let reply = cluster
         .client
@@ -208,13 +181,13 @@ async fn save_calendar(
     for warning in &handle.warnings {
         output::print_message(&format!("schedcli: warning: {warning}"));
     }
-    output::print_data(cluster.global.output, &handle, view::format_handle)
+    cluster.print(&handle, view::format_handle)
 }
 
 async fn get(cluster: &Cluster, args: &CalendarName) -> Result<(), CliError> {
     let reply = cluster.client.calendar(cluster.global.namespace(), &args.name).await?;
     let calendar = CalendarView::new(&args.name, reply);
-    output::print_data(cluster.global.output, &calendar, view::calendar)
+    cluster.print(&calendar, view::calendar)
 }
 
 async fn list(cluster: &Cluster) -> Result<(), CliError> {
@@ -225,24 +198,19 @@ async fn list(cluster: &Cluster) -> Result<(), CliError> {
         .await?
         .calendars;
     let calendars: Vec<_> = calendars.into_iter().map(CalendarSummary::from).collect();
-    output::print_data(cluster.global.output, &calendars, |calendars| view::list(calendars))
+    cluster.print(&calendars, |calendars| view::list(calendars))
 }
 
 async fn delete(cluster: &Cluster, args: &Delete) -> Result<(), CliError> {
     let (client, namespace) = (&cluster.client, cluster.global.namespace());
     let names = args.names.iter().map(|name| (name.as_str(), name.as_str()));
     let one = |name: &str| {
-        let name = name.to_owned();
-        async move {
-            client
-                .call(v1::DeleteCalendarRequest {
-                    request: None,
-                    namespace: namespace.to_owned(),
-                    name,
-                    generation: args.generation,
-                })
-                .await
-        }
+        client.call(v1::DeleteCalendarRequest {
+            request: None,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            generation: args.generation,
+        })
     };
     let (_, outcome) = call_for_each(names, one).await;
     outcome

@@ -1,6 +1,6 @@
 //! Verbs on the scheduler as a whole.
 
-use super::{Cluster, ask_yes_no, fetch_list, is_interactive};
+use super::{Cluster, ask_yes_no, fetch_list, require_terminal};
 use crate::args::{ClearSpool, Show, ShowVerb, Shutdown};
 use crate::error::{CliError, REFUSED};
 use crate::{output, view};
@@ -12,7 +12,7 @@ use sched_document::view::{
 pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
     let reply = cluster.client.status().await?;
     let status = StatusView::new(reply);
-    output::print_data(cluster.global.output, &status, view::status)?;
+    cluster.print(&status, view::status)?;
     warn_if_unconfirmed(status.confirmed);
     match status.confirmed {
         true => Ok(()),
@@ -23,7 +23,7 @@ pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
 pub(super) async fn nodes(cluster: &Cluster) -> Result<(), CliError> {
     let reply = cluster.client.call(v1::NodesRequest {}).await?;
     let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    output::print_data(cluster.global.output, &nodes, |nodes| view::nodes(nodes))?;
+    cluster.print(&nodes, |nodes| view::nodes(nodes))?;
     warn_if_unconfirmed(reply.confirmed);
     Ok(())
 }
@@ -38,7 +38,7 @@ pub(super) async fn show(cluster: &Cluster, args: &Show) -> Result<(), CliError>
     let ShowVerb::Spool(paging) = &args.what;
     let ops = fetch_list(cluster, v1::ShowSpoolRequest::default(), paging, |_| true).await?;
     let ops: Vec<_> = ops.into_iter().map(SpoolView::new).collect();
-    output::print_data(cluster.global.output, &ops, |ops| view::spool(ops))
+    cluster.print(&ops, |ops| view::spool(ops))
 }
 
 pub(super) async fn clear_spool(cluster: &Cluster, args: &ClearSpool) -> Result<(), CliError> {
@@ -49,16 +49,11 @@ pub(super) async fn clear_spool(cluster: &Cluster, args: &ClearSpool) -> Result<
     let cleared = Cleared {
         removed: cluster.client.call(v1::ClearSpoolRequest::default()).await?.removed,
     };
-    output::print_data(cluster.global.output, &cleared, |cleared| {
-        format!("{} operations removed\n", cleared.removed)
-    })
+    cluster.print(&cleared, |cleared| format!("{} operations removed\n", cleared.removed))
 }
 
 async fn confirm_clear_spool(cluster: &Cluster) -> Result<bool, CliError> {
-    if !is_interactive() {
-        let what = "clear-spool removes accepted operations for good; without a terminal to ask at, it needs --yes";
-        return Err(CliError::Usage(what.to_owned()));
-    }
+    require_terminal("clear-spool removes accepted operations for good")?;
     let spooled = cluster.client.status().await?.spooled;
     ask_yes_no(&format!("Remove all {spooled} operations from the spool for good?"))
 }
@@ -74,20 +69,16 @@ pub(super) async fn start(cluster: &Cluster) -> Result<(), CliError> {
 }
 
 fn print_scheduler_state(cluster: &Cluster, state: &'static str) -> Result<(), CliError> {
-    output::print_data(cluster.global.output, &SchedulerState { state }, |now| {
-        format!("{}\n", now.state)
-    })
+    cluster.print(&SchedulerState { state }, |now| format!("{}\n", now.state))
 }
 
 pub(super) async fn reset_clock(cluster: &Cluster) -> Result<(), CliError> {
     let now = format_instant(cluster.client.call(v1::ResetClockRequest::default()).await?.now_unix_ms);
-    output::print_data(cluster.global.output, &ClockView { now }, |reset| {
-        format!("{}\n", reset.now)
-    })
+    cluster.print(&ClockView { now }, |reset| format!("{}\n", reset.now))
 }
 
 pub(super) async fn check(cluster: &Cluster) -> Result<(), CliError> {
     let check = CheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
-    output::print_data(cluster.global.output, &check, view::format_check_result)?;
+    cluster.print(&check, view::format_check_result)?;
     if check.ok { Ok(()) } else { Err(CliError::Said(REFUSED)) }
 }

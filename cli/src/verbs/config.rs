@@ -3,7 +3,7 @@
 use super::Cluster;
 use crate::args::{Config, ConfigVerb};
 use crate::error::CliError;
-use crate::{output, view};
+use crate::view;
 use sched_client::v1;
 use sched_core::config;
 use sched_document::view::SettingView;
@@ -17,11 +17,11 @@ pub(super) async fn config(cluster: &Cluster, args: &Config) -> Result<(), CliEr
         ConfigVerb::Unset { keys } => client.set_config(&[], keys).await?,
     };
     let settings: Vec<_> = settings.into_iter().map(SettingView::from).collect();
-    output::print_data(cluster.global.output, &settings, |settings| view::settings(settings))
+    cluster.print(&settings, |settings| view::settings(settings))
 }
 
 async fn get(cluster: &Cluster, key: &str) -> Result<(), CliError> {
-    config::check_setting_key(key).map_err(|reject| CliError::Usage(reject.to_string()))?;
+    config::check_setting_key(key).map_err(CliError::usage)?;
     let settings = cluster.client.call(v1::GetConfigRequest {}).await?.settings;
     let found = settings.into_iter().find(|setting| setting.key == key);
     let setting = found.map(SettingView::from).ok_or_else(|| {
@@ -29,7 +29,5 @@ async fn get(cluster: &Cluster, key: &str) -> Result<(), CliError> {
             "{key:?} is not a setting that this cluster knows; its release may be too old"
         ))
     })?;
-    output::print_data(cluster.global.output, &setting, |setting| {
-        format!("{}\n", setting.value)
-    })
+    cluster.print(&setting, |setting| format!("{}\n", setting.value))
 }

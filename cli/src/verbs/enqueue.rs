@@ -33,7 +33,7 @@ async fn enqueue_from_flags(cluster: &Cluster, args: &Enqueue) -> Result<(), Cli
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
     let id = handle.id;
-    output::print_data(cluster.global.output, &handle, |handle| format!("{}\n", handle.id))?;
+    cluster.print(&handle, |handle| format!("{}\n", handle.id))?;
     if cluster.global.output.is_human_readable() {
         report_due_time(&spec, &args.task.0, &handle);
     }
@@ -60,9 +60,7 @@ async fn dry_run(cluster: &Cluster, submission: &Submission) -> Result<(), CliEr
         warnings::check_specs(cluster, std::iter::once(&submission.spec)),
     )
     .await;
-    output::print_data(cluster.global.output, &[applied], |applied| {
-        crate::view::format_apply_results(applied)
-    })
+    cluster.print(&[applied], |applied| crate::view::format_apply_results(applied))
 }
 
 /// Prints when a task is due, so that a wrong date or zone is seen at once.

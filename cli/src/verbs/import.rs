@@ -2,7 +2,7 @@
 
 use super::next::format_occurrences;
 use super::tokens::shell_quote;
-use super::{Cluster, apply, parse_instant_flag};
+use super::{Cluster, apply, find_zone, parse_instant_flag};
 use crate::args::{CarrierArg, Format, GlobalOptions, Import, Next, Prune, SourceSystem};
 use crate::error::{CliError, REFUSED};
 use crate::flags::usage_error;
@@ -11,7 +11,6 @@ use crate::view::time::{format_in_zone, localize_instants, now};
 use crate::{output, sources};
 use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
-use sched_core::schedule::Zones as _;
 use sched_core::task::PolicySpec;
 use sched_document::view::Instant;
 use sched_document::{Document, name};
@@ -54,7 +53,7 @@ pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliErr
         )));
     }
     let without_task = jobs.iter().filter(|job| job.task.is_none());
-    let text = serde_json::to_string(&documents).map_err(|error| CliError::Usage(error.to_string()))?;
+    let text = serde_json::to_string(&documents).map_err(CliError::usage)?;
     let changes = apply::ApplyOptions {
         dry_run: !args.apply,
         // People suspend a job in the old system once it runs here.
@@ -120,8 +119,7 @@ fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     let files = sources::read(args.system, &args.paths)?;
     let zones = SystemZones::open();
     let zone = match &args.tz {
-        Some(zone) if zones.zone(zone).is_none() => return Err(unknown_zone_error(zone)),
-        Some(zone) => zone.clone(),
+        Some(zone) => find_zone(&zones, zone).map(|_| zone.clone())?,
         None if args.system == SourceSystem::Kubernetes => "UTC".to_owned(),
         None => system_zone_name()?,
     };
@@ -163,12 +161,6 @@ fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         task.policy = PolicySpec::parse(pairs).map_err(usage_error)?;
     }
     Ok(jobs)
-}
-
-fn unknown_zone_error(name: &str) -> CliError {
-    CliError::Usage(format!(
-        "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
-    ))
 }
 
 /// Makes timers of the crontabs of a machine with systemd-cron.
@@ -287,9 +279,7 @@ pub(super) fn explain_expression(format: Format, from: &str, args: &Next) -> Res
     let zones = SystemZones::open();
     let tz = args.schedule.0.text(name::SCHEDULE_TZ);
     let zone = tz.unwrap_or("UTC");
-    if zones.zone(zone).is_none() {
-        return Err(unknown_zone_error(zone));
-    }
+    find_zone(&zones, zone)?;
     let after = match &args.after {
         Some(after) => parse_instant_flag("--after", after, tz)?,
         None => now(),

@@ -24,8 +24,7 @@ pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), C
         .context
         .clone()
         .unwrap_or_else(|| default_context_name(&hosts[0]));
-    let refused = |reject: sched_core::Reject| CliError::Usage(reject.to_string());
-    validate::name("--context", &name).map_err(refused)?;
+    validate::name("--context", &name).map_err(CliError::usage)?;
     let admin = match &args.data_dir {
         Some(_) => Some(admin_name(args)?),
         None => None,
@@ -85,7 +84,7 @@ fn default_context_name(endpoint: &str) -> String {
 fn read_one_time_token() -> Result<Token, CliError> {
     let bytes = input::read_secret("Token: ", TOKEN_BYTES_MAX)?;
     let token = String::from_utf8_lossy(&bytes).parse::<Token>();
-    token.map_err(|error| CliError::Usage(error.to_string()))
+    token.map_err(CliError::usage)
 }
 
 /// Returns the credentials of a user who can read a node's data folder.
@@ -111,8 +110,7 @@ fn admin_name(args: &Login) -> Result<String, CliError> {
         Some(name) => name.clone(),
         None => first_nonempty_name(known.into_iter().flatten())?,
     };
-    let problem = |reject: sched_core::Reject| CliError::Usage(reject.to_string());
-    validate::name("--name", &name).map_err(problem)?;
+    validate::name("--name", &name).map_err(CliError::usage)?;
     Ok(name)
 }
 

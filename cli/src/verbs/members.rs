@@ -42,7 +42,7 @@ pub(super) async fn change(cluster: &Cluster, verb: &ClusterVerb, patience: Dura
         ClusterVerb::Upgrade => return upgrade(cluster, patience).await,
     };
     let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    output::print_data(cluster.global.output, &nodes, |nodes| view::nodes(nodes))
+    cluster.print(&nodes, |nodes| view::nodes(nodes))
 }
 
 async fn upgrade(cluster: &Cluster, patience: Duration) -> Result<(), CliError> {
@@ -53,7 +53,7 @@ async fn upgrade(cluster: &Cluster, patience: Duration) -> Result<(), CliError> 
     })
     .await?;
     let level = reply.level;
-    output::print_data(cluster.global.output, &BTreeMap::from([("level", level)]), |_| {
+    cluster.print(&BTreeMap::from([("level", level)]), |_| {
         if reply.raised {
             format!("the cluster now uses feature level {level}\n")
         } else {

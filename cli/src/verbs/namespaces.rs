@@ -5,7 +5,6 @@ use super::{Cluster, call_for_each, validate_names};
 use crate::args::access::{NamespaceVerb, SetNamespace};
 use crate::error::CliError;
 use crate::flags::parse_integer;
-use crate::output;
 use crate::view::access as view;
 use sched_client::v1;
 use sched_core::access::NamespaceRules;
@@ -36,9 +35,7 @@ pub(super) async fn namespace(cluster: &Cluster, verb: &NamespaceVerb) -> Result
 async fn list(cluster: &Cluster) -> Result<(), CliError> {
     let namespaces = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
     let namespaces: Vec<_> = namespaces.into_iter().map(NamespaceView::from).collect();
-    output::print_data(cluster.global.output, &namespaces, |namespaces| {
-        view::namespaces(namespaces)
-    })
+    cluster.print(&namespaces, |namespaces| view::namespaces(namespaces))
 }
 
 async fn set(cluster: &Cluster, args: &SetNamespace) -> Result<(), CliError> {
@@ -64,9 +61,7 @@ async fn set(cluster: &Cluster, args: &SetNamespace) -> Result<(), CliError> {
                     rules: Some(rules),
                     generation: generation?,
                 });
-                return output::print_data(cluster.global.output, &now, |now| {
-                    view::namespaces(std::slice::from_ref(now))
-                });
+                return cluster.print(&now, |now| view::namespaces(std::slice::from_ref(now)));
             }
         }
     }

@@ -20,10 +20,10 @@ pub(super) async fn next_with_cluster_calendars(cluster: &Cluster, args: &Next) 
     let zones = SystemZones::open();
     let mut named = Vec::new();
     for name in args.schedule.0.list(name::SCHEDULE_CALENDARS) {
-        validate::name("--calendar", name).map_err(|reject| CliError::Usage(reject.to_string()))?;
+        validate::name("--calendar", name).map_err(CliError::usage)?;
         let reply = cluster.client.calendar(cluster.global.namespace(), name).await?;
-        let spec = from_wire::calendar(reply.calendar).map_err(|reject| CliError::Usage(reject.to_string()))?;
-        let closed = ClosedTimes::compile(&spec, &zones).map_err(|error| CliError::Usage(error.to_string()))?;
+        let spec = from_wire::calendar(reply.calendar).map_err(CliError::usage)?;
+        let closed = ClosedTimes::compile(&spec, &zones).map_err(CliError::usage)?;
         named.push((name.clone(), Arc::new(closed)));
     }
     next(cluster.global.output, args, &Calendars::new(named, 0))
@@ -37,7 +37,7 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
     let (input, context) = (&args.schedule.0, document_context(&zones, Path::new(""), "default"));
     let schedule = input.schedule(&context).map_err(usage_error)?;
     let recurrence = Recurrence::compile(&schedule, &args.name, &zones);
-    let recurrence = recurrence.map_err(|error| CliError::Usage(error.to_string()))?;
+    let recurrence = recurrence.map_err(CliError::usage)?;
     let bounds = input.bounds(&context).map_err(usage_error)?;
     let open = Occurrences::new(&recurrence.clone().with_bounds(&bounds), calendars);
     if let Some(problem) = open.reason_cannot_move(context.now) {
@@ -50,7 +50,7 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
     let (times, gave_up) = next_occurrences(&open, after, args.count);
     let zone = input.text(name::SCHEDULE_TZ).unwrap_or("UTC");
     if args.explain {
-        let meaning = explain(&schedule, &args.name, &zones).map_err(|error| CliError::Usage(error.to_string()))?;
+        let meaning = explain(&schedule, &args.name, &zones).map_err(CliError::usage)?;
         let explained = Explained::new(&schedule, &recurrence, after, meaning, times.clone());
         output::print_data(format, &explained, |explained| {
             format_explanation(explained, format, zone)

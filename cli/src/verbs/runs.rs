@@ -1,6 +1,6 @@
 //! Verbs on runs.
 
-use super::{Cluster, TaskOrRun, ask_yes_no, call_for_each, fetch_list, is_interactive, to_core_run_id, warnings};
+use super::{Cluster, TaskOrRun, ask_yes_no, call_for_each, fetch_list, require_terminal, to_core_run_id, warnings};
 use crate::args::{Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
 use crate::error::{CliError, NOT_FOUND, REFUSED};
 use crate::flags::request_usage;
@@ -87,7 +87,7 @@ async fn cancel_all(cluster: &Cluster, tasks: &[String]) -> Result<(), CliError>
     let runs = replies.into_iter().flat_map(|reply| reply.runs);
     let handles: Vec<RunHandle> = runs.map(RunHandle::from).collect();
     match handles.is_empty() && outcome.is_ok() {
-        true => output::print_data(cluster.global.output, &handles, |_| String::new())?,
+        true => cluster.print(&handles, |_| String::new())?,
         false => print_handles(cluster, &handles, false)?,
     }
     outcome
@@ -130,10 +130,8 @@ fn print_handles(cluster: &Cluster, handles: &[RunHandle], is_single: bool) -> R
     };
     match (handles, is_single) {
         ([], _) => Ok(()),
-        ([handle], true) => output::print_data(cluster.global.output, handle, |handle| {
-            table(std::slice::from_ref(handle))
-        }),
-        _ => output::print_data(cluster.global.output, &handles, |handles| table(handles)),
+        ([handle], true) => cluster.print(handle, |handle| table(std::slice::from_ref(handle))),
+        _ => cluster.print(&handles, |handles| table(handles)),
     }
 }
 
@@ -142,7 +140,7 @@ pub(super) async fn list(cluster: &Cluster, args: &ListRuns) -> Result<(), CliEr
     let request = args.request.to_message(&scope).map_err(request_usage)?;
     let runs = fetch_list(cluster, request, &args.page, |_| true).await?;
     let runs: Vec<_> = runs.into_iter().map(RunView::new).collect();
-    output::print_data(cluster.global.output, &runs, |runs| match cluster.global.output {
+    cluster.print(&runs, |runs| match cluster.global.output {
         Format::Wide => view::wide_runs(runs),
         _ => view::runs(runs, args.request.task.is_some()),
     })
@@ -207,7 +205,7 @@ pub(super) async fn wait(cluster: &Cluster, args: &Wait) -> Result<(), CliError>
             let waited = cluster.client.wait_run(run, timeout).await?;
             if let Some(run) = &waited.run {
                 let view = RunView::new(run.clone());
-                output::print_data(cluster.global.output, &view, |view| format!("{}\n", view.state))?;
+                cluster.print(&view, |view| format!("{}\n", view.state))?;
             }
             check_run_outcome(&waited)
         }
@@ -215,7 +213,7 @@ pub(super) async fn wait(cluster: &Cluster, args: &Wait) -> Result<(), CliError>
             let waited = cluster.client.wait_task(&task, timeout).await?;
             if let Some(task) = &waited.task {
                 let view = TaskView::new(task.clone());
-                output::print_data(cluster.global.output, &view, |view| format!("{}\n", view.state))?;
+                cluster.print(&view, |view| format!("{}\n", view.state))?;
             }
             check_task_outcome(&waited)
         }
@@ -290,10 +288,7 @@ pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> R
     let scope = cluster.scope(args.zone.tz.as_deref())?;
     let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
     if !args.yes {
-        if !is_interactive() {
-            let what = "delete-history deletes for good; without a terminal to ask at, it needs --yes";
-            return Err(CliError::Usage(what.to_owned()));
-        }
+        require_terminal("delete-history deletes for good")?;
         if !ask_yes_no(&format!(
             "Delete history of task {} for good?",
             output::escape_controls(&args.task)
@@ -307,7 +302,7 @@ pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> R
         runs: reply.runs,
         ledger_lines: reply.ledger_lines,
     };
-    output::print_data(cluster.global.output, &deleted, |deleted| {
+    cluster.print(&deleted, |deleted| {
         format!(
             "{} runs and {} ledger lines deleted\n",
             deleted.runs, deleted.ledger_lines

@@ -17,16 +17,11 @@ pub(super) async fn secret(cluster: &Cluster, verb: &SecretVerb) -> Result<(), C
             let (client, namespace) = (&cluster.client, cluster.global.namespace());
             let named = names.iter().map(|name| (name.as_str(), name.as_str()));
             let one = |name: &str| {
-                let name = name.to_owned();
-                async move {
-                    client
-                        .call(v1::DeleteSecretRequest {
-                            request: None,
-                            namespace: namespace.to_owned(),
-                            name,
-                        })
-                        .await
-                }
+                client.call(v1::DeleteSecretRequest {
+                    request: None,
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                })
             };
             call_for_each(named, one).await.1
         }
@@ -50,7 +45,7 @@ async fn set(cluster: &Cluster, args: &SetSecret) -> Result<(), CliError> {
         namespace: namespace.to_owned(),
         version,
     };
-    output::print_data(cluster.global.output, &changed, |changed| {
+    cluster.print(&changed, |changed| {
         format!("{} has version {}\n", changed.name, changed.version)
     })
 }
@@ -71,5 +66,5 @@ async fn list(cluster: &Cluster) -> Result<(), CliError> {
     let namespace = cluster.global.namespace.clone().unwrap_or_default();
     let secrets = cluster.client.call(v1::ListSecretsRequest { namespace }).await?.secrets;
     let secrets: Vec<_> = secrets.into_iter().map(SecretView::from).collect();
-    output::print_data(cluster.global.output, &secrets, |secrets| view::secrets(secrets))
+    cluster.print(&secrets, |secrets| view::secrets(secrets))
 }

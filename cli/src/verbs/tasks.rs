@@ -27,7 +27,7 @@ fn print_handles(cluster: &Cluster, handles: &[Handle]) -> Result<(), CliError> 
     if handles.is_empty() {
         return Ok(());
     }
-    output::print_data(cluster.global.output, &handles, |handles| view::handles(handles))
+    cluster.print(&handles, |handles| view::handles(handles))
 }
 
 /// Adds details that the answer to a change lacks: the zone of the task's times, whether it is paused, and which calendar closes its next
@@ -103,9 +103,7 @@ pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), 
     }
     to.generation = args.generation;
     let handle = fetch_detailed_handle(cluster, cluster.client.call(to).await?).await;
-    output::print_data(cluster.global.output, &handle, |handle| {
-        view::handles(std::slice::from_ref(handle))
-    })
+    cluster.print(&handle, |handle| view::handles(std::slice::from_ref(handle)))
 }
 
 pub(super) async fn pause(cluster: &Cluster, args: &Pause) -> Result<(), CliError> {
@@ -134,11 +132,11 @@ pub(super) async fn get(cluster: &Cluster, args: &Get) -> Result<(), CliError> {
     match cluster.resolve_task_or_run(&args.what).await? {
         TaskOrRun::Task(task) => {
             let details = TaskDetails::new(cluster.client.task(&task).await?);
-            output::print_data(cluster.global.output, &details, view::task_details)
+            cluster.print(&details, view::task_details)
         }
         TaskOrRun::Run(run) => {
             let details = RunDetails::new(cluster.client.run(run).await?);
-            output::print_data(cluster.global.output, &details, view::run_details)
+            cluster.print(&details, view::run_details)
         }
     }
 }
@@ -198,7 +196,7 @@ pub(super) async fn list(cluster: &Cluster, args: &List) -> Result<(), CliError>
         |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
     let tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
     let tasks: Vec<_> = tasks.into_iter().map(TaskView::new).collect();
-    output::print_data(cluster.global.output, &tasks, |tasks| {
+    cluster.print(&tasks, |tasks| {
         view::tasks(tasks, cluster.global.output == Format::Wide)
     })
 }
@@ -253,7 +251,5 @@ pub(super) async fn ledger(cluster: &Cluster, args: &Ledger) -> Result<(), CliEr
     };
     let mut list = occurrences(runs, lines);
     list.truncate(usize::try_from(args.limit).unwrap_or(usize::MAX));
-    output::print_data(cluster.global.output, &list, |list| {
-        view::occurrence_table(list, zone.as_deref())
-    })
+    cluster.print(&list, |list| view::occurrence_table(list, zone.as_deref()))
 }

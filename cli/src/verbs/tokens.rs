@@ -52,7 +52,7 @@ async fn create(cluster: &Cluster, args: &CreateToken) -> Result<(), CliError> {
         command: setup_command(cluster, args, &nodes, &text),
         token: text,
     };
-    output::print_data(cluster.global.output, &created, |created| {
+    cluster.print(&created, |created| {
         format!("{}\n", created.command.as_ref().unwrap_or(&created.token))
     })?;
     if cluster.global.output.is_human_readable() {
@@ -208,7 +208,7 @@ pub(super) fn shell_quote(word: &str) -> String {
 async fn list(cluster: &Cluster, paging: &Paging) -> Result<(), CliError> {
     let tokens = fetch_list(cluster, v1::ListTokensRequest::default(), paging, |_| true).await?;
     let tokens: Vec<_> = tokens.into_iter().map(TokenView::from).collect();
-    output::print_data(cluster.global.output, &tokens, |tokens| view::access::tokens(tokens))
+    cluster.print(&tokens, |tokens| view::access::tokens(tokens))
 }
 
 async fn revoke(cluster: &Cluster, args: &RevokeToken) -> Result<(), CliError> {
@@ -229,7 +229,7 @@ async fn revoke(cluster: &Cluster, args: &RevokeToken) -> Result<(), CliError> {
     let (_, outcome) = call_for_each(named, |id| client.call(v1::RevokeTokenRequest { request: None, id })).await;
     if !users.is_empty() {
         let paused = pause_tasks(cluster, &users).await?;
-        output::print_data(cluster.global.output, &paused, |paused| view::handles(paused))?;
+        cluster.print(&paused, |paused| view::handles(paused))?;
     }
     outcome
 }

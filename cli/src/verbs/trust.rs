@@ -1,6 +1,6 @@
 //! Verbs on the cluster key.
 
-use super::{Cluster, ask_yes_no, contexts, is_interactive};
+use super::{Cluster, ask_yes_no, contexts, require_terminal};
 use crate::args::access::{Rotate, TrustVerb};
 use crate::error::{CliError, REFUSED};
 use crate::output;
@@ -17,7 +17,7 @@ pub(super) async fn trust(cluster: &Cluster, verb: &TrustVerb) -> Result<(), Cli
 }
 
 fn show(cluster: &Cluster, reply: v1::TrustReply) -> Result<(), CliError> {
-    output::print_data(cluster.global.output, &TrustView::from(reply), view::trust)
+    cluster.print(&TrustView::from(reply), view::trust)
 }
 
 async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
@@ -26,13 +26,11 @@ async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
         return Err(CliError::Said(REFUSED));
     }
     let old = cluster.credentials.token().map_err(ClientError::from)?.cluster;
-    let reply = cluster
-        .client
-        .call(v1::RotateKeyRequest {
-            request: None,
-            now: args.now,
-        })
-        .await?;
+    let request = v1::RotateKeyRequest {
+        request: None,
+        now: args.now,
+    };
+    let reply = cluster.client.call(request).await?;
     let newest = reply.keys.last().map(|key| key.fingerprint.clone()).unwrap_or_default();
     show(cluster, reply)?;
     if !args.now {
@@ -54,10 +52,7 @@ async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
 }
 
 fn confirm_rotation() -> Result<bool, CliError> {
-    if !is_interactive() {
-        let what = "rotate --now locks out every client that does not get the new fingerprint; without a terminal to ask at, it needs --yes";
-        return Err(CliError::Usage(what.to_owned()));
-    }
+    require_terminal("rotate --now locks out every client that does not get the new fingerprint")?;
     ask_yes_no("Invalidate the old key now? Every client needs the new fingerprint then.")
 }
 

@@ -283,7 +283,7 @@ async fn print_login_token(cluster: &Cluster, args: &DashboardArgs) -> Result<()
         ),
         token: token.to_text().to_string(),
     };
-    output::print_data(cluster.global.output, &login, |login| {
+    cluster.print(&login, |login| {
         format!(
             "Open {} and enter this token within an hour. It works once.\n{}\n",
             login.url, login.token

@@ -4,7 +4,7 @@ use super::{Cluster, current_folder, document_context, tasks};
 use crate::args::Update;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, usage_error};
-use crate::{output, view};
+use crate::view;
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, v1};
 use sched_core::ids::{TaskId, TaskRef};
@@ -39,9 +39,7 @@ pub(super) async fn update(cluster: &Cluster, args: &Update) -> Result<(), CliEr
             Err(error) if args.generation.is_none() && attempt < CONFLICTS_MAX && is_conflict(&error) => {}
             reply => {
                 let handle = tasks::fetch_detailed_handle(cluster, reply?).await;
-                return output::print_data(cluster.global.output, &handle, |handle| {
-                    view::handles(std::slice::from_ref(handle))
-                });
+                return cluster.print(&handle, |handle| view::handles(std::slice::from_ref(handle)));
             }
         }
     }

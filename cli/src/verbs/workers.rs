@@ -51,7 +51,7 @@ async fn wait_until_drained(cluster: &Cluster, name: &str) -> Result<(), CliErro
 
 fn print_drain_state(cluster: &Cluster, worker: &str, drained: bool) -> Result<(), CliError> {
     let worker = worker.to_owned();
-    output::print_data(cluster.global.output, &Switched { worker, drained }, |now| {
+    cluster.print(&Switched { worker, drained }, |now| {
         let what = if now.drained { "drained" } else { "gets runs again" };
         format!("{} {what}\n", output::escape_controls(&now.worker))
     })
@@ -60,5 +60,5 @@ fn print_drain_state(cluster: &Cluster, worker: &str, drained: bool) -> Result<(
 async fn list(cluster: &Cluster, args: &Workers) -> Result<(), CliError> {
     let workers = fetch_list(cluster, v1::WorkersRequest::default(), &args.paging, |_| true).await?;
     let workers: Vec<_> = workers.into_iter().map(WorkerView::new).collect();
-    output::print_data(cluster.global.output, &workers, |workers| view::workers(workers))
+    cluster.print(&workers, |workers| view::workers(workers))
 }
