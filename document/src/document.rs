@@ -333,7 +333,7 @@ impl<'de> DeserializeSeed<'de> for SectionVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_map(self)
+        deserializer.deserialize_any(self)
     }
 }
 
@@ -348,6 +348,14 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
             "action.mail." => "a mapping, for example mail: {to: ann@example.org, subject: Backup is due}",
             _ => "a task",
         })
+    }
+
+    /// A part without fields: `policy:`.
+    fn visit_unit<E: de::Error>(self) -> Result<(), E> {
+        match self.prefix {
+            "" => Err(E::invalid_type(de::Unexpected::Other("nothing"), &self)),
+            _ => Ok(()),
+        }
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
@@ -400,11 +408,15 @@ impl SectionVisitor<'_> {
             name::ACTION_ENV => (name::ACTION_ENV, "=", name::ACTION_SECRET_ENV),
             "action.headers" => (name::ACTION_HEADER, ": ", name::ACTION_SECRET_HEADER),
             "action.input" => {
-                let secret: secret::SecretObject = map.next_value()?;
+                let SecretOrText::Secret(secret) = map.next_value()? else {
+                    return Err(de::Error::custom(
+                        "found a text, expected a secret, for example {secret: api}",
+                    ));
+                };
                 if self.document.has(name::ACTION_SECRET_INPUT) {
                     return Err(de::Error::custom("`input` is given twice, in two ways"));
                 }
-                self.push(name::ACTION_SECRET_INPUT, secret.into_text());
+                self.push(name::ACTION_SECRET_INPUT, secret);
                 return Ok(true);
             }
             _ => return Ok(false),
@@ -434,7 +446,7 @@ impl<'de> DeserializeSeed<'de> for SecretMapVisitor {
     type Value = Entries;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Entries, D::Error> {
-        deserializer.deserialize_map(self)
+        deserializer.deserialize_any(self)
     }
 }
 
@@ -443,6 +455,10 @@ impl<'de> Visitor<'de> for SecretMapVisitor {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a mapping of texts to texts or secrets")
+    }
+
+    fn visit_unit<E>(self) -> Result<Entries, E> {
+        Ok(Entries::new())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Entries, A::Error> {

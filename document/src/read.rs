@@ -199,7 +199,11 @@ fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
         line.split_once("cron:")
             .is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']))
     };
-    if (problem.contains("alias") || problem.contains("cannot start any token")) && text.lines().any(is_bare) {
+    if (["alias", "anchor", "unexpected character"]
+        .iter()
+        .any(|word| problem.contains(word)))
+        && text.lines().any(is_bare)
+    {
         "; quote the expression: cron: \"*/5 * * * *\""
     } else {
         ""

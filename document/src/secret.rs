@@ -43,23 +43,11 @@ pub(crate) fn to_value(text: &str) -> serde_json::Value {
 
 /// A reference in a document.
 #[derive(Deserialize)]
-#[serde(
-    deny_unknown_fields,
-    expecting = "a secret, for example {secret: api}, or {secret: api, prefix: \"Bearer \"}"
-)]
-pub(crate) struct SecretObject {
+#[serde(deny_unknown_fields)]
+struct SecretObject {
     secret: String,
     #[serde(default)]
     prefix: String,
-}
-
-impl SecretObject {
-    pub(crate) fn into_text(self) -> String {
-        write(&SecretRef {
-            name: self.secret,
-            prefix: self.prefix,
-        })
-    }
 }
 
 /// A value that can be a secret.
@@ -91,7 +79,7 @@ impl<'de> Visitor<'de> for SecretOrTextVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<SecretOrText, A::Error> {
-        let secret = SecretObject::deserialize(MapAccessDeserializer::new(map))?;
-        Ok(SecretOrText::Secret(secret.into_text()))
+        let SecretObject { secret: name, prefix } = SecretObject::deserialize(MapAccessDeserializer::new(map))?;
+        Ok(SecretOrText::Secret(write(&SecretRef { name, prefix })))
     }
 }

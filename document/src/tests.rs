@@ -630,6 +630,9 @@ fn missing_quotes_get_advice() {
         ("schedule: {cron: 0 3 * * 1,2}\n", "quote the expression"),
         ("schedule: {cron: 0 3 * * MON,TUE}\n", "quote the expression"),
         ("schedule:\n  cron: @daily\n", "quote the expression"),
+        ("schedule:\n  cron: */5 * * * *\n", "quote the expression"),
+        ("schedule:\n  cron: * * * * *\n", "quote the expression"),
+        ("schedule: daily\n", "for example schedule: {cron:"),
         ("action: {command: [echo, a: b]}\n", "quote one that has a colon"),
     ] {
         let error = read("x.yaml", text).expect_err(text);
@@ -723,7 +726,10 @@ fn kubernetes_job_manifest_is_accepted_as_a_template() {
 fn invalid_secret_references_get_specific_errors() {
     for (text, part) in [
         ("action: {command: [ls], env: {A: 1.10}}", "in quotes"),
-        ("action: {command: [ls], env: {A: {secrets: x}}}", "`secret`"),
+        (
+            "action: {command: [ls], env: {A: {secrets: x}}}",
+            "one of secret, prefix",
+        ),
         ("action: {command: [ls], input: x}", "{secret: api}"),
         (
             "action: {command: [ls], input: {secret: x}, secret_input: x}",

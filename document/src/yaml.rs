@@ -2,11 +2,11 @@
 
 use indexmap::IndexMap;
 use sched_core::text::is_safe_to_display;
-use serde::Deserialize;
-use serde::Serialize;
-use serde::de::{DeserializeOwned, Deserializer, Error as _};
+use serde::de::{DeserializeOwned, Deserializer};
+use serde::{Deserialize, Serialize};
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{DuplicateKeyPolicy, Error, Options, UserMessageFormatter};
+use std::cell::Cell;
 use std::fmt::Write as _;
 
 /// Whether a text may repeat parts of itself with `&NAME` and `*NAME`.
@@ -18,7 +18,7 @@ pub(crate) enum Aliases {
     Refused,
 }
 
-/// Reads the documents of a text, without empty ones. An error has the field and the line, and ends the list.
+/// Reads the documents of a text, without empty ones. An error has the field and the line.
 pub(crate) fn documents<T: DeserializeOwned>(text: &str, aliases: Aliases) -> Vec<Result<T, String>> {
     let mut options = Options::default();
     // YAML 1.2: `no`, `0700` and `1_000` are texts.
@@ -40,27 +40,53 @@ pub(crate) fn documents<T: DeserializeOwned>(text: &str, aliases: Aliases) -> Ve
         }
     }
     let mut bytes = text.as_bytes();
-    let mut documents = Vec::new();
-    for document in serde_saphyr::read_with_options(&mut bytes, options) {
-        documents.push(document.map(|WithPath(value)| value).map_err(|error| match error {
-            Error::Budget {
-                breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. },
-                ..
-            } => "repeats parts of itself with &NAME and *NAME; write them out".to_owned(),
-            error => error.render_with_formatter(&UserMessageFormatter),
-        }));
-    }
+    let documents = serde_saphyr::read_with_options(&mut bytes, options);
     documents
+        .map(|document| document.map(|WithPath(value)| value).map_err(describe_error))
+        .collect()
 }
 
-/// A value whose errors begin with the path of their field.
+fn describe_error(error: Error) -> String {
+    let path = FAILED_PATH.take();
+    let problem = match error {
+        Error::Budget {
+            breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. },
+            ..
+        } => {
+            return "repeats parts of itself with &NAME and *NAME; write them out".to_owned();
+        }
+        // The parser does not ask the reader what it expects. YAML takes a text with a colon and a space for a mapping.
+        Error::Unexpected {
+            expected: "string scalar",
+            location,
+        } => format!(
+            "found a list or a mapping at line {}, expected a text; quote one that has a colon, for example \"Name: value\"",
+            location.line()
+        ),
+        error => error.render_with_formatter(&UserMessageFormatter),
+    };
+    match path.as_str() {
+        "" | "." | "?" => problem,
+        path => format!("{path}: {problem}"),
+    }
+}
+
+thread_local! {
+    /// The field at which [`WithPath`] failed. The parser's error type cannot carry it.
+    static FAILED_PATH: Cell<String> = const { Cell::new(String::new()) };
+}
+
+/// A value that notes the path of an invalid field.
 struct WithPath<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithPath<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         serde_path_to_error::deserialize(deserializer)
             .map(Self)
-            .map_err(D::Error::custom)
+            .map_err(|error| {
+                FAILED_PATH.set(error.path().to_string());
+                error.into_inner()
+            })
     }
 }
 
