@@ -454,7 +454,7 @@ mod tests {
             "FAILING",
             "task 42",
             "▄X",
-            "for 12m: exit code 1 no route[2J to db-3",
+            "for 12m34s: exit code 1 no route[2J to db-3",
             "q end",
         ] {
             assert!(shown.contains(text), "{text}: {shown}");

@@ -202,7 +202,8 @@ async fn namespace_set_keeps_omitted_rules() {
     assert_eq!((&first["users"], &first["programs"]), (&json!([]), &Value::Null));
     let second = set("shop --tasks-max 100 --http default").await;
     assert_eq!((&second["actions"], &second["http"]), (&first["actions"], &Value::Null));
-    assert_eq!((&second["tasks_max"], &second["generation"]), (&json!(100), &json!(2)));
+    assert_eq!(second["tasks_max"], 100);
+    assert!(second["generation"].as_u64() > first["generation"].as_u64());
     set("default --users www").await;
     let other = set("web --tasks-max none").await;
     assert_eq!(

@@ -1,16 +1,14 @@
 //! Changing definitions, history and settings.
 
-use crate::fixture::{BASE_TIME_MS, Fixture};
+use crate::fixture::Fixture;
 use crate::support::{assert_fails, run, run_ok, run_without_cluster, start_node, start_node_with_slots};
 use crate::verbs::{command_action, http_action};
 use sched_client::v1;
-use sched_core::Timestamp;
 use sched_core::call::Call;
 use sched_core::schedule::Schedule;
 use sched_core::task::TaskSpec;
 use sched_fake::Fault;
-use sched_proto::action::Action;
-use sched_proto::convert::{failure, from_wire};
+use sched_proto::convert::failure;
 
 async fn update(cluster: &Fixture, flags: &str) -> TaskSpec {
     run_ok(cluster, &format!("update x {flags}")).await;

@@ -20,7 +20,7 @@ pub(super) fn find_problems(status: &StatusReply) -> Vec<String> {
         (status.state() == SchedulerState::Shutdown, shutdown.trim_end()),
         (
             status.clocks_apart,
-            "The nodes' clocks disagree, and nothing that waits for a time starts. Correct them.",
+            "The nodes' clocks disagree, and nothing that waits for a time is started. Correct them.",
         ),
         (
             status.refuses_work,
