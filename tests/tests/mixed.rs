@@ -2,7 +2,7 @@
 //! release until the cluster is upgraded.
 
 use anyhow::{Context, Result, ensure};
-use sched_tests::feed::{Account, Feed};
+use sched_tests::feed::{Feed, FeedResults};
 use sched_tests::{Cluster, Plan, Recorder, binaries, scenario};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +19,12 @@ async fn restart(cluster: &mut Cluster, node: usize, prefix: &[String]) -> Resul
     ensure!(status.success(), "stopped with {status}");
     cluster.nodes[node].set_prefix(prefix.to_vec());
     cluster.start(node)?;
-    cluster.ready().await
+    cluster.wait_until_ready().await
 }
 
 #[test]
 fn nodes_of_two_releases_serve_together() {
-    let Ok(old) = std::env::var(OLD) else {
+    let Ok(old) = std::env::var(OLD_BINARY_VARIABLE) else {
         eprintln!("NOT RUN: {OLD_BINARY_VARIABLE} is not set; use scripts/mixed.sh");
         return;
     };
@@ -38,21 +38,21 @@ fn nodes_of_two_releases_serve_together() {
             cluster.nodes[node].set_prefix(old.clone());
             cluster.start(node)?;
         }
-        cluster.ready().await?;
-        let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
+        cluster.wait_until_ready().await?;
+        let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start(cluster, &recorder, "")?;
-        recorder.hear("10", 1, SOON).await?;
+        recorder.wait_for_starts("10", 1, EVENT_TIMEOUT).await?;
 
         let (new, old): (&[String], &[String]) = (&[], &old);
         for (node, prefix) in [(0, new), (1, new), (1, old), (1, new), (2, new)] {
             restart(cluster, node, prefix).await?;
             // Both releases have led by the end.
-            cluster.cli(&["cluster", "hand-over"]).await?.done()?;
+            cluster.cli(&["cluster", "hand-over"]).await?.expect_success()?;
         }
-        cluster.cli(&["cluster", "upgrade"]).await?.done()?;
+        cluster.cli(&["cluster", "upgrade"]).await?.expect_success()?;
 
-        let account = Account::of(&feed.stop().await?, cluster, &recorder).await?;
-        account.every_one_started()?;
+        let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
+        account.check_all_started()?;
         for (number, starts) in &account.starts {
             ensure!(
                 starts.len() == 1,

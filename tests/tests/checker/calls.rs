@@ -35,7 +35,7 @@ impl Register {
         if let Some(reply) = request.as_ref().and_then(|request| self.remembered.get(request)) {
             return reply.clone();
         }
-        let reply = self.carry_out(call);
+        let reply = self.execute(call);
         if let (Some(request), Reply::Done { .. }) = (request, &reply) {
             self.remembered.insert(request, reply.clone());
         }
@@ -119,7 +119,7 @@ fn random_call(rng: &mut StdRng, request: String) -> Call {
 pub(crate) fn history(rng: &mut StdRng, started_us: i64) -> Vec<Operation> {
     let mut operations = Vec::new();
     for task in 0..rng.random_range(0..3) {
-        operations.extend(of_task(rng, started_us, &format!("named-{task}")));
+        operations.extend(generate_task_operations(rng, started_us, &format!("named-{task}")));
     }
     operations.shuffle(rng);
     operations
@@ -144,7 +144,7 @@ fn generate_task_operations(rng: &mut StdRng, started_us: i64, key: &str) -> Vec
             let call = if rng.random_bool(0.1) && !repeated.is_empty() {
                 repeated[rng.random_range(0..repeated.len())].clone()
             } else {
-                call(rng, request)
+                random_call(rng, request)
             };
             let lost = unknown < 3 && rng.random_bool(0.1);
             unknown += u32::from(lost);

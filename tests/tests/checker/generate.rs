@@ -6,8 +6,8 @@ use crate::calls;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sched_tests::checker::{
-    Answer, Asked, Bounds, Death, Delivery, Evidence, FORMAT, Fault, FaultKind, History, Plan, Process, Replica,
-    RunFound, TaskAsked, TaskFound,
+    Answer, Bounds, Death, Delivery, Evidence, FORMAT_VERSION, Fault, FaultKind, History, Plan, Process, RecordedCall,
+    Replica, StoredRun, StoredTask, SubmittedTask,
 };
 
 const FAULT_KINDS: [FaultKind; 14] = [
@@ -45,13 +45,13 @@ pub(crate) struct GeneratedRun {
 
 pub(crate) struct GeneratedHistory {
     pub(crate) history: History,
-    pub(crate) facts: Vec<Fact>,
+    pub(crate) facts: Vec<GeneratedRun>,
     pub(crate) rng: StdRng,
     token: u64,
 }
 
 /// Generates the history of a seed.
-pub(crate) fn history(seed: u64) -> Made {
+pub(crate) fn history(seed: u64) -> GeneratedHistory {
     let mut rng = StdRng::seed_from_u64(seed);
     let started = 1_700_000_000_000 + rng.random_range(0..1_000_000);
     let faults = faults(&mut rng, started);
@@ -60,12 +60,12 @@ pub(crate) fn history(seed: u64) -> Made {
         .filter_map(|fault| fault.healed_at_ms)
         .max()
         .unwrap_or(started);
-    let ended = last + QUIET_MS + rng.random_range(0..30_000);
+    let ended = last + FAULT_FREE_TAIL_MS + rng.random_range(0..30_000);
     let nodes: Vec<String> = (1..=if rng.random_bool(0.3) { 5 } else { 3 })
         .map(|n| format!("n{n}"))
         .collect();
     let history = History {
-        format: FORMAT,
+        format: FORMAT_VERSION,
         label: "generated".to_owned(),
         seed,
         bounds: Bounds {
@@ -83,7 +83,7 @@ pub(crate) fn history(seed: u64) -> Made {
         replicas: Vec::new(),
         operations: calls::history(&mut rng, started * 1000),
     };
-    let mut made = Made {
+    let mut made = GeneratedHistory {
         history,
         facts: Vec::new(),
         rng,
@@ -93,7 +93,7 @@ pub(crate) fn history(seed: u64) -> Made {
     for number in 0..made.rng.random_range(8..20) {
         found.extend(made.add_task(number));
     }
-    made.replicas(&found);
+    made.add_replicas(&found);
     made
 }
 
@@ -101,10 +101,10 @@ fn faults(rng: &mut StdRng, started: i64) -> Vec<Fault> {
     let mut at = started + rng.random_range(1_000..40_000);
     let mut faults = Vec::new();
     for _ in 0..rng.random_range(0..4) {
-        let kind = KINDS[rng.random_range(0..KINDS.len())];
+        let kind = FAULT_KINDS[rng.random_range(0..FAULT_KINDS.len())];
         let applied_at_ms = at;
         let healed = at + rng.random_range(100..30_000);
-        let proof = kind.proofs()[rng.random_range(0..kind.proofs().len())];
+        let proof = kind.evidence_kinds()[rng.random_range(0..kind.evidence_kinds().len())];
         faults.push(Fault {
             kind,
             target: format!("n{}", rng.random_range(1..4)),
@@ -122,7 +122,7 @@ fn faults(rng: &mut StdRng, started: i64) -> Vec<Fault> {
     faults
 }
 
-impl Made {
+impl GeneratedHistory {
     fn chance(&mut self, share: f64) -> bool {
         self.rng.random_bool(share)
     }
@@ -158,21 +158,21 @@ impl Made {
 
     /// Returns the start of something that may start from `at` on, and the heal that delayed it.
     fn pick_start_time(&mut self, at: i64) -> (i64, Option<i64>) {
-        match self.heal(at) {
-            Some(healed) if self.chance(0.7) => (healed + self.between(0, 10_000), Some(healed)),
-            Some(healed) => (at + self.between(0, 200), Some(healed)),
-            None => (at + self.between(0, 300), None),
+        match self.blocking_fault_end(at) {
+            Some(healed) if self.chance(0.7) => (healed + self.random_between(0, 10_000), Some(healed)),
+            Some(healed) => (at + self.random_between(0, 200), Some(healed)),
+            None => (at + self.random_between(0, 300), None),
         }
     }
 
-    fn add_task(&mut self, number: usize) -> Option<TaskFound> {
+    fn add_task(&mut self, number: usize) -> Option<StoredTask> {
         let (from, to) = (self.history.started_at_ms, self.history.ended_at_ms);
         // One task runs during the whole history, so that the cluster is never idle during a fault.
         let steady = number == 0;
         let asked = if steady {
             from
         } else {
-            self.between(from, to - QUIET_MS)
+            self.random_between(from, to - FAULT_FREE_TAIL_MS)
         };
         let key = format!("task-{number}");
         let id = number as u64 * 3 + 1;
@@ -183,7 +183,7 @@ impl Made {
             1 if !steady => Answer::Unknown,
             _ => Answer::Accepted {
                 task: id,
-                at_ms: self.begins(asked).0 + 5,
+                at_ms: self.pick_start_time(asked).0 + 5,
             },
         };
         let since = match &answer {
@@ -195,8 +195,8 @@ impl Made {
         } else {
             Delivery::AtLeastOnce
         };
-        let plan = self.plan(asked, since, steady);
-        let task = TaskAsked {
+        let plan = self.random_plan(asked, since, steady);
+        let task = SubmittedTask {
             key: key.clone(),
             asked_at_ms: asked,
             answer: answer.clone(),
@@ -217,26 +217,26 @@ impl Made {
             Answer::Refused { .. } => false,
             Answer::Unknown => self.chance(0.5),
         };
-        carried_out.then(|| self.carried_out(number, id, since))
+        carried_out.then(|| self.generate_stored_task(number, id, since))
     }
 
     fn random_plan(&mut self, asked: i64, since: i64, steady: bool) -> Plan {
         let ended = self.history.ended_at_ms;
         match if steady { 3 } else { self.rng.random_range(0..4) } {
             0 => Plan::Times(vec![asked]),
-            1 => Plan::Times(vec![self.between(since, ended - 20_000)]),
+            1 => Plan::Times(vec![self.random_between(since, ended - 20_000)]),
             2 => Plan::Manual,
             _ => Plan::Every {
-                first_ms: since + self.between(0, 5_000),
-                every_ms: self.between(1_000, if steady { 9_000 } else { 20_000 }),
+                first_ms: since + self.random_between(0, 5_000),
+                every_ms: self.random_between(1_000, if steady { 9_000 } else { 20_000 }),
                 last_ms: (!steady && self.chance(0.5)).then_some(ended - 50_000),
             },
         }
     }
 
-    fn generate_stored_task(&mut self, number: usize, id: u64, since: i64) -> TaskFound {
+    fn generate_stored_task(&mut self, number: usize, id: u64, since: i64) -> StoredTask {
         let ended = self.history.ended_at_ms;
-        self.asked_more(number, since);
+        self.add_triggers_and_dequeue(number, since);
         let task = self.history.tasks[number].clone();
         let gone = task.dequeued.as_ref().map(|asked| asked.at_ms);
         let mut due: Vec<(i64, bool)> = match &task.plan {
@@ -260,7 +260,7 @@ impl Made {
             Answer::Unknown | Answer::Refused { .. } => None,
         }));
         due.sort_unstable();
-        let mut found = TaskFound {
+        let mut found = StoredTask {
             key: task.key.clone(),
             id,
             state: if gone.is_some() { "TERMINATED" } else { "QUEUED" }.to_owned(),
@@ -273,7 +273,7 @@ impl Made {
                 continue;
             }
             let run = format!("{id}:{}", found.runs.len() + 1);
-            if let Some(run) = self.run(number, &run, at, manual, gone.unwrap_or(i64::MAX)) {
+            if let Some(run) = self.generate_run(number, &run, at, manual, gone.unwrap_or(i64::MAX)) {
                 found.runs.push(run);
             }
         }
@@ -283,10 +283,10 @@ impl Made {
     /// Adds triggers and a dequeue.
     fn add_triggers_and_dequeue(&mut self, number: usize, since: i64) {
         let id = number as u64 * 3 + 1;
-        let until = self.history.ended_at_ms - QUIET_MS;
+        let until = self.history.ended_at_ms - FAULT_FREE_TAIL_MS;
         let ask = |made: &mut Self, at: i64| {
-            let answered = made.begins(at).0 + 5;
-            Asked {
+            let answered = made.pick_start_time(at).0 + 5;
+            RecordedCall {
                 at_ms: at,
                 answer: if made.chance(0.8) {
                     Answer::Accepted {
@@ -300,7 +300,7 @@ impl Made {
         };
         let accepted = matches!(self.history.tasks[number].answer, Answer::Accepted { .. });
         if accepted && number > 0 && since + 60_000 < until && self.chance(0.2) {
-            let at = self.between(since + 50_000, until);
+            let at = self.random_between(since + 50_000, until);
             let asked = ask(self, at);
             // After an unknown answer, the task may or may not be gone. Here it always is.
             self.history.tasks[number].dequeued = Some(asked);
@@ -311,21 +311,21 @@ impl Made {
             .map_or(until, |asked| asked.at_ms - 45_000);
         if accepted && since < latest {
             for _ in 0..self.rng.random_range(0..3) {
-                let at = self.between(since, latest);
+                let at = self.random_between(since, latest);
                 let asked = ask(self, at);
                 self.history.tasks[number].triggers.push(asked);
             }
         }
     }
 
-    fn generate_run(&mut self, number: usize, run: &str, due: i64, manual: bool, gone: i64) -> Option<RunFound> {
+    fn generate_run(&mut self, number: usize, run: &str, due: i64, manual: bool, gone: i64) -> Option<StoredRun> {
         let task = self.history.tasks[number].clone();
-        let (start, healed_ms) = self.begins(due);
+        let (start, healed_ms) = self.pick_start_time(due);
         let ended = self.history.ended_at_ms;
-        let calm = self.calm(due);
+        let calm = self.is_far_from_faults(due);
         // Runs that had not started when the task was dequeued never do, unless a worker already had them.
         if start >= gone && self.chance(0.8) {
-            return Some(RunFound {
+            return Some(StoredRun {
                 run: run.to_owned(),
                 state: "TERMINATED".to_owned(),
                 scheduled_at_ms: due,
@@ -346,7 +346,7 @@ impl Made {
             Plan::Times(times) if !manual && times[0] > task.asked_at_ms => times[0],
             _ => due,
         };
-        self.facts.push(Fact {
+        self.facts.push(GeneratedRun {
             task: number,
             run: run.to_owned(),
             must: !stops
@@ -357,7 +357,7 @@ impl Made {
             due_ms: due,
             healed_ms,
         });
-        let mut found = RunFound {
+        let mut found = StoredRun {
             run: run.to_owned(),
             state: "FINISHED".to_owned(),
             scheduled_at_ms,
@@ -378,13 +378,13 @@ impl Made {
             return Some(found);
         }
         let before = self.history.processes.len();
-        self.attempts(&task, &mut found, start);
-        self.explain_kills(&task, before);
+        self.generate_attempts(&task, &mut found, start);
+        self.add_deaths_for_kills(&task, before);
         Some(found)
     }
 
     /// Lets the machine of each killed process die, from this process on, unless its lease has run out in a fault.
-    fn add_deaths_for_kills(&mut self, task: &TaskAsked, first: usize) {
+    fn add_deaths_for_kills(&mut self, task: &SubmittedTask, first: usize) {
         let History {
             processes,
             faults,
@@ -404,11 +404,11 @@ impl Made {
         }
     }
 
-    fn generate_attempts(&mut self, task: &TaskAsked, found: &mut RunFound, mut start: i64) {
+    fn generate_attempts(&mut self, task: &SubmittedTask, found: &mut StoredRun, mut start: i64) {
         let ended = self.history.ended_at_ms;
         loop {
-            let token = self.token();
-            let length = self.between(10, 3_000);
+            let token = self.next_token();
+            let length = self.random_between(10, 3_000);
             let mut process = Process {
                 key: task.key.clone(),
                 run: found.run.clone(),
@@ -462,7 +462,7 @@ impl Made {
             let lost = fate == 1;
             let flagged = lost && self.chance(0.2);
             start = self
-                .begins(over + if lost { 11_000 } else { task.retry_delay_ms_max })
+                .pick_start_time(over + if lost { 11_000 } else { task.retry_delay_ms_max })
                 .0;
             if flagged {
                 // The worker had not died, and reports when it returns.
@@ -474,11 +474,11 @@ impl Made {
         }
     }
 
-    fn add_replicas(&mut self, found: &[TaskFound]) {
+    fn add_replicas(&mut self, found: &[StoredTask]) {
         let applied = self.chance(0.5).then_some(4_711);
         for node in self.history.nodes.clone() {
             let mut tasks = found.to_vec();
-            let read_at_ms = self.history.ended_at_ms - self.between(0, 1_000);
+            let read_at_ms = self.history.ended_at_ms - self.random_between(0, 1_000);
             if applied.is_none() {
                 // Replicas are read at different times: a running run may have finished meanwhile.
                 for run in tasks.iter_mut().flat_map(|task| &mut task.runs) {

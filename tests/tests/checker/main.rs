@@ -6,7 +6,7 @@ mod mutate;
 
 use mutate::Mutation;
 use sched_tests::checker::{
-    Answer, Class, Delivery, History, Plan, Process, RunFound, TaskAsked, TaskFound, Verdict, check,
+    Answer, Delivery, History, Plan, Process, StoredRun, StoredTask, SubmittedTask, Verdict, ViolationClass, check,
 };
 use std::collections::BTreeMap;
 
@@ -28,14 +28,14 @@ fn seed() -> u64 {
 fn valid_histories_pass() {
     let first = seed() * 1_000_000;
     let (mut occurrences, mut faults, mut calls, mut flagged, mut lost) = (0, 0, 0, 0, 0);
-    for seed in first..first + VALID {
+    for seed in first..first + VALID_HISTORIES {
         let history = generate::history(seed).history;
         let report = check(&history);
         assert_eq!(
             report.verdict(),
             Verdict::Passed,
             "seed {seed}: {report}\n{}",
-            saved(&history)
+            save_history(&history)
         );
         occurrences += report.figures.occurrences;
         faults += history.faults.len();
@@ -47,7 +47,13 @@ fn valid_histories_pass() {
         "checker: {VALID_HISTORIES} valid histories, {occurrences} occurrences, {faults} faults, {calls} calls: no violations"
     );
     // The histories must contain enough to check.
-    assert!(occurrences > 20 * VALID && faults as u64 > VALID && calls > 10 * VALID && flagged > 20 && lost > 100);
+    assert!(
+        occurrences > 20 * VALID_HISTORIES
+            && faults as u64 > VALID_HISTORIES
+            && calls > 10 * VALID_HISTORIES
+            && flagged > 20
+            && lost > 100
+    );
 }
 
 /// Saves a history and returns the command that checks it.
@@ -91,14 +97,14 @@ fn check_corrupted_histories(
 fn every_violation_is_detected() {
     let first = seed() * 1_000_000 + 100_000;
     let mut all = 0;
-    for (class, ways) in mutate::WRONGS {
-        let done = corrupted(first, ways, WRONG, |seed, how, history| {
+    for (class, ways) in mutate::VIOLATING_MUTATIONS {
+        let done = check_corrupted_histories(first, ways, CORRUPTED_HISTORIES_PER_CLASS, |seed, how, history| {
             let report = check(history);
             let detected = report.violations.iter().any(|violation| violation.class == *class);
             assert!(
                 detected,
                 "seed {seed}, {how}: {class} is not among\n{report}\n{}",
-                saved(history)
+                save_history(history)
             );
         });
         let count: usize = done.values().sum();
@@ -107,7 +113,7 @@ fn every_violation_is_detected() {
         all += count;
     }
     assert!(
-        mutate::WRONGS.len() == Class::ALL.len() && all >= 1_000,
+        mutate::VIOLATING_MUTATIONS.len() == ViolationClass::ALL.len() && all >= 1_000,
         "{all} corrupted histories"
     );
 }
@@ -115,7 +121,7 @@ fn every_violation_is_detected() {
 #[test]
 fn inconclusive_histories_are_rejected() {
     let first = seed() * 1_000_000 + 200_000;
-    let done = corrupted(first, mutate::EMPTY, 300, |seed, how, history| {
+    let done = check_corrupted_histories(first, mutate::INCONCLUSIVE_MUTATIONS, 300, |seed, how, history| {
         let report = check(history);
         assert!(!report.rejections.is_empty(), "seed {seed}, {how}:\n{report}");
         assert_ne!(report.verdict(), Verdict::Passed, "seed {seed}, {how}");
@@ -173,7 +179,7 @@ fn long_history_is_checked_in_seconds() {
     let (started, id) = (history.started_at_ms, 1_000_000);
     history.ended_at_ms = started + OCCURRENCES * 100 + 60_000;
     let accepted = |task| Answer::Accepted { task, at_ms: started };
-    let asked = |key: String, task, plan| TaskAsked {
+    let asked = |key: String, task, plan| SubmittedTask {
         key,
         asked_at_ms: started,
         answer: accepted(task),
@@ -188,7 +194,7 @@ fn long_history_is_checked_in_seconds() {
         dequeued: None,
         triggers: Vec::new(),
     };
-    let found = |key: String, id, runs| TaskFound {
+    let found = |key: String, id, runs| StoredTask {
         key,
         id,
         state: "QUEUED".to_owned(),
@@ -204,7 +210,7 @@ fn long_history_is_checked_in_seconds() {
     history
         .tasks
         .extend((1..=SUBMITS).map(|n| asked(format!("t{n}"), n, Plan::Manual)));
-    let run = |n: i64| RunFound {
+    let run = |n: i64| StoredRun {
         run: format!("{id}:{n}"),
         state: "FINISHED".to_owned(),
         scheduled_at_ms: started + n * 100,

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
 use serde_json::Value;
 
-use crate::support::cannot_run;
+use crate::support::skip_test;
 use engine::{Engine, IMAGE};
 use proxy::{Fault, Proxy};
 
@@ -24,38 +24,38 @@ const SHORT_LEASE: [&str; 4] = ["--tries", "2", "--lease", "10s"];
 
 #[test]
 fn docker_starts_each_container_once() {
-    with_engine("docker");
+    run_engine_scenario("docker");
 }
 
 #[test]
 fn podman_starts_each_container_once() {
-    with_engine("podman");
+    run_engine_scenario("podman");
 }
 
 fn run_engine_scenario(name: &'static str) {
-    let plan = Plan::nodes(1).with("--slots").with("0");
+    let plan = Plan::nodes(1).with_arg("--slots").with_arg("0");
     scenario(plan, SCENARIO_LIMIT, async |cluster| {
         let engine = match Engine::start(name).await? {
             Ok(engine) => engine,
-            Err(reason) => return cannot_run(reason),
+            Err(reason) => return skip_test(reason),
         };
         let proxy = Proxy::start(engine.folder().join("proxy.sock"), engine.socket.clone())?;
         let out = cluster.file("out");
         std::fs::create_dir(&out)?;
-        let mut place = Place {
+        let mut place = Fixture {
             cluster,
             engine,
             proxy,
             out,
         };
-        let mut worker = place.worker("a1")?;
-        place.outcomes().await.context("outcomes")?;
-        place.spoiled_answers().await?;
-        place.slow_start().await.context("a slow start")?;
-        place.killed_workers(&mut worker).await?;
-        place.restarted_workers(&mut worker).await?;
+        let mut worker = place.start_worker("a1")?;
+        place.check_outcomes().await.context("outcomes")?;
+        place.check_faulty_engine_responses().await?;
+        place.check_slow_start().await.context("a slow start")?;
+        place.check_worker_kills(&mut worker).await?;
+        place.check_worker_restarts(&mut worker).await?;
         // The other worker must live on to remove its containers.
-        let _other = place.stopped_worker(&worker).await.context("a stopped worker")?;
+        let _other = place.check_stopped_worker(&worker).await.context("a stopped worker")?;
         // Ended containers go once their end is recorded.
         eventually("no container is left", RUN_LIMIT, async || {
             let left = place.engine.containers().await?;
@@ -75,7 +75,7 @@ struct Fixture<'a> {
     out: PathBuf,
 }
 
-impl Place<'_> {
+impl Fixture<'_> {
     /// Starts a worker that runs containers.
     fn start_worker(&mut self, name: &str) -> Result<Worker> {
         let socket = self.proxy.socket.display().to_string();
@@ -102,7 +102,7 @@ impl Place<'_> {
     /// Waits until they have written this.
     async fn wait_for_output(&self, name: &str, expected: &str) -> Result<()> {
         eventually(&format!("{name} writes {expected:?}"), RUN_LIMIT, async || {
-            let written = self.written(name);
+            let written = self.read_output(name);
             ensure!(written == expected, "{written:?}");
             Ok(())
         })
@@ -130,23 +130,26 @@ impl Place<'_> {
                 &["--env", "DB=prod"],
             )
             .await?;
-        let run = self.ended(task).await?;
+        let run = self.wait_for_run_end(task).await?;
         ensure!(run["state"] == "FINISHED", "{run}");
-        let log = self.cluster.cli(&["logs", &task.to_string()]).await?.done()?;
+        let log = self.cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
         ensure!(log == "out\nerr\n" || log == "err\nout\n", "{log:?}");
         for (name, script, limit, reason) in [
             ("bad", "exit 3", "none", "exit code 3"),
             ("long", "sleep 60", "2s", "2s"),
         ] {
             let task = self.enqueue(name, script, &["--time-limit", limit]).await?;
-            let run = self.ended(task).await?;
+            let run = self.wait_for_run_end(task).await?;
             let found = run["reason"].as_str().unwrap_or_default();
             ensure!(run["state"] == "FAILED" && found.contains(reason), "{run}");
         }
         let task = self.enqueue("cancelled", "sleep 60", &[]).await?;
-        self.writes("cancelled", "start\n").await?;
-        self.cluster.cli(&["cancel", &format!("{task}:1")]).await?.done()?;
-        let run = self.ended(task).await?;
+        self.wait_for_output("cancelled", "start\n").await?;
+        self.cluster
+            .cli(&["cancel", &format!("{task}:1")])
+            .await?
+            .expect_success()?;
+        let run = self.wait_for_run_end(task).await?;
         ensure!(run["state"] == "TERMINATED", "{run}");
         Ok(())
     }
@@ -162,12 +165,12 @@ impl Place<'_> {
             ("/json", Fault::Lost),
         ];
         for (number, (call, fault)) in faults.into_iter().enumerate() {
-            self.proxy.spoil(call, fault);
+            self.proxy.inject_fault(call, fault);
             let name = format!("spoiled-{number}");
             let task = self.enqueue(&name, "sleep 1; echo done", &[]).await?;
-            let run = self.ended(task).await?;
-            let log = self.cluster.cli(&["logs", &task.to_string()]).await?.done()?;
-            let written = self.written(&name);
+            let run = self.wait_for_run_end(task).await?;
+            let log = self.cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
+            let written = self.read_output(&name);
             ensure!(
                 run["state"] == "FINISHED" && run["attempts"] == 1 && written == "start\n" && log == "done\n",
                 "{fault:?} {call}: {run}, {written:?}, {log:?}"
@@ -178,15 +181,15 @@ impl Place<'_> {
 
     /// The engine takes longer for a start than the lease lasts.
     async fn check_slow_start(&self) -> Result<()> {
-        self.proxy.spoil("/start", Fault::Held);
+        self.proxy.inject_fault("/start", Fault::Held);
         let task = self.enqueue("slow", "true", &SHORT_LEASE).await?;
-        self.proxy.holds().await?;
+        self.proxy.wait_for_held_request().await?;
         let longer = ["enqueue", "--sample", "ok,11000", "--wait"];
-        self.cluster.cli(&longer).await?.done()?;
+        self.cluster.cli(&longer).await?.expect_success()?;
         self.proxy.release();
-        let run = self.ended(task).await?;
+        let run = self.wait_for_run_end(task).await?;
         ensure!(run["state"] == "FINISHED" && run["attempts"] == 1, "{run}");
-        self.writes("slow", "start\n").await
+        self.wait_for_output("slow", "start\n").await
     }
 
     /// A container continues while its worker is away, and may end meanwhile.
@@ -203,12 +206,12 @@ impl Place<'_> {
                 "echo 1; until [ -e /out/{name}.go ]; do sleep 0.1; done; echo 2; echo end >>/out/{name}; exit 7"
             );
             let task = self.enqueue(&name, &script, &["--delivery", delivery]).await?;
-            self.writes(&name, "start\n").await?;
+            self.wait_for_output(&name, "start\n").await?;
             worker.signal(signal)?;
-            worker.ended(self.cluster, RUN_LIMIT).await?;
+            worker.wait_for_exit(self.cluster, RUN_LIMIT).await?;
             if ends_meanwhile {
                 std::fs::write(&go, "")?;
-                self.writes(&name, "start\nend\n").await?;
+                self.wait_for_output(&name, "start\nend\n").await?;
             }
             worker.start(self.cluster)?;
             eventually("the worker adopts it", RUN_LIMIT, async || {
@@ -218,9 +221,9 @@ impl Place<'_> {
             })
             .await?;
             std::fs::write(&go, "")?;
-            let run = self.ended(task).await?;
-            let log = self.cluster.cli(&["logs", &task.to_string()]).await?.done()?;
-            let written = self.written(&name);
+            let run = self.wait_for_run_end(task).await?;
+            let log = self.cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
+            let written = self.read_output(&name);
             ensure!(
                 run["exit_code"] == 7 && run["attempts"] == 1 && written == "start\nend\n" && log == "1\n2\n",
                 "{name}: {run}, {written:?}, {log:?}"
@@ -234,14 +237,14 @@ impl Place<'_> {
         for call in ["/images/", "/containers/create", "/start", "/wait"] {
             for delivery in ["at-least-once", "at-most-once"] {
                 let name = format!("killed{}-{delivery}", call.replace('/', "-"));
-                self.proxy.spoil(call, Fault::Held);
+                self.proxy.inject_fault(call, Fault::Held);
                 let task = self.enqueue(&name, "sleep 1", &["--delivery", delivery]).await?;
-                self.proxy.holds().await.with_context(|| name.clone())?;
+                self.proxy.wait_for_held_request().await.with_context(|| name.clone())?;
                 worker.kill9(self.cluster).await?;
                 self.proxy.release();
                 worker.start(self.cluster)?;
-                let run = self.ended(task).await?;
-                let starts = self.written(&name).lines().count() as u64;
+                let run = self.wait_for_run_end(task).await?;
+                let starts = self.read_output(&name).lines().count() as u64;
                 let is_right = match delivery {
                     "at-most-once" => starts == 1 || (starts == 0 && run["state"] != "FINISHED"),
                     _ => run["state"] == "FINISHED" && (1..=run["attempts"].as_u64().unwrap_or(0)).contains(&starts),
@@ -256,15 +259,15 @@ impl Place<'_> {
     async fn check_stopped_worker(&mut self, worker: &Worker) -> Result<Worker> {
         let script = "trap 'echo end >>/out/stopped; exit' TERM; sleep 300 & wait";
         let task = self.enqueue("stopped", script, &SHORT_LEASE).await?;
-        self.writes("stopped", "start\n").await?;
-        let other = self.worker("a2")?;
+        self.wait_for_output("stopped", "start\n").await?;
+        let other = self.start_worker("a2")?;
         worker.signal(Signal::STOP)?;
-        self.writes("stopped", "start\nend\nstart\n").await?;
+        self.wait_for_output("stopped", "start\nend\nstart\n").await?;
         self.cluster
             .cli(&["dequeue", "--kill", &task.to_string()])
             .await?
-            .done()?;
-        self.writes("stopped", "start\nend\nstart\nend\n").await?;
+            .expect_success()?;
+        self.wait_for_output("stopped", "start\nend\nstart\nend\n").await?;
         worker.signal(Signal::CONT)?;
         Ok(other)
     }

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::manifests::{KUBERNETES_RELEASES, environment, schema_validator, understands, validate};
-use crate::support::{cannot_run, run, text_at, tool};
+use crate::manifests::{KUBERNETES_RELEASES, check_settings_accepted, environment, schema_validator, validate};
+use crate::support::{find_tool, run, skip_test, text_at};
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 const HELM_MISSING_MESSAGE: &str = "helm is missing (scripts/setup.sh prove installs it for x86-64)";
@@ -44,8 +44,8 @@ dashboard: {enabled: true}
 
 #[tokio::test]
 async fn the_manifests_are_generated_from_the_chart() -> Result<()> {
-    if tool("helm").await.is_none() {
-        return cannot_run(ADVICE);
+    if find_tool("helm").await.is_none() {
+        return skip_test(HELM_MISSING_MESSAGE);
     }
     let (manifests, new) = (binaries::repository().join("deploy/kubernetes"), tempfile::tempdir()?);
     let mut generate = Command::new(manifests.join("generate.sh"));
@@ -64,8 +64,8 @@ async fn the_manifests_are_generated_from_the_chart() -> Result<()> {
 
 #[tokio::test]
 async fn kubernetes_and_the_programs_accept_every_option() -> Result<()> {
-    let Some(helm) = tool("helm").await else {
-        return cannot_run(ADVICE);
+    let Some(helm) = find_tool("helm").await else {
+        return skip_test(HELM_MISSING_MESSAGE);
     };
     let mut lint = Command::new(helm);
     lint.args(["lint", "--strict"])
@@ -73,8 +73,8 @@ async fn kubernetes_and_the_programs_accept_every_option() -> Result<()> {
     run(lint, COMMAND_LIMIT).await?;
 
     let validator = schema_validator().await?;
-    for values in ["{}", EVERYTHING] {
-        let objects = rendered(values).await?;
+    for values in ["{}", ALL_OPTIONS_VALUES] {
+        let objects = render_chart(values).await?;
         // Kubernetes has no schemas for the objects of the Prometheus Operator.
         let known = objects
             .values()
@@ -85,10 +85,10 @@ async fn kubernetes_and_the_programs_accept_every_option() -> Result<()> {
             validate(&validator, release, &documents.join("\n---\n")).await?;
         }
         let nodes = environment(&objects["StatefulSet/sched"])?;
-        understands("chart, nodes", nodes, "schednode", &["config", "--json"]).await?;
+        check_settings_accepted("chart, nodes", nodes, "schednode", &["config", "--json"]).await?;
         if let Some(workers) = objects.get("Deployment/sched-worker") {
             let workers = environment(workers)?;
-            understands("chart, workers", workers, "schedworker", &["--show-config=json"]).await?;
+            check_settings_accepted("chart, workers", workers, "schedworker", &["--show-config=json"]).await?;
         }
     }
     Ok(())
@@ -108,7 +108,7 @@ fn chart_installs_this_release() -> Result<()> {
 async fn render_chart(values: &str) -> Result<BTreeMap<String, Value>> {
     let file = tempfile::Builder::new().suffix(".yaml").tempfile()?;
     std::fs::write(file.path(), values)?;
-    let mut helm = Command::new(tool("helm").await.context(ADVICE)?);
+    let mut helm = Command::new(find_tool("helm").await.context(HELM_MISSING_MESSAGE)?);
     helm.args(["template", "sched"])
         .arg(binaries::repository().join("deploy/helm"))
         .args(["--namespace", "sched", "--values"])

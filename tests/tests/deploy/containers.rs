@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use sched_tests::eventually;
 use serde_json::Value;
 
-use crate::support::{at, cannot_run, list_at, text_at};
+use crate::support::{list_at, skip_test, text_at, value_at};
 use compose::Compose;
 use engine::Engine;
 
@@ -29,11 +29,11 @@ const PERIODIC_RUNS_AFTER_KILL: usize = 5;
 async fn tasks_continue_when_the_leader_container_is_killed() -> Result<()> {
     let engine = match Engine::find_or_start().await? {
         Ok(engine) => engine,
-        Err(reason) => return cannot_run(reason),
+        Err(reason) => return skip_test(reason),
     };
     engine.build_image().await?;
     let compose = Compose::up(&engine).await?;
-    let outcome = lose_the_leader(&compose).await;
+    let outcome = kill_leader_and_check_tasks(&compose).await;
     // Add the logs to the error, because they are deleted with the containers.
     outcome.map_err(|error| error.context(compose.logs()))
 }
@@ -59,23 +59,23 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
     let leader = service_of_leader(&status)?;
 
     // A task before the failure, a periodic task that must continue, and tasks that are due without a leader.
-    finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await?;
+    wait_until_finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await?;
     let beat = enqueue(compose, &["--every", "1s", "--name", "beat", "--sample", "ok"]).await?;
     let mut due = Vec::new();
     for _ in 0..DUE_WITHOUT_LEADER {
         due.push(enqueue(compose, &["--in", "3s", "--sample", "ok"]).await?);
     }
-    let beats_before = runs(compose, &beat).await?;
+    let beats_before = count_finished_runs(compose, &beat).await?;
     compose.docker(&["kill", &compose.container(&leader).await?]).await?;
 
     for id in &due {
-        finished(compose, id).await?;
+        wait_until_finished(compose, id).await?;
     }
     let command = enqueue(compose, &["--in", "1s", "--", "/bin/sh", "-c", "id -u"]).await?;
-    finished(compose, &command).await?;
+    wait_until_finished(compose, &command).await?;
     eventually("the periodic task runs on", TASK_LIMIT, async || {
-        let now = runs(compose, &beat).await?;
-        if now < beats_before + BEATS_AFTER {
+        let now = count_finished_runs(compose, &beat).await?;
+        if now < beats_before + PERIODIC_RUNS_AFTER_KILL {
             bail!("{beats_before} runs before, {now} now");
         }
         Ok(())
@@ -95,13 +95,13 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
         .docker(&["inspect", "--format", "{{.State.ExitCode}}", &container])
         .await?;
     assert_eq!(exit.trim(), "0", "the leader did not end cleanly on SIGTERM");
-    finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await
+    wait_until_finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await
 }
 
 /// Enqueues a task and returns its id.
 async fn enqueue(compose: &Compose<'_>, arguments: &[&str]) -> Result<String> {
     let answer = compose.schedcli(&[&["enqueue"], arguments].concat()).await?;
-    Ok(at(&answer, "/id")?.to_string())
+    Ok(value_at(&answer, "/id")?.to_string())
 }
 
 /// Waits until a one-shot has finished successfully.
@@ -131,7 +131,7 @@ async fn count_finished_runs(compose: &Compose<'_>, id: &str) -> Result<usize> {
 
 /// Returns the leader's compose service, whose name is the host of its advertised address.
 fn service_of_leader(status: &Value) -> Result<String> {
-    let leader = at(status, "/leader")?;
+    let leader = value_at(status, "/leader")?;
     let nodes = list_at(status, "/nodes")?;
     let node = nodes
         .iter()

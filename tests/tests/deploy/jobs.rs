@@ -19,17 +19,17 @@ const RUN_LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
 fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
-    let plan = Plan::nodes(1).with("--slots").with("0");
+    let plan = Plan::nodes(1).with_arg("--slots").with_arg("0");
     scenario(plan, Duration::from_secs(600), async |cluster| {
         let kubernetes = Kubernetes::start().await?;
         let mut workers = Vec::new();
         for number in 0..WORKERS {
             let mut worker = Worker::new(cluster, &format!("a{number}"), &["--kubernetes", "shop"]);
-            kubernetes.equip(&mut worker)?;
+            kubernetes.set_kubeconfig(&mut worker)?;
             worker.start(cluster)?;
             workers.push(worker);
         }
-        kubernetes.lose_answers(LOST_ONE_OF);
+        kubernetes.lose_answers(RESPONSES_PER_LOSS);
         let mut tasks = Vec::new();
         for kill in 0..KILLS {
             for number in 0..TASKS_PER_KILL {
@@ -42,11 +42,11 @@ fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
                         .await?,
                 );
             }
-            let held = kubernetes.running().await?;
+            let held = kubernetes.wait_for_running_pod().await?;
             let victim = &mut workers[kill % WORKERS];
             victim.kill9(cluster).await?;
             victim.start(cluster)?;
-            kubernetes.end(&held, 0)?;
+            kubernetes.end_pod(&held, 0)?;
             for task in &tasks[kill * TASKS_PER_KILL..] {
                 eventually(&format!("task {task} is done"), RUN_LIMIT, async || {
                     let runs = cluster.json(&["runs", &task.to_string()]).await?;
@@ -56,7 +56,7 @@ fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
                 .await?;
             }
         }
-        pods_per_run(&kubernetes, tasks.len())
+        check_one_pod_per_run(&kubernetes, tasks.len())
     });
 }
 

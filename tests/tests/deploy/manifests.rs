@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::support::{at, cannot_run, has, list_at, map_at, number_at, run, run_json, text_at};
+use crate::support::{is_installed, list_at, map_at, number_at, run, run_json, skip_test, text_at, value_at};
 
 /// Oldest and newest supported release of Kubernetes.
 pub(crate) const KUBERNETES_RELEASES: [&str; 2] = ["1.29", "1.37"];
@@ -28,13 +28,13 @@ const INSTALL_LIMIT: Duration = Duration::from_secs(300);
 
 #[tokio::test]
 async fn kubernetes_accepts_the_manifests() -> Result<()> {
-    if !has("kubectl").await {
-        return cannot_run("kubectl is missing (scripts/setup.sh prove installs it for root)");
+    if !is_installed("kubectl").await {
+        return skip_test("kubectl is missing (scripts/setup.sh prove installs it for root)");
     }
-    if !has("python3").await {
-        return cannot_run("python3 is missing, which validates the manifests with Kubernetes' schemas");
+    if !is_installed("python3").await {
+        return skip_test("python3 is missing, which validates the manifests with Kubernetes' schemas");
     }
-    let rendered = rendered().await?;
+    let rendered = render_manifests().await?;
     let validator = schema_validator().await?;
     for release in KUBERNETES_RELEASES {
         validate(&validator, release, &rendered).await?;
@@ -70,7 +70,7 @@ async fn node_accepts_every_setting() -> Result<()> {
     environments.push(("Dockerfile", image));
 
     for (file, variables) in environments {
-        understands(file, variables, "schednode", &["config", "--json"]).await?;
+        check_settings_accepted(file, variables, "schednode", &["config", "--json"]).await?;
     }
     // They all use the subcommand `run`.
     assert!(read("deploy/Dockerfile")?.contains("CMD [\"run\"]"));
@@ -83,11 +83,11 @@ async fn worker_accepts_every_setting() -> Result<()> {
     let workers = &objects().await?["Deployment/sched-worker"];
     let file = read("deploy/systemd/schedworker.env")?;
     let (program, show) = ("schedworker", ["--show-config=json"]);
-    understands("workers.yaml", environment(workers)?, program, &show).await?;
+    check_settings_accepted("workers.yaml", environment(workers)?, program, &show).await?;
     let mut of_jobs = environment(workers)?;
     of_jobs.extend(environment(&job_workers()?)?);
-    understands("jobs/worker.yaml", of_jobs, program, &show).await?;
-    understands("schedworker.env", assignments(file.lines()).collect(), program, &show).await?;
+    check_settings_accepted("jobs/worker.yaml", of_jobs, program, &show).await?;
+    check_settings_accepted("schedworker.env", assignments(file.lines()).collect(), program, &show).await?;
     assert!(read("deploy/systemd/schedworker.service")?.contains("\nExecStart=schedworker\n"));
     let command = text_at(workers, "/spec/template/spec/containers/0/command/0")?;
     assert_eq!(command, "/usr/local/bin/schedworker");
@@ -99,7 +99,7 @@ async fn worker_pods_do_not_match_node_selectors_and_have_time_to_drain() -> Res
     let objects = objects().await?;
     let (set, workers) = (&objects["StatefulSet/sched"], &objects["Deployment/sched-worker"]);
     let variables = environment(workers)?;
-    let labels = at(workers, "/spec/template/metadata/labels")?;
+    let labels = value_at(workers, "/spec/template/metadata/labels")?;
     for (key, value) in map_at(workers, "/spec/selector/matchLabels")? {
         assert_eq!(labels.get(key), Some(value));
     }
@@ -108,7 +108,11 @@ async fn worker_pods_do_not_match_node_selectors_and_have_time_to_drain() -> Res
     assert!(nodes.iter().any(|(key, value)| labels.get(key) != Some(value)));
     for pointer in ["runAsUser", "fsGroup"] {
         let pointer = format!("/spec/template/spec/securityContext/{pointer}");
-        assert_eq!(at(workers, &pointer)?, at(set, &pointer)?, "one image, one user");
+        assert_eq!(
+            value_at(workers, &pointer)?,
+            value_at(set, &pointer)?,
+            "one image, one user"
+        );
     }
     // Time for the drain, five seconds of grace, and signing off.
     let drain_s = variables["SCHED_DRAIN_MS"].parse::<u64>()? / 1000;
@@ -133,7 +137,7 @@ async fn image_compose_file_and_manifests_match() -> Result<()> {
     assert!(dockerfile.contains("COPY --from=binaries /out/ca-certificates.crt /etc/ssl/certs/"));
 
     // Kubernetes uses the image's user, who owns the folder of the volume.
-    let user = at(set, "/spec/template/spec/securityContext/runAsUser")?;
+    let user = value_at(set, "/spec/template/spec/securityContext/runAsUser")?;
     assert!(dockerfile.contains(&format!("USER {user}:{user}")) && dockerfile.contains(&format!("--uid {user} ")));
     assert!(dockerfile.contains("install -d -o sched -g sched -m 0750 /var/lib/sched"));
 
@@ -189,8 +193,8 @@ async fn only_dedicated_workers_may_create_kubernetes_jobs() -> Result<()> {
 
 #[tokio::test]
 async fn systemd_accepts_the_units() -> Result<()> {
-    if !has("systemd-analyze").await {
-        return cannot_run("systemd-analyze is missing");
+    if !is_installed("systemd-analyze").await {
+        return skip_test("systemd-analyze is missing");
     }
     // The check needs an existing program, so use the one that was built here.
     let folder = tempfile::tempdir()?;
@@ -223,13 +227,13 @@ pub(crate) async fn check_settings_accepted(
             .replace("$(POD_NAME)", "sched-0")
             .replace("$(POD_NAMESPACE)", "sched");
     }
-    let config = effective(&variables, program, show).await?;
+    let config = effective_config(&variables, program, show).await?;
     for (name, value) in &variables {
         let setting = name.trim_start_matches("SCHED_").to_lowercase();
         let found = config
             .get(&setting)
             .with_context(|| format!("{file}: {name} is not a setting: {config}"))?;
-        assert_eq!(&as_given(found), value, "{file}: {name}");
+        assert_eq!(&format_env_value(found), value, "{file}: {name}");
     }
     Ok(())
 }
@@ -245,7 +249,7 @@ async fn effective_config(environment: &BTreeMap<String, String>, program: &str,
 fn format_env_value(setting: &Value) -> String {
     match setting {
         Value::String(text) => text.clone(),
-        Value::Array(items) => items.iter().map(as_given).collect::<Vec<_>>().join(","),
+        Value::Array(items) => items.iter().map(format_env_value).collect::<Vec<_>>().join(","),
         other => other.to_string(),
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::support::{at, cannot_run, list_at, run, text_at, tool};
+use crate::support::{find_tool, list_at, run, skip_test, text_at, value_at};
 
 const FOLDER: &str = "deploy/observability";
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
@@ -18,8 +18,8 @@ const PROMTOOL_MISSING_MESSAGE: &str = "promtool is missing (scripts/setup.sh pr
 
 #[tokio::test]
 async fn prometheus_accepts_the_rules_and_they_raise_the_right_alarms() -> Result<()> {
-    let Some(promtool) = tool("promtool").await else {
-        return cannot_run(ADVICE);
+    let Some(promtool) = find_tool("promtool").await else {
+        return skip_test(PROMTOOL_MISSING_MESSAGE);
     };
     for arguments in [
         &["check", "rules", "rules.yaml"][..],
@@ -88,7 +88,7 @@ fn rules_and_dashboard_use_metrics_of_a_node() {
         ];
         cluster.enqueue(&monitored).await?;
         let node = &cluster.nodes[cluster.leader().await?];
-        let page = eventually("the page has the task", SOON, async || {
+        let page = eventually("the page has the task", EVENT_TIMEOUT, async || {
             let page = node.http(("GET", "/metrics"), &[], "").await?.body;
             // The leader compares its clock with those of the other voters.
             let parts = ["task=\"backup\"", "sched_voter_clock_ahead_seconds{"];
@@ -116,8 +116,8 @@ fn rules_and_dashboard_use_metrics_of_a_node() {
 
 /// Checks names, units and help texts of metrics.
 async fn check(page: &str) -> Result<()> {
-    let Some(promtool) = tool("promtool").await else {
-        return cannot_run(ADVICE);
+    let Some(promtool) = find_tool("promtool").await else {
+        return skip_test(PROMTOOL_MISSING_MESSAGE);
     };
     let mut command = Command::new(promtool);
     command
@@ -153,7 +153,7 @@ fn queries() -> Result<Vec<String>> {
     let mut queries = Vec::new();
     for panel in list_at(&dashboard, "/panels")? {
         // Rows have none.
-        for target in at(panel, "/targets")
+        for target in value_at(panel, "/targets")
             .ok()
             .and_then(Value::as_array)
             .into_iter()

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use sched_tests::{binaries, eventually};
 use tokio::process::{Child, Command};
 
-use crate::support::{has, run};
+use crate::support::{is_installed, run};
 
 /// What [`Sandbox::start`] needs.
 pub(crate) const PROGRAMS: [&str; 3] = ["setpriv", "unshare", "ip"];
@@ -100,9 +100,9 @@ impl Drop for Sandbox {
     }
 }
 
-/// Returns whether [`build_debian_archive`] works on this machine.
+/// Returns whether [`debian`] works on this machine.
 pub(crate) async fn is_debian_archive_available() -> Result<bool> {
-    Ok(archive()?.exists() || rustix::process::getuid().is_root() && has("debootstrap").await)
+    Ok(archive()?.exists() || rustix::process::getuid().is_root() && is_installed("debootstrap").await)
 }
 
 /// Returns an archive with a minimal Debian or Ubuntu, which is made once and kept in `.tools`.

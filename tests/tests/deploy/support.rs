@@ -36,7 +36,7 @@ pub(crate) async fn find_tool(name: &str) -> Option<PathBuf> {
     if own.exists() {
         return Some(own);
     }
-    has(name).await.then(|| name.into())
+    is_installed(name).await.then(|| name.into())
 }
 
 /// Runs a command and returns its output. A non-zero exit code or a timeout is an error.
@@ -72,30 +72,30 @@ pub(crate) fn value_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Val
         .with_context(|| format!("no {pointer} in {document}"))
 }
 
-/// Like [`value_at`], for a string.
+/// Like [`at`], for a string.
 pub(crate) fn text_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a str> {
-    at(document, pointer)?
+    value_at(document, pointer)?
         .as_str()
         .with_context(|| format!("{pointer} is not a text in {document}"))
 }
 
-/// Like [`value_at`], for a list.
+/// Like [`at`], for a list.
 pub(crate) fn list_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Vec<Value>> {
-    at(document, pointer)?
+    value_at(document, pointer)?
         .as_array()
         .with_context(|| format!("{pointer} is not a list in {document}"))
 }
 
-/// Like [`value_at`], for a map.
+/// Like [`at`], for a map.
 pub(crate) fn map_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a serde_json::Map<String, Value>> {
-    at(document, pointer)?
+    value_at(document, pointer)?
         .as_object()
         .with_context(|| format!("{pointer} is not a map in {document}"))
 }
 
-/// Like [`value_at`], for a whole number.
+/// Like [`at`], for a whole number.
 pub(crate) fn number_at(document: &Value, pointer: &str) -> Result<u64> {
-    at(document, pointer)?
+    value_at(document, pointer)?
         .as_u64()
         .with_context(|| format!("{pointer} is not a number in {document}"))
 }

@@ -16,12 +16,15 @@ const SLOWDOWN_FACTOR_MAX: f64 = 3.0;
 #[test]
 fn backup_and_restore_are_fast_and_barely_slow_enqueues() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
-        figures::fill(cluster, TASKS).await?;
-        let done = figures::backup(cluster).await?;
+        figures::fill_queue(cluster, TASKS).await?;
+        let done = figures::measure_backup(cluster).await?;
         println!("{done:?}");
-        ensure!(done.backup_seconds <= BACKUP_SECONDS, "{done:?}");
-        ensure!(done.restore_seconds <= RESTORE_SECONDS, "{done:?}");
-        ensure!(done.during_p99_ms <= SLOWER * done.before_p99_ms, "{done:?}");
+        ensure!(done.backup_seconds <= BACKUP_SECONDS_MAX, "{done:?}");
+        ensure!(done.restore_seconds <= RESTORE_SECONDS_MAX, "{done:?}");
+        ensure!(
+            done.during_p99_ms <= SLOWDOWN_FACTOR_MAX * done.before_p99_ms,
+            "{done:?}"
+        );
         Ok(())
     });
 }

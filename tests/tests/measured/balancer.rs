@@ -20,20 +20,23 @@ const NAMESPACE_VARIABLE: &str = "SCHED_TEST_NAMESPACE";
 
 #[test]
 fn a_worker_returns_through_a_balancer_that_takes_turns() {
-    in_namespace("a_worker_returns_through_a_balancer_that_takes_turns", "roundrobin");
+    run_in_namespace("a_worker_returns_through_a_balancer_that_takes_turns", "roundrobin");
 }
 
 #[test]
 fn a_worker_returns_through_a_balancer_that_prefers_a_follower() {
-    in_namespace("a_worker_returns_through_a_balancer_that_prefers_a_follower", "first");
+    run_in_namespace("a_worker_returns_through_a_balancer_that_prefers_a_follower", "first");
 }
 
 fn run_in_namespace(test: &str, balance: &str) {
-    if std::env::var_os(INSIDE).is_some() {
+    if std::env::var_os(NAMESPACE_VARIABLE).is_some() {
         let site = |n| Site::new(format!("10.77.1.{n}:7400"), format!("10.77.1.{n}:7500"));
-        let plan = Plan::nodes(3).at((1..=3).map(site).collect()).with("--slots").with("0");
-        return scenario(plan, 6 * SOON, async |cluster| {
-            changes_of_leader(cluster, balance).await
+        let plan = Plan::nodes(3)
+            .with_sites((1..=3).map(site).collect())
+            .with_arg("--slots")
+            .with_arg("0");
+        return scenario(plan, 6 * EVENT_TIMEOUT, async |cluster| {
+            check_reconnects_after_leader_changes(cluster, balance).await
         });
     }
     let works = |program: &str, arguments: &[&str]| {
@@ -50,7 +53,7 @@ fn run_in_namespace(test: &str, balance: &str) {
         .args(["--net", "sh", "-ec", script, "sh"])
         .arg(std::env::current_exe().expect("this program"))
         .args(["--exact", &format!("balancer::{test}"), "--nocapture"])
-        .env(INSIDE, "1")
+        .env(NAMESPACE_VARIABLE, "1")
         .status();
     assert!(status.expect("unshare").success());
 }
@@ -101,7 +104,7 @@ async fn haproxy(cluster: &mut Cluster, balance: &str) -> Result<Child> {
 
 /// Waits until the worker is connected to the leader of a term after `term`. Returns that leader and its term.
 async fn wait_for_connected_worker(cluster: &Cluster, term: u64) -> Result<(usize, u64)> {
-    eventually("the worker is connected", SOON, async || {
+    eventually("the worker is connected", EVENT_TIMEOUT, async || {
         let leader = cluster.leader().await?;
         let now = cluster.nodes[leader].status().await?.term;
         let workers = cluster.nodes[leader].metric("sched_workers").await?;
@@ -113,15 +116,15 @@ async fn wait_for_connected_worker(cluster: &Cluster, term: u64) -> Result<(usiz
 }
 
 async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &str) -> Result<()> {
-    let keeper = outside(cluster).await?;
+    let keeper = create_worker_namespace(cluster).await?;
     let _haproxy = haproxy(cluster, balance).await?;
     let mut command = Command::new("nsenter");
     command.args(["--net", "--target", &keeper.id().context("it has ended")?.to_string()]);
     command.arg(binaries::path("schedworker")?);
     command.args(["--join", BALANCER, "--data-dir"]).arg(cluster.file("w"));
-    cluster.keys.equip(&mut command);
+    cluster.keys.set_credentials(&mut command);
     let _worker = start(cluster, command, "worker.log")?;
-    let (mut leader, mut term) = connected(cluster, 0).await?;
+    let (mut leader, mut term) = wait_for_connected_worker(cluster, 0).await?;
 
     let (starts, end) = (cluster.file("starts"), cluster.file("end"));
     let script = format!(
@@ -132,22 +135,25 @@ async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &
     let task = cluster
         .enqueue(&["--tries", "3", "--", "/bin/sh", "-c", &script])
         .await?;
-    eventually("the command starts", SOON, async || Ok(std::fs::metadata(&starts)?)).await?;
+    eventually("the command starts", EVENT_TIMEOUT, async || {
+        Ok(std::fs::metadata(&starts)?)
+    })
+    .await?;
 
     let mut times = Vec::new();
     for is_kill in [false, false, false, true] {
         let began = Instant::now();
         match is_kill {
             true => cluster.kill9(leader).await?,
-            false => drop(cluster.cli(&["cluster", "hand-over"]).await?.done()?),
+            false => drop(cluster.cli(&["cluster", "hand-over"]).await?.expect_success()?),
         }
-        (leader, term) = connected(cluster, term).await?;
+        (leader, term) = wait_for_connected_worker(cluster, term).await?;
         times.push(began.elapsed());
     }
     println!("balance {balance}: back after three hand-overs and a kill in {times:.2?}");
 
     std::fs::write(end, "")?;
-    cluster.cli(&["wait", &task.to_string()]).await?.done()?;
+    cluster.cli(&["wait", &task.to_string()]).await?.expect_success()?;
     let starts = std::fs::read_to_string(starts)?.len();
     ensure!(starts == 1, "{starts} starts");
     let log = std::fs::read_to_string(cluster.file("worker.log"))?;

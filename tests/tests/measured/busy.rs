@@ -26,7 +26,7 @@ fn no_request_blocks_the_consensus_thread_for_20_ms() {
         for node in [cluster.leader().await?, cluster.follower().await?] {
             hostile::send_all(cluster, node).await?;
         }
-        let holds = of_each(cluster, "sched_consensus_longest_hold_seconds").await?;
+        let holds = metric_per_node(cluster, "sched_consensus_longest_hold_seconds").await?;
         println!("longest hold of the thread of consensus on each node, in seconds: {holds:.4?}");
         ensure!(holds.iter().all(|hold| *hold <= HOLD_SECONDS_MAX), "{holds:?}");
         Ok(())
@@ -37,7 +37,7 @@ fn no_request_blocks_the_consensus_thread_for_20_ms() {
 fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
     let given = std::env::var("BUSY_SECONDS").map(|seconds| seconds.parse().expect("BUSY_SECONDS is a number"));
     let seconds: u64 = given.unwrap_or(BUSY_SECONDS);
-    let plan = Plan::nodes(3).with("--slots").with("4");
+    let plan = Plan::nodes(3).with_arg("--slots").with_arg("4");
     scenario(plan, Duration::from_secs(seconds + 180), async |cluster| {
         let term = cluster.nodes[cluster.leader().await?].status().await?.term;
         let mut tasks = Vec::new();
@@ -75,13 +75,13 @@ fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
             ensure!(starts == "\n", "command {number} started {} times", starts.len());
         }
         let (terms, expired) = (
-            of_each(cluster, "sched_term").await?,
-            of_each(cluster, "sched_sessions_expired_total").await?,
+            metric_per_node(cluster, "sched_term").await?,
+            metric_per_node(cluster, "sched_sessions_expired_total").await?,
         );
         println!(
             "busy for {seconds} s: terms {terms:?}, lost leases {expired:?}, delays {:?}, seconds in syncs {:.1?}",
-            of_each(cluster, "sched_consensus_delays_total").await?,
-            of_each(cluster, "sched_log_sync_seconds_total").await?
+            metric_per_node(cluster, "sched_consensus_delays_total").await?,
+            metric_per_node(cluster, "sched_log_sync_seconds_total").await?
         );
         ensure!(
             terms.iter().all(|now| *now == term as f64),

@@ -1,7 +1,7 @@
 //! A node that missed purged log entries catches up by snapshot, under load.
 
 use anyhow::{Context, Result, ensure};
-use sched_tests::load::{Arrival, Enqueue, Way};
+use sched_tests::load::{Arrival, Enqueue, SubmitMode};
 use sched_tests::{Cluster, Plan, eventually, scenario};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -16,7 +16,7 @@ const LOAD_TIME_MAX: Duration = Duration::from_secs(120);
 
 #[test]
 fn node_behind_the_purged_log_catches_up_by_snapshot_under_load() {
-    let plan = Plan::nodes(3).with("--snapshot-entries").with(SNAPSHOT_ENTRIES);
+    let plan = Plan::nodes(3).with_arg("--snapshot-entries").with_arg(SNAPSHOT_ENTRIES);
     scenario(plan, Duration::from_secs(180), async |cluster| {
         let away = cluster.follower().await?;
         let leader = cluster.leader().await?;
@@ -28,18 +28,18 @@ fn node_behind_the_purged_log_catches_up_by_snapshot_under_load() {
             token: cluster.keys.admin().clone(),
             callers: CALLERS,
             connections: 1,
-            payload: PAYLOAD,
-            way: Way::Unary,
+            payload: PAYLOAD_BYTES,
+            way: SubmitMode::Unary,
             arrival: Arrival::Closed,
             warm_up: Duration::ZERO,
-            duration: LIMIT,
+            duration: LOAD_TIME_MAX,
             stop: stop.clone(),
             pids: Vec::new(),
         };
         let load = tokio::spawn(async move { load.run("background").await });
-        purged(cluster, leader, missed).await?;
+        wait_for_log_purge(cluster, leader, missed).await?;
         cluster.start(away)?;
-        caught_up(cluster, away, leader).await?;
+        wait_for_catch_up(cluster, away, leader).await?;
         ensure!(
             !load.is_finished(),
             "the load ended before the node had caught up, so the test is inconclusive"
@@ -48,8 +48,8 @@ fn node_behind_the_purged_log_catches_up_by_snapshot_under_load() {
         let report = load.await??;
         ensure!(report.errors == 0, "the load was disturbed: {report}");
         // Entries written after its return reach it as a follower.
-        caught_up(cluster, away, leader).await?;
-        same_tables(cluster).await?;
+        wait_for_catch_up(cluster, away, leader).await?;
+        wait_for_equal_task_counts(cluster).await?;
         println!("caught up by snapshot under load; meanwhile: {report}");
         Ok(())
     });

@@ -2,7 +2,7 @@
 //! full.
 
 use anyhow::ensure;
-use sched_tests::load::Way;
+use sched_tests::load::SubmitMode;
 use sched_tests::{Plan, figures, scenario};
 use std::time::Duration;
 
@@ -18,7 +18,13 @@ const RESTART_TASKS: usize = 20_000;
 #[test]
 fn enqueues_are_acknowledged_fast() {
     scenario(Plan::nodes(3), Duration::from_secs(60), async |cluster| {
-        let report = figures::enqueue(cluster, "enqueue, a call each", Way::Unary, Duration::from_secs(5)).await?;
+        let report = figures::measure_enqueues(
+            cluster,
+            "enqueue, a call each",
+            SubmitMode::Unary,
+            Duration::from_secs(5),
+        )
+        .await?;
         println!("{report}");
         ensure!(report.errors == 0, "{report}");
         ensure!(
@@ -32,7 +38,7 @@ fn enqueues_are_acknowledged_fast() {
 #[test]
 fn runs_are_on_time() {
     scenario(Plan::nodes(3), Duration::from_secs(90), async |cluster| {
-        let report = figures::lateness(cluster, Duration::from_secs(8)).await?;
+        let report = figures::measure_lateness(cluster, Duration::from_secs(8)).await?;
         println!("{report}");
         ensure!(
             report.latency.p99_ms <= LATENESS_P99_MS,
@@ -45,7 +51,7 @@ fn runs_are_on_time() {
 #[test]
 fn nodes_restart_quickly_with_a_long_queue() {
     scenario(Plan::nodes(3), Duration::from_secs(120), async |cluster| {
-        let restart = figures::restart(cluster, RESTART_TASKS).await?;
+        let restart = figures::fill_and_measure_restarts(cluster, RESTART_TASKS).await?;
         println!("{restart:?}");
         for seconds in [restart.follower_seconds, restart.leader_seconds, restart.all_seconds] {
             ensure!(

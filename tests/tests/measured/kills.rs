@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1::AttemptEnd;
-use sched_tests::feed::{Account, Feed};
+use sched_tests::feed::{Feed, FeedResults};
 use sched_tests::stats::Samples;
 use sched_tests::{Plan, Recorder, scenario};
 use std::sync::Arc;
@@ -38,37 +38,37 @@ fn every_task_starts_despite_leader_kills() {
         Plan::nodes(3),
         Duration::from_secs(60) + kills * KILL_LIMIT,
         async |cluster| {
-            let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
+            let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
             // Long enough that a run is in progress at most kills.
             let feed = Feed::start(cluster, &recorder, "exec sleep 0.2")?;
-            recorder.hear("0", 1, BACK_LIMIT).await?;
+            recorder.wait_for_starts("0", 1, NEXT_START_TIMEOUT).await?;
             let mut departures = Vec::new();
             for _ in 0..kills {
-                further_starts(&recorder, QUIET_STARTS).await?;
+                wait_for_more_starts(&recorder, STARTS_BETWEEN_KILLS).await?;
                 let leader = cluster.leader().await?;
                 let at = Instant::now();
                 cluster.kill9(leader).await?;
-                departures.push(Departure {
+                departures.push(NodeExit {
                     at,
                     worker: cluster.nodes[leader].name.clone(),
                 });
-                further_starts(&recorder, 1).await?;
+                wait_for_more_starts(&recorder, 1).await?;
                 cluster.start(leader)?;
-                cluster.ready().await?;
+                cluster.wait_until_ready().await?;
             }
             let accepted = feed.stop().await?;
-            let account = Account::of(&accepted, cluster, &recorder).await?;
-            account.every_one_started()?;
-            repeats_are_marked(&account, &departures)?;
-            let gaps = gaps(&account.heard(), &departures);
-            let repeated = account.repeated().count();
+            let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
+            account.check_all_started()?;
+            check_repeats_follow_worker_loss(&account, &departures)?;
+            let gaps = gaps(&account.start_times(), &departures);
+            let repeated = account.repeated_runs().count();
             println!(
                 "{kills} kills, {} tasks, {repeated} with a second attempt; gaps: {}",
                 accepted.len(),
                 gaps.summary()
             );
             ensure!(
-                gaps.summary().p99_ms <= GAP_KILL.as_millis() as f64,
+                gaps.summary().p99_ms <= KILL_GAP_P99_MAX.as_millis() as f64,
                 "the gap's p99 is above {KILL_GAP_P99_MAX:?}"
             );
             Ok(())
@@ -79,28 +79,28 @@ fn every_task_starts_despite_leader_kills() {
 #[test]
 fn clean_stop_of_the_leader_causes_only_a_short_gap() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
-        let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
+        let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start(cluster, &recorder, "")?;
-        recorder.hear("0", 1, BACK_LIMIT).await?;
+        recorder.wait_for_starts("0", 1, NEXT_START_TIMEOUT).await?;
         let mut departures = Vec::new();
         for _ in 0..3 {
-            further_starts(&recorder, QUIET_STARTS).await?;
+            wait_for_more_starts(&recorder, STARTS_BETWEEN_KILLS).await?;
             let leader = cluster.leader().await?;
             let at = Instant::now();
             let status = cluster.sigterm(leader).await?;
             ensure!(status.success(), "{} stopped with {status}", cluster.nodes[leader].name);
-            departures.push(Departure {
+            departures.push(NodeExit {
                 at,
                 worker: cluster.nodes[leader].name.clone(),
             });
-            further_starts(&recorder, 1).await?;
+            wait_for_more_starts(&recorder, 1).await?;
             cluster.start(leader)?;
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
         }
         let accepted = feed.stop().await?;
-        let account = Account::of(&accepted, cluster, &recorder).await?;
-        account.every_one_started()?;
-        for (number, run) in account.repeated() {
+        let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
+        account.check_all_started()?;
+        for (number, run) in account.repeated_runs() {
             let lost = run
                 .attempts
                 .iter()
@@ -110,10 +110,10 @@ fn clean_stop_of_the_leader_causes_only_a_short_gap() {
                 "task {number}: a worker that stopped cleanly was counted as lost: {run:?}"
             );
         }
-        let gaps = gaps(&account.heard(), &departures);
+        let gaps = gaps(&account.start_times(), &departures);
         println!("3 clean stops, {} tasks; gaps: {}", accepted.len(), gaps.summary());
         ensure!(
-            gaps.summary().max_ms <= GAP_TERM.as_millis() as f64,
+            gaps.summary().max_ms <= CLEAN_STOP_GAP_MAX.as_millis() as f64,
             "a gap is above {CLEAN_STOP_GAP_MAX:?}"
         );
         Ok(())
@@ -123,27 +123,27 @@ fn clean_stop_of_the_leader_causes_only_a_short_gap() {
 #[test]
 fn killed_follower_causes_only_a_short_gap() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
-        let recorder = Arc::new(Recorder::at(cluster.file("starts"))?);
+        let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start(cluster, &recorder, "exec sleep 0.2")?;
-        recorder.hear("0", 1, BACK_LIMIT).await?;
-        further_starts(&recorder, QUIET_STARTS).await?;
+        recorder.wait_for_starts("0", 1, NEXT_START_TIMEOUT).await?;
+        wait_for_more_starts(&recorder, STARTS_BETWEEN_KILLS).await?;
         let follower = cluster.follower().await?;
         let at = Instant::now();
         cluster.kill9(follower).await?;
-        let departures = [Departure {
+        let departures = [NodeExit {
             at,
             worker: cluster.nodes[follower].name.clone(),
         }];
-        further_starts(&recorder, QUIET_STARTS).await?;
+        wait_for_more_starts(&recorder, STARTS_BETWEEN_KILLS).await?;
         cluster.start(follower)?;
-        cluster.ready().await?;
-        let account = Account::of(&feed.stop().await?, cluster, &recorder).await?;
-        account.every_one_started()?;
-        repeats_are_marked(&account, &departures)?;
-        let gaps = gaps(&account.heard(), &departures);
+        cluster.wait_until_ready().await?;
+        let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
+        account.check_all_started()?;
+        check_repeats_follow_worker_loss(&account, &departures)?;
+        let gaps = gaps(&account.start_times(), &departures);
         println!("a follower killed; gap: {}", gaps.summary());
         ensure!(
-            gaps.summary().max_ms <= GAP_TERM.as_millis() as f64,
+            gaps.summary().max_ms <= CLEAN_STOP_GAP_MAX.as_millis() as f64,
             "the gap is above {CLEAN_STOP_GAP_MAX:?}"
         );
         Ok(())
@@ -153,15 +153,15 @@ fn killed_follower_causes_only_a_short_gap() {
 /// Waits for `number` more starts.
 async fn wait_for_more_starts(recorder: &Recorder, number: usize) -> Result<()> {
     let before = recorder.starts().len();
-    let heard = recorder.until("tasks start", BACK_LIMIT, |starts| {
+    let heard = recorder.wait_until("tasks start", NEXT_START_TIMEOUT, |starts| {
         (starts.len() >= before + number).then_some(())
     });
     heard.await
 }
 
 /// Checks that every second attempt is recorded with a lost worker, and that this worker was killed.
-fn check_repeats_follow_worker_loss(account: &Account, departures: &[Departure]) -> Result<()> {
-    for (number, run) in account.repeated() {
+fn check_repeats_follow_worker_loss(account: &FeedResults, departures: &[NodeExit]) -> Result<()> {
+    for (number, run) in account.repeated_runs() {
         let (last, earlier) = run.attempts.split_last().context("a run that was tried has attempts")?;
         for attempt in earlier {
             // Attempts that never started are harmless.
@@ -181,11 +181,11 @@ fn check_repeats_follow_worker_loss(account: &Account, departures: &[Departure])
 }
 
 /// Returns the longest gap between starts around each departure.
-fn gaps(heard: &[Instant], departures: &[Departure]) -> Samples {
-    let longest = |departure: &Departure| {
+fn gaps(heard: &[Instant], departures: &[NodeExit]) -> Samples {
+    let longest = |departure: &NodeExit| {
         let around = heard
             .windows(2)
-            .filter(|pair| pair[1] > departure.at && pair[0] < departure.at + EVENT_SPAN);
+            .filter(|pair| pair[1] > departure.at && pair[0] < departure.at + GAP_SEARCH_WINDOW);
         around.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     };
     departures.iter().map(longest).collect()

@@ -1,7 +1,7 @@
 //! The page of metrics costs the same however many tasks there are.
 
 use anyhow::{Result, ensure};
-use sched_tests::tasks::{at, now_ms, sample, submission, task};
+use sched_tests::tasks::{now_ms, sample, schedule_at, submission, task};
 use sched_tests::{Plan, figures, scenario};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -17,8 +17,8 @@ const SCRAPE_LIMIT: Duration = Duration::from_millis(20);
 fn metrics_of_a_million_tasks_take_less_than_20_ms() {
     scenario(Plan::nodes(1), Duration::from_secs(600), async |cluster| {
         let in_a_day = now_ms() + 24 * 3600 * 1000;
-        let monitored = (0..MONITORED).map(|_| {
-            let mut task = task(at(in_a_day), sample(0, 0));
+        let monitored = (0..MONITORED_TASKS).map(|_| {
+            let mut task = task(schedule_at(in_a_day), sample(0, 0));
             task.labels.insert("monitor".to_owned(), "26h".to_owned());
             submission(task)
         });
@@ -26,7 +26,7 @@ fn metrics_of_a_million_tasks_take_less_than_20_ms() {
         for accepted in cluster.client()?.submit_many(&monitored).await? {
             accepted?;
         }
-        figures::fill(cluster, TASKS).await?;
+        figures::fill_queue(cluster, TASKS).await?;
 
         let mut times = Vec::with_capacity(SCRAPES);
         for _ in 0..SCRAPES {
@@ -34,7 +34,10 @@ fn metrics_of_a_million_tasks_take_less_than_20_ms() {
             let (status, page) = cluster.nodes[0].get("/metrics").await?;
             times.push(start.elapsed());
             let series = page.matches("\nsched_task_last_success_timestamp_seconds{").count();
-            ensure!(status == 200 && series == MONITORED, "status {status}, {series} tasks");
+            ensure!(
+                status == 200 && series == MONITORED_TASKS,
+                "status {status}, {series} tasks"
+            );
         }
         times.sort_unstable();
         let (median, longest) = (times[SCRAPES / 2], times[SCRAPES - 1]);

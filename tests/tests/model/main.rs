@@ -6,7 +6,7 @@ mod properties;
 mod protocol;
 mod state;
 
-use properties::{COUNTS_ONCE, NO_NEEDLESS_KILL, NO_OVERLAP, ONE_START};
+use properties::{COMPLETION_COUNTS_ONCE, NO_NEEDLESS_KILL, NO_OVERLAP, ONE_START};
 use protocol::{Delivery, Mutant, Protocol, Step};
 use stateright::{Checker, HasDiscoveries, Model};
 use std::time::Instant;
@@ -63,7 +63,7 @@ fn assert_state_count_near(states: usize, expected: usize) {
 
 #[test]
 fn at_most_once_never_starts_twice() {
-    about(
+    assert_state_count_near(
         explore("at-most-once", Protocol::new(Delivery::AtMostOnce, Mutant::None)),
         517_000,
     );
@@ -71,7 +71,7 @@ fn at_most_once_never_starts_twice() {
 
 #[test]
 fn at_least_once_never_overlaps_under_the_lease_rule() {
-    about(
+    assert_state_count_near(
         explore("at-least-once", Protocol::new(Delivery::AtLeastOnce, Mutant::None)),
         559_000,
     );
@@ -79,7 +79,7 @@ fn at_least_once_never_overlaps_under_the_lease_rule() {
 
 #[test]
 fn a_long_lease_outlasts_the_session_and_never_overlaps() {
-    about(explore("long lease", Protocol::with_long_lease(Mutant::None)), 779_000);
+    assert_state_count_near(explore("long lease", Protocol::with_long_lease(Mutant::None)), 779_000);
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn removing_any_long_lease_rule_violates_a_property() {
             NO_NEEDLESS_KILL,
         ),
     ] {
-        let steps = broken(name, Protocol::with_long_lease(mutant), promise);
+        let steps = find_counterexample(name, Protocol::with_long_lease(mutant), promise);
         assert!((6..=30).contains(&steps.len()), "{name}: {} steps", steps.len());
     }
 }
@@ -125,7 +125,7 @@ fn removing_any_protocol_rule_violates_a_property() {
             "completion that ignores the token",
             AtLeastOnce,
             Mutant::NoToken,
-            COUNTS_ONCE,
+            COMPLETION_COUNTS_ONCE,
         ),
         (
             "a worker that does not kill without contact",
@@ -141,7 +141,7 @@ fn removing_any_protocol_rule_violates_a_property() {
         ),
     ];
     for (name, delivery, mutant, promise) in mutants {
-        let steps = broken(name, Protocol::new(delivery, mutant), promise);
+        let steps = find_counterexample(name, Protocol::new(delivery, mutant), promise);
         assert!((6..=20).contains(&steps.len()), "{name}: {} steps", steps.len());
     }
 }

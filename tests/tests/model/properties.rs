@@ -12,12 +12,12 @@ pub(crate) const NO_FALSE_SUCCESS: &str = "a run that is finished has an attempt
 
 pub(crate) fn protocol_properties(protocol: &Protocol) -> Vec<Property<Protocol>> {
     let mut properties = vec![
-        always(COUNTS_ONCE, |_, state| {
+        always(COMPLETION_COUNTS_ONCE, |_, state| {
             state.attempts.iter().all(|attempt| attempt.counted <= 1)
         }),
         always(NO_NEEDLESS_KILL, |_, state| !state.needless_kill),
-        always(TRUE_SUCCESS, |_, state| {
-            state.run != Run::Finished || counted_success(state)
+        always(NO_FALSE_SUCCESS, |_, state| {
+            state.run != Run::Finished || has_counted_success(state)
         }),
         sometimes("the run finishes", |_, state| state.run == Run::Finished),
         sometimes(
@@ -49,16 +49,17 @@ pub(crate) fn protocol_properties(protocol: &Protocol) -> Vec<Property<Protocol>
             always(ONE_START, |_, state| state.starts <= 1),
             sometimes("it is lost", |_, state| matches!(state.run, Run::Lost(_))),
             sometimes("a lost run is reported late", |_, state| {
-                outstanding(state).any(|token| state.run == Run::Lost(token))
+                uncounted_completions(state).any(|token| state.run == Run::Lost(token))
             }),
             sometimes("it is started by the last attempt there is", |protocol, state| {
                 state.starts == 1 && state.attempts[protocol.tokens - 1].granted && state.run == Run::Finished
             }),
         ]),
         Delivery::AtLeastOnce => properties.extend([
-            always(NO_OVERLAP, |_, state| state.alive() <= 1),
+            always(NO_OVERLAP, |_, state| state.live_process_count() <= 1),
             sometimes("a completion is stale", |_, state| {
-                outstanding(state).any(|token| state.run.holder() != Some(token) && state.run != Run::Lost(token))
+                uncounted_completions(state)
+                    .any(|token| state.run.current_attempt() != Some(token) && state.run != Run::Lost(token))
             }),
             sometimes(
                 "a process is alive whose session the leader may soon expire",
@@ -76,7 +77,7 @@ pub(crate) fn protocol_properties(protocol: &Protocol) -> Vec<Property<Protocol>
     }
     if protocol.longer > 0 {
         properties.push(sometimes("a process outlives the lease of its session", |_, state| {
-            state.alive() == 1 && state.sessions.iter().any(|session| session.stored > 0)
+            state.live_process_count() == 1 && state.sessions.iter().any(|session| session.stored > 0)
         }));
     }
     properties
@@ -84,11 +85,11 @@ pub(crate) fn protocol_properties(protocol: &Protocol) -> Vec<Property<Protocol>
 
 type Predicate = fn(&Protocol, &State) -> bool;
 
-fn always(name: &'static str, holds: Holds) -> Property<Protocol> {
+fn always(name: &'static str, holds: Predicate) -> Property<Protocol> {
     Property::always(name, holds)
 }
 
-fn sometimes(name: &'static str, holds: Holds) -> Property<Protocol> {
+fn sometimes(name: &'static str, holds: Predicate) -> Property<Protocol> {
     Property::sometimes(name, holds)
 }
 

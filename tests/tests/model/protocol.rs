@@ -1,6 +1,6 @@
 //! The protocol of one occurrence as a state machine. `docs/proof.md` describes what it contains and omits.
 
-use crate::state::{Attempt, Beat, Machine, Process, Record, Run, State, TOKENS, Token, WORKERS, Worker};
+use crate::state::{ATTEMPTS_MAX, Attempt, HeartbeatAck, Machine, Process, Record, Run, State, Token, WORKERS, Worker};
 use stateright::{Model, Property};
 
 /// Time passes in ticks; only the order of deadlines matters. After two ticks without contact the worker starts nothing and has killed the
@@ -50,7 +50,7 @@ pub(crate) struct Protocol {
     pub(crate) mutant: Mutant,
     /// Ticks by which the lease of an attempt is longer than that of a session.
     pub(crate) longer: u8,
-    /// Maximum number of attempts, up to [`ATTEMPTS_MAX`].
+    /// Maximum number of attempts, up to [`TOKENS`].
     pub(crate) tokens: usize,
     /// Maximum number of sessions of both workers.
     pub(crate) sessions: u8,
@@ -102,8 +102,8 @@ impl Protocol {
     pub(crate) fn new(delivery: Delivery, mutant: Mutant) -> Self {
         // Limits that can be explored in some seconds. Time multiplies the states of at-least-once.
         let (tokens, crashes) = match delivery {
-            Delivery::AtMostOnce => (TOKENS, 2),
-            Delivery::AtLeastOnce => (TOKENS - 1, 1),
+            Delivery::AtMostOnce => (ATTEMPTS_MAX, 2),
+            Delivery::AtLeastOnce => (ATTEMPTS_MAX - 1, 1),
         };
         Self {
             delivery,
@@ -119,14 +119,14 @@ impl Protocol {
     /// Returns the protocol of an at-least-once run with a long lease.
     pub(crate) fn with_long_lease(mutant: Mutant) -> Self {
         Self {
-            longer: LONGER,
+            longer: LONG_LEASE_EXTRA_TICKS,
             sessions: 2,
             ..Self::new(Delivery::AtLeastOnce, mutant)
         }
     }
 
     fn needs_grant(&self) -> bool {
-        !self.timed() || self.longer > 0
+        !self.has_lease_timers() || self.longer > 0
     }
 
     fn has_lease_timers(&self) -> bool {
@@ -160,13 +160,13 @@ impl Protocol {
                 && machine.session == session
                 && machine.journal[token] == Record::None
                 && machine.processes[token] != Process::Coming
-                && (!self.timed() || machine.contact < KILLED)
+                && (!self.has_lease_timers() || machine.contact < KILL_AFTER_TICKS)
         })
     }
 
     fn may_expire(&self, state: &State, worker: Worker) -> bool {
         let session = &state.sessions[worker];
-        let over = !self.timed() || self.mutant == Mutant::NoLease || session.silence >= EXPIRED;
+        let over = !self.has_lease_timers() || self.mutant == Mutant::NoLease || session.silence >= EXPIRE_AFTER_TICKS;
         session.live && over
     }
 
@@ -179,7 +179,7 @@ impl Protocol {
         steps.extend((0..WORKERS).filter(|w| self.may_assign(state, *w)).map(Step::Assign));
         steps.extend((0..WORKERS).filter(|w| self.may_expire(state, *w)).map(Step::Expire));
         for token in 0..self.tokens {
-            if state.run == Run::Assigned(token) && state.held(token) {
+            if state.run == Run::Assigned(token) && state.has_live_session(token) {
                 steps.push(Step::Grant(token));
             }
             if self.may_complete(state, token) {
@@ -190,7 +190,7 @@ impl Protocol {
             }
         }
         // Without lease timers, a change of leader has no effect here.
-        if self.timed() && state.elections < self.elections {
+        if self.has_lease_timers() && state.elections < self.elections {
             steps.push(Step::Elect);
         }
     }
@@ -208,7 +208,9 @@ impl Protocol {
                 steps.push(Step::Refuse(token));
             }
             match machine.processes[token] {
-                Process::Coming if !machine.down && (!self.timed() || machine.contact < KILLED) => {
+                Process::Coming
+                    if !machine.down && (!self.has_lease_timers() || machine.contact < KILL_AFTER_TICKS) =>
+                {
                     steps.push(Step::Start(token));
                 }
                 // Runs under the supervisor, whether the worker is alive or not.
@@ -223,13 +225,13 @@ impl Protocol {
                 steps.extend([Step::Crash(worker), Step::Die(worker)]);
             }
             match machine.beat {
-                Beat::None if !machine.down && self.may_open(state, worker) => steps.push(Step::Beat(worker)),
-                Beat::None => {}
-                Beat::Confirmed(..) if !machine.down => steps.push(Step::Acknowledge(worker)),
-                Beat::Confirmed(..) => {}
+                HeartbeatAck::None if !machine.down && self.may_open(state, worker) => steps.push(Step::Beat(worker)),
+                HeartbeatAck::None => {}
+                HeartbeatAck::Confirmed(..) if !machine.down => steps.push(Step::Acknowledge(worker)),
+                HeartbeatAck::Confirmed(..) => {}
             }
         }
-        if self.timed() {
+        if self.has_lease_timers() {
             steps.push(Step::Tick);
         }
     }
@@ -250,8 +252,8 @@ impl Model for Protocol {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        self.committed(state, steps);
-        self.of_workers(state, steps);
+        self.add_leader_steps(state, steps);
+        self.add_worker_steps(state, steps);
     }
 
     fn next_state(&self, last: &State, step: Step) -> Option<State> {
@@ -264,7 +266,7 @@ impl Model for Protocol {
             }
             Step::Complete(token) => self.complete(&mut state, token),
             Step::Nack(token) => {
-                if state.run.holder() == Some(token) || state.run == Run::Lost(token) {
+                if state.run.current_attempt() == Some(token) || state.run == Run::Lost(token) {
                     state.run = Run::Pending;
                 }
             }
@@ -299,7 +301,7 @@ impl Model for Protocol {
             }
             Step::End(token, well) => {
                 let (worker, _) = state.attempts[token].to?;
-                ended(&mut state.machines[worker], token, well);
+                end_process(&mut state.machines[worker], token, well);
             }
             Step::Crash(worker) => {
                 state.crashes += 1;
@@ -312,7 +314,7 @@ impl Model for Protocol {
                 (machine.processes, machine.forgotten) = Default::default();
             }
             Step::Restart(worker) => state.needless_kill |= self.restart(&mut state.machines[worker]),
-            Step::Beat(worker) => self.confirm(&mut state, worker),
+            Step::Beat(worker) => self.confirm_heartbeat(&mut state, worker),
             Step::Acknowledge(worker) => self.acknowledge(&mut state.machines[worker])?,
             Step::Tick => self.tick(&mut state),
         }
@@ -324,7 +326,7 @@ impl Model for Protocol {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        crate::properties::of(self)
+        crate::properties::protocol_properties(self)
     }
 }
 
@@ -347,7 +349,7 @@ impl Protocol {
             return;
         };
         let well = state.machines[worker].journal[token] == Record::Succeeded;
-        let current = state.run.holder() == Some(token) || state.run == Run::Lost(token);
+        let current = state.run.current_attempt() == Some(token) || state.run == Run::Lost(token);
         let under_way = matches!(state.run, Run::Assigned(_) | Run::Running(_) | Run::Lost(_));
         if !(current || self.mutant == Mutant::NoToken && under_way) {
             return;
@@ -362,12 +364,14 @@ impl Protocol {
     }
 
     fn expire(&self, state: &mut State, worker: Worker) {
-        let held = state.run.holder().filter(|token| {
+        let held = state.run.current_attempt().filter(|token| {
             let to = state.attempts[*token].to;
             to == Some((worker, state.sessions[worker].opened))
         });
         let session = &mut state.sessions[worker];
-        let lasts = self.timed() && self.mutant != Mutant::NoLease && session.silence < EXPIRED + self.longer;
+        let lasts = self.has_lease_timers()
+            && self.mutant != Mutant::NoLease
+            && session.silence < EXPIRE_AFTER_TICKS + self.longer;
         if lasts && held.is_some_and(|token| state.run == Run::Running(token)) {
             session.stored = session.silence;
             return;
@@ -382,11 +386,11 @@ impl Protocol {
 
     /// Contact counts from the sending of the acknowledged heartbeat, in whichever session.
     fn acknowledge(&self, machine: &mut Machine) -> Option<()> {
-        let Beat::Confirmed(age, session) = machine.beat else {
+        let HeartbeatAck::Confirmed(age, session) = machine.beat else {
             return None;
         };
         let age = if self.mutant == Mutant::NoSendTime { 0 } else { age };
-        machine.beat = Beat::None;
+        machine.beat = HeartbeatAck::None;
         machine.contact = machine.contact.min(age);
         machine.session = session;
         Some(())
@@ -396,8 +400,8 @@ impl Protocol {
     fn crash(&self, machine: &mut Machine) {
         machine.down = true;
         machine.session = 0;
-        machine.beat = Beat::None;
-        for token in 0..TOKENS {
+        machine.beat = HeartbeatAck::None;
+        for token in 0..ATTEMPTS_MAX {
             if machine.processes[token] != Process::Alive {
                 machine.processes[token] = Process::None;
             }
@@ -411,9 +415,9 @@ impl Protocol {
     fn restart(&self, machine: &mut Machine) -> bool {
         machine.down = false;
         let kills = self.mutant == Mutant::NoAdoption && machine.processes.contains(&Process::Alive);
-        for token in 0..TOKENS {
+        for token in 0..ATTEMPTS_MAX {
             if machine.journal[token] == Record::Started && (kills || machine.processes[token] != Process::Alive) {
-                ended(machine, token, false);
+                end_process(machine, token, false);
             }
         }
         kills
@@ -429,25 +433,27 @@ impl Protocol {
         if self.mutant != Mutant::SilenceKept {
             session.stored = 0;
         }
-        state.machines[worker].beat = Beat::Confirmed(0, session.opened);
+        state.machines[worker].beat = HeartbeatAck::Confirmed(0, session.opened);
     }
 
     /// Time passes for all. The supervisor enforces the deadline, whether the worker is alive, stopped or dead.
     fn tick(&self, state: &mut State) {
-        let killed = KILLED + self.longer;
+        let killed = KILL_AFTER_TICKS + self.longer;
         for session in state.sessions.iter_mut().filter(|session| session.live) {
-            session.silence = (session.silence + 1).min(EXPIRED + self.longer);
+            session.silence = (session.silence + 1).min(EXPIRE_AFTER_TICKS + self.longer);
         }
         for machine in &mut state.machines {
             machine.contact = (machine.contact + 1).min(killed);
             machine.beat = match machine.beat {
                 // An older acknowledgement is left out, unless contact counts from its arrival: the worker has given up the stream.
-                Beat::Confirmed(age, session) if age + 1 < KILLED || self.mutant == Mutant::NoSendTime => {
-                    Beat::Confirmed((age + 1).min(EXPIRED), session)
+                HeartbeatAck::Confirmed(age, session)
+                    if age + 1 < KILL_AFTER_TICKS || self.mutant == Mutant::NoSendTime =>
+                {
+                    HeartbeatAck::Confirmed((age + 1).min(EXPIRE_AFTER_TICKS), session)
                 }
-                Beat::None | Beat::Confirmed(..) => Beat::None,
+                HeartbeatAck::None | HeartbeatAck::Confirmed(..) => HeartbeatAck::None,
             };
-            if machine.contact < KILLED {
+            if machine.contact < KILL_AFTER_TICKS {
                 continue;
             }
             // The worker gives up the session at 10 s. Until then, only an acknowledgement could still happen.
@@ -458,9 +464,9 @@ impl Protocol {
                 machine.forgotten = 0;
                 state.needless_kill |= !is_over && machine.processes.contains(&Process::Alive);
             }
-            for token in 0..TOKENS {
+            for token in 0..ATTEMPTS_MAX {
                 if machine.processes[token] == Process::Coming || kills && machine.processes[token] == Process::Alive {
-                    ended(machine, token, false);
+                    end_process(machine, token, false);
                 }
             }
         }

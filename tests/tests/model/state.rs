@@ -3,7 +3,7 @@
 //! The model has no network. Every message either states a committed fact (`Run`, `Granted`: any leader, even a deposed one, may send it at
 //! any time, in any order and repeatedly) or repeats what is on a worker's disk (`Completed`, `Nack`: the same). So a message may arrive at
 //! any time after its fact. That covers delay, duplication, reordering and resending; a lost message never arrives. Only acknowledgements
-//! age, so they are part of the state: see [`HeartbeatAck`].
+//! age, so they are part of the state: see [`Beat`].
 
 /// Maximum number of attempts: enough for an old, a current and a next one.
 pub(crate) const ATTEMPTS_MAX: usize = 3;
@@ -82,10 +82,10 @@ pub(crate) struct Machine {
     pub(crate) session: u8,
     /// Ticks since the last acknowledged heartbeat was sent.
     pub(crate) contact: u8,
-    pub(crate) beat: Beat,
-    pub(crate) journal: [Record; TOKENS],
+    pub(crate) beat: HeartbeatAck,
+    pub(crate) journal: [Record; ATTEMPTS_MAX],
     /// Processes run under the supervisor and outlive the worker.
-    pub(crate) processes: [Process; TOKENS],
+    pub(crate) processes: [Process; ATTEMPTS_MAX],
     /// Processes that the worker forgot and started again; only without a journal.
     pub(crate) forgotten: u8,
 }
@@ -116,7 +116,7 @@ pub(crate) struct Attempt {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct State {
     pub(crate) run: Run,
-    pub(crate) attempts: [Attempt; TOKENS],
+    pub(crate) attempts: [Attempt; ATTEMPTS_MAX],
     pub(crate) sessions: [Session; WORKERS],
     pub(crate) machines: [Machine; WORKERS],
     /// Number of starts, up to two.
@@ -177,7 +177,7 @@ impl State {
 
     /// Returns a unique representative of two states that differ only in the order of workers.
     pub(crate) fn canonical(self) -> Self {
-        let other = self.exchanged();
+        let other = self.with_workers_swapped();
         if other < self { other } else { self }
     }
 }

@@ -14,7 +14,7 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 
 use crate::sandbox::{PROGRAMS, Sandbox};
-use crate::support::{has, run};
+use crate::support::{is_installed, run};
 
 /// Podman gives images that are imported the default tag, whatever it is told.
 pub(crate) const IMAGE: &str = "sched-job";
@@ -59,7 +59,7 @@ impl Engine {
             return Ok(Err("only root can start a container engine".to_owned()));
         }
         for program in PROGRAMS.iter().chain(kind.programs).chain(&["busybox", "tar"]) {
-            if !has(program).await {
+            if !is_installed(program).await {
                 let advice = "scripts/setup.sh prove installs it for root";
                 return Ok(Err(format!("{program} is missing ({advice})")));
             }
@@ -67,12 +67,12 @@ impl Engine {
         let folder = tempfile::Builder::new().prefix("sched-engine-").tempdir()?;
         let socket = folder.path().join("engine.sock");
         let answers = eventually("the engine answers", START_LIMIT, async || {
-            ask(&socket, "GET /version", &[]).await.map(drop)
+            send_request(&socket, "GET /version", &[]).await.map(drop)
         });
         let root = folder.path().display().to_string();
         let log = folder.path().join("log");
         let mut sandbox = Sandbox::start(kind.script, &[&root], &log).await?;
-        sandbox.ready(answers, &log).await?;
+        sandbox.wait_until_ready(answers, &log).await?;
         let engine = Self {
             _sandbox: sandbox,
             socket,
@@ -92,7 +92,7 @@ impl Engine {
 
     /// Returns the containers that there are, also those that have ended.
     pub(crate) async fn containers(&self) -> Result<Vec<Value>> {
-        let list = ask(&self.socket, "GET /containers/json?all=1", &[]).await?;
+        let list = send_request(&self.socket, "GET /containers/json?all=1", &[]).await?;
         serde_json::from_slice(&list).context("a list of containers")
     }
 
@@ -110,7 +110,9 @@ impl Engine {
         tar.arg("-cf").arg(&archive).arg("-C").arg(&files).arg(".");
         run(tar, COMMAND_LIMIT).await?;
         let request = format!("POST /images/create?fromSrc=-&repo={IMAGE}");
-        ask(&self.socket, &request, &std::fs::read(&archive)?).await.map(drop)
+        send_request(&self.socket, &request, &std::fs::read(&archive)?)
+            .await
+            .map(drop)
     }
 }
 

@@ -72,7 +72,7 @@ impl Proxy {
 
     /// Waits until a request is held.
     pub(crate) async fn wait_for_held_request(&self) -> Result<()> {
-        timeout(SOON, self.plan.arrived.notified())
+        timeout(REQUEST_WAIT_TIMEOUT, self.plan.arrived.notified())
             .await
             .context("no request to hold")
     }
@@ -105,7 +105,7 @@ async fn exchange(mut client: UnixStream, engine: &Path, plan: &Plan) -> io::Res
         .position(|byte| *byte == b'\n')
         .ok_or(ErrorKind::InvalidData)?;
     let (line, rest) = request.split_at(end + 1);
-    let fault = plan.fault_of(&String::from_utf8_lossy(line));
+    let fault = plan.take_fault(&String::from_utf8_lossy(line));
     let request = [line, b"Connection: close\r\n", rest].concat();
     if fault == Some(Fault::Held) {
         plan.arrived.notify_one();
@@ -122,7 +122,7 @@ async fn exchange(mut client: UnixStream, engine: &Path, plan: &Plan) -> io::Res
         return copy(&mut stream, &mut sink()).await.map(drop);
     }
     if fault == Some(Fault::Late) {
-        sleep(LATE).await;
+        sleep(RESPONSE_DELAY).await;
     }
     copy(&mut stream, &mut client).await.map(drop)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use sched_tests::keys::{Keys, settle};
+use sched_tests::keys::{Keys, isolate_environment};
 use sched_tests::{binaries, ports};
 use sched_trust::ClusterKey;
 use serde_json::Value;
@@ -54,7 +54,7 @@ impl<'a> Compose<'a> {
         command
             .args(["--endpoint", &endpoints.join(","), "--output", "json"])
             .args(arguments);
-        settle(&mut command, self.home.path());
+        isolate_environment(&mut command, self.home.path());
         run_json(command, COMMAND_LIMIT).await
     }
 

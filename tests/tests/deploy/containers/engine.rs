@@ -7,8 +7,8 @@ use sched_tests::{binaries, eventually};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::sandbox::{Sandbox, debian, has_debian};
-use crate::support::{has, run};
+use crate::sandbox::{Sandbox, build_debian_archive, is_debian_archive_available};
+use crate::support::{is_installed, run};
 
 /// Name of the test's image, different from the one that users have.
 pub(crate) const IMAGE: &str = "sched-test:latest";
@@ -21,7 +21,7 @@ const BUILD_LIMIT: Duration = Duration::from_secs(600);
 /// A container engine.
 pub(crate) struct Engine {
     compose: (&'static str, &'static [&'static str]),
-    own: Option<Own>,
+    own: Option<SandboxedEngine>,
 }
 
 /// An engine started by this test.
@@ -40,7 +40,7 @@ impl Engine {
                 "docker-compose is missing (scripts/setup.sh prove installs it for root)".into(),
             ));
         };
-        if !has_debian().await? {
+        if !is_debian_archive_available().await? {
             return Ok(Err("no base image; creating one needs root and debootstrap".into()));
         }
         let mut version = Command::new("docker");
@@ -49,7 +49,7 @@ impl Engine {
             return Ok(Ok(Self { compose, own: None }));
         }
         for program in ["docker", "dockerd", "setpriv", "unshare", "nsenter", "ip", "iptables"] {
-            if !has(program).await {
+            if !is_installed(program).await {
                 return Ok(Err(format!(
                     "no container engine is running, and {program} is missing to start one"
                 )));
@@ -60,7 +60,7 @@ impl Engine {
         }
         Ok(Ok(Self {
             compose,
-            own: Some(Own::start().await?),
+            own: Some(SandboxedEngine::start().await?),
         }))
     }
 
@@ -86,23 +86,23 @@ impl Engine {
         for name in ["schednode", "schedcli"] {
             binaries::path(name)?;
         }
-        let base = debian().await?;
+        let base = build_debian_archive().await?;
         let mut import = self.command("docker");
-        import.arg("import").arg(&base).arg(BASE);
+        import.arg("import").arg(&base).arg(BASE_IMAGE);
         run(import, COMMAND_LIMIT).await?;
 
         let script = binaries::repository().join("deploy/image.sh");
         let mut build = self.command(&script.display().to_string());
         build
             .env("IMAGE", IMAGE)
-            .env("BASE", BASE)
+            .env("BASE", BASE_IMAGE)
             .env("BINARIES", "prebuilt")
             .env("TARGET_DIR", binaries::folder()?);
         run(build, BUILD_LIMIT).await.map(drop)
     }
 }
 
-impl Own {
+impl SandboxedEngine {
     /// Starts the engine in a sandbox, because it creates bridges and firewall rules.
     async fn start() -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("sched-engine-").tempdir()?;
@@ -116,7 +116,7 @@ impl Own {
             version.args(["--host", &host, "version"]);
             run(version, COMMAND_LIMIT).await.map(drop)
         });
-        sandbox.ready(answers, &log).await?;
+        sandbox.wait_until_ready(answers, &log).await?;
         Ok(Self {
             sandbox,
             host,
@@ -131,5 +131,5 @@ async fn compose_program() -> Option<(&'static str, &'static [&'static str])> {
     if run(plugin, COMMAND_LIMIT).await.is_ok() {
         return Some(("docker", &["compose"]));
     }
-    has("docker-compose").await.then_some(("docker-compose", &[]))
+    is_installed("docker-compose").await.then_some(("docker-compose", &[]))
 }
