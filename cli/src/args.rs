@@ -285,7 +285,7 @@ pub(crate) struct MoveTask {
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
     #[command(flatten)]
-    pub(crate) request: request::Move,
+    pub(crate) request: request::MoveTask,
     /// Zone of a local time [default: the task's own]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,

@@ -4,7 +4,7 @@ use crate::error::CliError;
 use crate::input;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::limits::PAYLOAD_BYTES_MAX;
 use sched_document::request::Label;
 use sched_document::{ACTION_FIELDS, Document, Field, ValueKind, fields, name};
@@ -66,14 +66,14 @@ pub(crate) fn replace_fields_with_flags(message: &str) -> String {
 }
 
 /// Returns the mistake in a flag.
-pub(crate) fn usage_error(reject: Reject) -> CliError {
+pub(crate) fn usage_error(reject: Rejection) -> CliError {
     CliError::Usage(replace_fields_with_flags(&reject.to_string()))
 }
 
 /// Returns the mistake in a field of a request, whose flag has its name.
-pub(crate) fn request_usage(reject: Reject) -> CliError {
+pub(crate) fn request_usage(reject: Rejection) -> CliError {
     match reject {
-        Reject::Invalid { field, problem } => CliError::Usage(format!(
+        Rejection::Invalid { field, problem } => CliError::Usage(format!(
             "--{}: {}",
             flag_name(&field),
             replace_fields_with_flags(&problem)
@@ -227,7 +227,7 @@ impl FromArgMatches for RecurrenceFlags {
 pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Result<Document, CliError> {
     let read = |field: &Field, file: &str| {
         let bytes = input::read_file(&folder.join(file), PAYLOAD_BYTES_MAX);
-        bytes.map_err(|problem| usage_error(Reject::invalid(&field.name, format!("{file}: {problem}"))))
+        bytes.map_err(|problem| usage_error(Rejection::invalid(&field.name, format!("{file}: {problem}"))))
     };
     let mut document = document.clone();
     for field in fields() {
@@ -243,7 +243,8 @@ pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Resu
                     && let Some(file) = value.strip_prefix(' ').unwrap_or(value).strip_prefix('@')
                 {
                     let text = String::from_utf8(input::strip_trailing_newline(read(field, file)?));
-                    let problem = |_| usage_error(Reject::invalid(&field.name, format!("{file}: is not UTF-8 text")));
+                    let problem =
+                        |_| usage_error(Rejection::invalid(&field.name, format!("{file}: is not UTF-8 text")));
                     *item = format!("{key}{separator}{}", text.map_err(problem)?);
                 }
             }

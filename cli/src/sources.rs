@@ -2,7 +2,7 @@
 
 use crate::args::SourceSystem;
 use crate::error::CliError;
-use sched_core::text::decode_bom;
+use sched_core::text::decode_text_with_bom;
 use sched_import::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -87,7 +87,7 @@ fn read_file(path: &Path, left: &mut u64) -> Result<File, CliError> {
     *left = left
         .checked_sub(bytes.len() as u64)
         .ok_or_else(|| path_error(path, &format!("with it, the files have more than {BYTES_MAX} bytes")))?;
-    let text = String::from_utf8(decode_bom(&bytes).into_owned());
+    let text = String::from_utf8(decode_text_with_bom(&bytes).into_owned());
     let text = text.ok().filter(|text| !text.contains('\0'));
     // `crontab -l` prints the crontab of the calling user.
     let owner = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());

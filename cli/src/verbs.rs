@@ -40,7 +40,7 @@ use sched_core::schedule::{Calendars, Zones as _, parse_duration};
 use sched_core::text::closest_match;
 use sched_core::trace::TraceContext;
 use sched_core::{Timestamp, validate};
-use sched_document::request::Scope;
+use sched_document::request::RequestScope;
 use sched_document::view::State;
 use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
@@ -295,8 +295,8 @@ impl Cluster {
     }
 
     /// Returns what the names and times of a request refer to.
-    fn scope(&self, tz: Option<&str>) -> Result<Scope<'_>, CliError> {
-        Ok(Scope {
+    fn scope(&self, tz: Option<&str>) -> Result<RequestScope<'_>, CliError> {
+        Ok(RequestScope {
             namespace: self.global.namespace.as_deref(),
             now: time::now(),
             zone: zone(tz)?,
@@ -349,7 +349,7 @@ fn to_core_run_id(run: v1::RunId) -> RunId {
 
 /// Checks names of a flag before anything is sent.
 fn validate_names(flag: &str, names: &[String]) -> Result<(), CliError> {
-    let checked = names.iter().try_for_each(|name| validate::name(flag, name));
+    let checked = names.iter().try_for_each(|name| validate::validate_name(flag, name));
     checked.map_err(CliError::usage)
 }
 

@@ -3,7 +3,7 @@
 use crate::table::{Table, escape_line};
 use sched_core::task::POLICIES;
 use sched_core::text::mask_passwords;
-use sched_document::view::{Applied, Handle, Instant, TaskDetails, TaskView};
+use sched_document::view::{AppliedTaskView, ChangedTaskView, Instant, TaskDetails, TaskView};
 use sched_document::{Document, fields, name};
 use std::fmt::{Display, Write as _};
 
@@ -14,7 +14,7 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// Lists tasks after a change.
-pub(crate) fn handles(handles: &[Handle]) -> String {
+pub(crate) fn handles(handles: &[ChangedTaskView]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN"]);
     for handle in handles {
         let (name, next) = (or_dash(handle.name.as_deref()), format_handle_next_run(handle));
@@ -25,9 +25,9 @@ pub(crate) fn handles(handles: &[Handle]) -> String {
 }
 
 /// Lists the tasks of a file.
-pub(crate) fn format_apply_results(list: &[Applied]) -> String {
+pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN", "RESULT"]);
-    for Applied { task, result, note } in list {
+    for AppliedTaskView { task, result, note } in list {
         let (name, next) = (or_dash(task.name.as_deref()), format_handle_next_run(task));
         let id = if task.id == 0 {
             "-".to_owned()
@@ -65,7 +65,7 @@ fn format_next_run(task: &TaskView) -> Option<String> {
     format_next_open_run(next, open, task.closed_by.as_deref())
 }
 
-fn format_handle_next_run(task: &Handle) -> Option<String> {
+fn format_handle_next_run(task: &ChangedTaskView) -> Option<String> {
     let next = time::format_instant(task.next_run, &task.time_zone);
     let open = time::format_instant(task.next_open_run, &task.time_zone);
     format_next_open_run(next, open, task.closed_by.as_deref())

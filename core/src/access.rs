@@ -28,16 +28,16 @@ pub use audit::{AuditLine, AuditOutcome, first_line_since, verify_hash_chain};
 pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules};
 pub use refusals::{Refusal, RefusalCounter};
 pub use rights::{Rights, Role};
-pub use secret::{SealedValue, Secret};
-pub use token::{AccessToken, ExchangeTerms, NewToken};
+pub use secret::{EncryptedValue, Secret};
+pub use token::{AccessToken, NewToken, TokenExchangeTerms};
 pub use trust::ClusterKeyRecord;
 
 use crate::calendar::CalendarSource;
 use crate::call::Call;
 use crate::codec::Kind;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::session::Session;
-use crate::tables::{Key, Meta, View, read_record};
+use crate::tables::{Key, SchedulerMetadata, View, read_record};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,7 @@ pub enum Principal {
 
 impl Principal {
     /// Returns the number under which the principal's request keys are stored: the token's id, which is 0 for the cluster key.
-    pub fn request_owner(self) -> u64 {
+    pub fn request_key_owner_id(self) -> u64 {
         match self {
             Principal::Token(id) => id,
             Principal::Leader | Principal::Key { .. } => 0,
@@ -102,9 +102,9 @@ impl Access {
     ///
     /// # Errors
     /// When the tables cannot be read.
-    pub fn read(view: &impl View, principal: Principal) -> Result<Result<Self, Reject>, Fault> {
+    pub fn read(view: &impl View, principal: Principal) -> Result<Result<Self, Rejection>, StorageFault> {
         Self::read_at(view, principal, || {
-            let meta: Meta = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+            let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
             Ok(meta.now)
         })
     }
@@ -113,8 +113,8 @@ impl Access {
     pub(crate) fn read_at(
         view: &impl View,
         principal: Principal,
-        now: impl FnOnce() -> Result<Timestamp, Fault>,
-    ) -> Result<Result<Self, Reject>, Fault> {
+        now: impl FnOnce() -> Result<Timestamp, StorageFault>,
+    ) -> Result<Result<Self, Rejection>, StorageFault> {
         match principal {
             Principal::Leader => Ok(Ok(Self::for_leader())),
             Principal::Key { epoch } => {
@@ -169,7 +169,7 @@ impl Access {
     ///
     /// # Errors
     /// The error names the missing right.
-    pub fn check_call(&self, call: Call, namespace: Option<&str>) -> Result<(), Reject> {
+    pub fn check_call(&self, call: Call, namespace: Option<&str>) -> Result<(), Rejection> {
         let name = &self.name;
         let Some(needed) = call.permission() else {
             return match self.principal {
@@ -221,7 +221,7 @@ impl Access {
     }
 
     /// Checks that the principal has access to a namespace that it names.
-    pub(crate) fn check_namespace(&self, namespace: &str) -> Result<(), Reject> {
+    pub(crate) fn check_namespace(&self, namespace: &str) -> Result<(), Rejection> {
         if self.can_access_namespace(namespace) {
             return Ok(());
         }
@@ -236,7 +236,7 @@ impl Access {
     ///
     /// # Errors
     /// The source is a file, and the principal is not an admin.
-    pub fn check_calendar_source(&self, source: &CalendarSource) -> Result<(), Reject> {
+    pub fn check_calendar_source(&self, source: &CalendarSource) -> Result<(), Rejection> {
         if source.file_path().is_some() && self.check_call(Call::Backup, None).is_err() {
             let problem = "only admins can let a calendar follow a file of the nodes; use its web address";
             return Err(denied_error(problem));
@@ -258,7 +258,7 @@ impl Access {
         worker: &str,
         labels: &BTreeMap<String, String>,
         queues: &BTreeSet<String>,
-    ) -> Result<(), Reject> {
+    ) -> Result<(), Rejection> {
         let name = &self.name;
         let (names, allowed) = (&self.rights.workers, &self.rights.queues);
         if !names.allows_by_prefix(worker) {
@@ -298,14 +298,14 @@ impl Access {
     }
 }
 
-pub(crate) fn denied_error(problem: impl Into<String>) -> Reject {
-    Reject::Denied {
+pub(crate) fn denied_error(problem: impl Into<String>) -> Rejection {
+    Rejection::Denied {
         problem: problem.into(),
     }
 }
 
-pub(crate) fn unauthenticated_error(problem: impl Into<String>) -> Reject {
-    Reject::Unauthenticated {
+pub(crate) fn unauthenticated_error(problem: impl Into<String>) -> Rejection {
+    Rejection::Unauthenticated {
         problem: problem.into(),
     }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// A calendar whose last closed time is no further ahead than this has probably been forgotten.
 pub const CALENDAR_END_WARNING_MS: i64 = 30 * 86_400_000;
 /// Interval between two readings of a source.
-pub const SOURCE_PERIOD_MS: i64 = 86_400_000;
+pub const SOURCE_REFRESH_INTERVAL_MS: i64 = 86_400_000;
 /// Delay after the first failed attempt to read a source. Each further delay is three times as long, up to [`SOURCE_RETRY_MS_MAX`].
 const SOURCE_RETRY_MS: i64 = 5 * 60_000;
 /// Longest delay between two attempts.
@@ -81,7 +81,7 @@ impl SourceStatus {
     pub fn after_success(now: Timestamp) -> Self {
         Self {
             read_at: now,
-            next_at: now.plus_millis(SOURCE_PERIOD_MS),
+            next_at: now.plus_millis(SOURCE_REFRESH_INTERVAL_MS),
             failures: 0,
             problem: String::new(),
         }
@@ -101,7 +101,7 @@ impl SourceStatus {
 
     /// Whether the source must be read now. A time that is too far away was planned by a clock that has been set back since.
     pub fn is_due(&self, now: Timestamp) -> bool {
-        self.next_at <= now || self.next_at.millis_since(now) > SOURCE_PERIOD_MS
+        self.next_at <= now || self.next_at.millis_since(now) > SOURCE_REFRESH_INTERVAL_MS
     }
 
     /// Whether the source has failed often enough for an alarm.

@@ -24,7 +24,7 @@ pub enum AnsweredBy {
 
 /// Expected duration of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Length {
+pub enum ExpectedCallDuration {
     /// A proposal or a read.
     Short,
     /// Several of them. A client waits for one node until its deadline, instead of asking the next.
@@ -77,8 +77,8 @@ macro_rules! calls {
             }
 
             /// Returns the expected duration of the call.
-            pub fn length(self) -> Length {
-                match self { $(Call::$name => Length::$length,)* }
+            pub fn length(self) -> ExpectedCallDuration {
+                match self { $(Call::$name => ExpectedCallDuration::$length,)* }
             }
 
             /// Returns what the caller wants to do, in the words of `schedcli`, to follow "cannot".

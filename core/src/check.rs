@@ -8,14 +8,14 @@ use crate::apply::{run_index_keys, task_expiry_key, task_index_key, task_list_so
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::codec::Kind;
 use crate::command::SpoolOp;
-use crate::error::Fault;
+use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::minute::MinuteTotals;
 use crate::run::{Run, RunState};
 use crate::session::Session;
 use crate::tables::{
-    Change, GroupCapacity, Key, Meta, Table, TaskList, View, decode_calendar, decode_minute, decode_record, decode_run,
-    decode_session, decode_task, decode_u64,
+    Change, GroupCapacity, Key, SchedulerMetadata, Table, TaskList, View, decode_calendar, decode_minute,
+    decode_record, decode_run, decode_session, decode_task, decode_u64,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// All records of a state, decoded.
 #[derive(Clone, PartialEq, Default)]
 struct State {
-    meta: Meta,
+    meta: SchedulerMetadata,
     tasks: BTreeMap<TaskId, Task>,
     statuses: BTreeMap<TaskId, TaskStatus>,
     runs: BTreeMap<RunId, Run>,
@@ -43,7 +43,7 @@ struct State {
 ///
 /// # Errors
 /// When the tables cannot be read or a record cannot be decoded.
-pub fn check(view: &impl View) -> Result<Vec<String>, Fault> {
+pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
     Ok(Checker::read(view)?.findings())
 }
 
@@ -56,7 +56,7 @@ impl Checker {
     ///
     /// # Errors
     /// When the tables cannot be read or a record cannot be decoded.
-    pub fn read(view: &impl View) -> Result<Self, Fault> {
+    pub fn read(view: &impl View) -> Result<Self, StorageFault> {
         State::read(view).map(Self)
     }
 
@@ -64,7 +64,7 @@ impl Checker {
     ///
     /// # Errors
     /// When the tables cannot be read or a record cannot be decoded.
-    pub fn apply_change(&mut self, before: &impl View, change: &Change) -> Result<(), Fault> {
+    pub fn apply_change(&mut self, before: &impl View, change: &Change) -> Result<(), StorageFault> {
         match change {
             Change::Put { table, key, value } => self.0.put(*table, key, value),
             Change::Delete { table, key } => self.0.delete(*table, key),
@@ -204,7 +204,11 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
                 )
             }),
         ),
-        ("running", meta.running, runs(|s| s.holder().is_some())),
+        (
+            "running",
+            meta.running,
+            runs(|s| s.current_attempt_and_session().is_some()),
+        ),
         ("lost", meta.lost, runs(|s| matches!(s, RunState::Lost { .. }))),
         ("finished", meta.finished, runs(|s| matches!(s, RunState::Finished))),
         (
@@ -359,7 +363,7 @@ fn task_states_fit_their_runs(state: &State, findings: &mut Vec<String>) {
 /// Each assigned run has an existing session, whose lease can end it.
 fn assigned_runs_have_a_session(state: &State, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
-        if let Some((_, session)) = run.state.holder()
+        if let Some((_, session)) = run.state.current_attempt_and_session()
             && !state.sessions.contains_key(&session)
         {
             findings.push(format!(
@@ -543,7 +547,7 @@ const INDEXES: [Table; 10] = [
 ];
 
 impl State {
-    fn read(view: &impl View) -> Result<Self, Fault> {
+    fn read(view: &impl View) -> Result<Self, StorageFault> {
         let mut state = Self::default();
         // No invariant concerns ledger lines, stored replies and notifications. `check_audit` reads the audit log.
         for table in Table::ALL
@@ -556,7 +560,7 @@ impl State {
     }
 
     /// Inserts or replaces a record.
-    fn put(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    fn put(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), StorageFault> {
         let at = RecordLocation { table, key };
         match table {
             Table::Tasks => at.insert(&mut self.tasks, decode_task, Kind::Task, value)?,
@@ -600,7 +604,7 @@ impl State {
         Ok(())
     }
 
-    fn delete(&mut self, table: Table, key: &[u8]) -> Result<(), Fault> {
+    fn delete(&mut self, table: Table, key: &[u8]) -> Result<(), StorageFault> {
         let at = RecordLocation { table, key };
         match table {
             Table::Tasks => at.remove(&mut self.tasks, decode_task)?,
@@ -617,7 +621,7 @@ impl State {
                 self.calendar_counts.remove(key);
             }
             Table::Access => self.access.delete(&at)?,
-            Table::Meta if key == Key::Meta.encode() => self.meta = Meta::default(),
+            Table::Meta if key == Key::Meta.encode() => self.meta = SchedulerMetadata::default(),
             _ => {}
         }
         if let Some(keys) = self.indexes.get_mut(&table) {
@@ -650,8 +654,9 @@ struct RecordLocation<'a> {
 }
 
 impl RecordLocation<'_> {
-    fn decode<K>(&self, decode: fn(&[u8]) -> Option<K>) -> Result<K, Fault> {
-        decode(self.key).ok_or_else(|| Fault::Inconsistent(format!("invalid key in table {}", self.table.name())))
+    fn decode<K>(&self, decode: fn(&[u8]) -> Option<K>) -> Result<K, StorageFault> {
+        decode(self.key)
+            .ok_or_else(|| StorageFault::Inconsistent(format!("invalid key in table {}", self.table.name())))
     }
 
     fn insert<K: Ord, T: serde::de::DeserializeOwned>(
@@ -660,13 +665,13 @@ impl RecordLocation<'_> {
         decode: fn(&[u8]) -> Option<K>,
         kind: Kind,
         value: &[u8],
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StorageFault> {
         let record = decode_record(self.table, self.key, kind, value)?;
         into.insert(self.decode(decode)?, record);
         Ok(())
     }
 
-    fn remove<K: Ord, T>(&self, from: &mut BTreeMap<K, T>, decode: fn(&[u8]) -> Option<K>) -> Result<(), Fault> {
+    fn remove<K: Ord, T>(&self, from: &mut BTreeMap<K, T>, decode: fn(&[u8]) -> Option<K>) -> Result<(), StorageFault> {
         from.remove(&self.decode(decode)?);
         Ok(())
     }
@@ -676,8 +681,8 @@ impl RecordLocation<'_> {
 fn for_each_record(
     view: &impl View,
     table: Table,
-    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), Fault>,
-) -> Result<(), Fault> {
+    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StorageFault>,
+) -> Result<(), StorageFault> {
     const PAGE_SIZE: usize = 1024;
     // Sorts after all keys, which are shorter.
     let to = vec![0xff; 2048];

@@ -7,22 +7,22 @@ mod resolution;
 mod spool;
 
 pub use access::AccessChange;
-pub use effect::{Effect, Outcome};
+pub use effect::{LeaderHint, Outcome};
 pub use items::{AssignItem, ClosedRange, FireItem, MissedRange};
-pub use resolution::Resolution;
-pub use spool::{DrainItem, SpoolAction, SpoolOp};
+pub use resolution::LostRunOutcome;
+pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
 use crate::access::Principal;
 use crate::calendar::CalendarSpec;
 use crate::call::Call;
 use crate::codec::EncodedItem;
 use crate::config::Config;
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::notice::Alarm;
 use crate::run::RunResult;
 use crate::schedule::Schedule;
-use crate::session::{Disposition, JournalPosition};
+use crate::session::{HeldAttemptAction, JournalPosition};
 use crate::task::{NextRun, Policy, TaskSpec, TaskState};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -38,12 +38,12 @@ pub struct Entry {
     /// Leader time of the proposal.
     pub now: Timestamp,
     /// Commands, applied in order.
-    pub items: Vec<Item>,
+    pub items: Vec<CommandWithOrigin>,
 }
 
 /// A command and its origin.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Item {
+pub struct CommandWithOrigin {
     /// Identifies retries. Absent for the leader's own commands, whose checks make retries harmless.
     pub request: Option<RequestKey>,
     /// Hash of the request as the caller sent it: a request key belongs to one content. The command itself can differ between retries, because
@@ -59,14 +59,14 @@ pub struct Item {
     pub command: Command,
 }
 
-impl Item {
+impl CommandWithOrigin {
     /// Returns the item as it is encoded inside an entry.
     pub fn encoded(&self) -> EncodedItem {
         EncodedItem::new(self)
     }
 
     /// Returns a command of the leader itself.
-    pub fn internal(command: Command) -> Self {
+    pub fn from_leader(command: Command) -> Self {
         Self {
             request: None,
             content: 0,
@@ -160,7 +160,7 @@ pub enum Command {
     /// Releases the oldest operations of the spool.
     Drain {
         /// Operations, oldest first, without gaps.
-        items: Vec<DrainItem>,
+        items: Vec<SpoolReleaseItem>,
     },
     /// Turns due occurrences into runs and advances the cursors of their tasks.
     Fire {
@@ -361,7 +361,7 @@ pub enum Command {
         /// Lost run.
         run: RunId,
         /// Outcome.
-        resolution: Resolution,
+        resolution: LostRunOutcome,
     },
     /// Sets the time of the state back after a wrong clock moved it far ahead, on behalf of an operator.
     ResetClock {
@@ -557,7 +557,7 @@ pub enum Reply {
         /// Log position of this opening.
         bound: AttemptToken,
         /// What the worker must do with each attempt it holds.
-        dispositions: Vec<(RunId, AttemptToken, Disposition)>,
+        dispositions: Vec<(RunId, AttemptToken, HeldAttemptAction)>,
     },
     /// Runs that `Backfill` has created, or `CancelAll` has cancelled.
     Runs(Vec<RunId>),
@@ -587,7 +587,7 @@ pub enum Reply {
 pub struct StoredReply {
     /// Call that was answered.
     pub call: Call,
-    /// [`Item::content`] of the answered request.
+    /// [`CommandWithOrigin::content`] of the answered request.
     pub content: u64,
     /// Stored reply.
     pub reply: Reply,
@@ -598,13 +598,13 @@ impl StoredReply {
     ///
     /// # Errors
     /// When the key was used for another request, whose reply would be misleading.
-    pub fn into_matching_reply(self, call: Call, content: u64) -> Result<Reply, Reject> {
+    pub fn into_matching_reply(self, call: Call, content: u64) -> Result<Reply, Rejection> {
         let used_for = match (self.call == call, self.content == content) {
             (true, true) => return Ok(self.reply),
             (true, false) => "the same call with other content",
             (false, _) => "another call",
         };
-        Err(Reject::invalid(
+        Err(Rejection::invalid(
             "request",
             format!("this request key was used for {used_for}; use a new one"),
         ))

@@ -3,7 +3,7 @@
 //! Defaults are settled when a task is accepted: a changed default changes no existing task.
 
 use crate::codec::Kind;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, View, read_record};
 use crate::task::{NotifyTarget, POLICIES, Policy, PolicyField, PolicySpec};
@@ -25,21 +25,21 @@ pub struct Config {
 const KEEP_ENDED_TASKS: &str = "keep_ended_tasks";
 const REQUEST_KEYS_MAX: &str = "request_keys_max";
 /// Receivers of alarms. Addresses of webhooks can contain secrets, so viewers do not see the value.
-pub const ALARMS: &str = "alarms";
+pub const ALARM_RECEIVERS_KEY: &str = "alarms";
 
 /// Returns the keys of all settings: the names of the policies that have a default, and a few others.
 pub fn setting_keys() -> impl Iterator<Item = &'static str> {
     let policies = POLICIES.iter().filter(|policy| policy.built_in_default().is_some());
     policies
         .map(|policy| policy.name)
-        .chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, ALARMS])
+        .chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, ALARM_RECEIVERS_KEY])
 }
 
 /// Checks the key of a setting.
 ///
 /// # Errors
 /// Names the known keys, and the one that was probably meant.
-pub fn check_setting_key(key: &str) -> Result<(), Reject> {
+pub fn check_setting_key(key: &str) -> Result<(), Rejection> {
     let known: Vec<&str> = setting_keys().collect();
     if known.contains(&key) {
         return Ok(());
@@ -50,7 +50,7 @@ pub fn check_setting_key(key: &str) -> Result<(), Reject> {
         meant.as_deref().unwrap_or("."),
         known.join(", "),
     );
-    Err(Reject::invalid(
+    Err(Rejection::invalid(
         "config",
         format!("{key:?} is not a setting{meant} Known are: {known}"),
     ))
@@ -61,7 +61,7 @@ impl Config {
     ///
     /// # Errors
     /// When the table cannot be read.
-    pub fn read(view: &impl View) -> Result<Self, Fault> {
+    pub fn read(view: &impl View) -> Result<Self, StorageFault> {
         Ok(read_record(view, &Key::Config, Kind::Config)?.unwrap_or_default())
     }
 
@@ -69,10 +69,10 @@ impl Config {
     ///
     /// # Errors
     /// Names the key, the text, and what is accepted. Nothing is changed.
-    pub fn set(&mut self, key: &str, text: &str) -> Result<(), Reject> {
+    pub fn set(&mut self, key: &str, text: &str) -> Result<(), Rejection> {
         check_setting_key(key)?;
-        let invalid = |problem| Reject::invalid(format!("config.{key}"), problem);
-        if key == ALARMS {
+        let invalid = |problem| Rejection::invalid(format!("config.{key}"), problem);
+        if key == ALARM_RECEIVERS_KEY {
             self.alarms = Some(parse_receivers(text).map_err(invalid)?);
             return Ok(());
         }
@@ -81,7 +81,7 @@ impl Config {
             REQUEST_KEYS_MAX => (&mut self.request_keys_max, limits::REQUEST_KEYS_DEFAULT),
             _ => {
                 return self.policy.set(key, text).map_err(|reject| match reject {
-                    Reject::Invalid { problem, .. } => invalid(problem),
+                    Rejection::Invalid { problem, .. } => invalid(problem),
                     other => other,
                 });
             }
@@ -97,7 +97,7 @@ impl Config {
         match key {
             KEEP_ENDED_TASKS => self.keep_ended_tasks = None,
             REQUEST_KEYS_MAX => self.request_keys_max = None,
-            ALARMS => self.alarms = None,
+            ALARM_RECEIVERS_KEY => self.alarms = None,
             _ => self.policy.unset(key),
         }
     }
@@ -117,14 +117,14 @@ impl Config {
         match key {
             KEEP_ENDED_TASKS => self.keep_ended_tasks.is_some(),
             REQUEST_KEYS_MAX => self.request_keys_max.is_some(),
-            ALARMS => self.alarms.is_some(),
+            ALARM_RECEIVERS_KEY => self.alarms.is_some(),
             _ => self.policy.get(key).is_some(),
         }
     }
 
     /// Returns the value of a setting as text.
     pub fn value(&self, key: &str) -> String {
-        if key == ALARMS {
+        if key == ALARM_RECEIVERS_KEY {
             let receivers = self.alarm_receivers().iter().map(NotifyTarget::to_string);
             return receivers.collect::<Vec<_>>().join(",");
         }
@@ -242,8 +242,8 @@ mod tests {
     fn alarms_go_to_webhooks_and_mail_addresses() {
         let mut config = Config::default();
         let text = "https://example.org/hook?a=b,mailto:ann@example.org";
-        config.set(ALARMS, &text.replace(',', " , ")).unwrap();
-        assert!(config.is_set(ALARMS) && config.value(ALARMS) == text);
+        config.set(ALARM_RECEIVERS_KEY, &text.replace(',', " , ")).unwrap();
+        assert!(config.is_set(ALARM_RECEIVERS_KEY) && config.value(ALARM_RECEIVERS_KEY) == text);
         for bad in [
             "",
             ",",
@@ -251,11 +251,11 @@ mod tests {
             "ftp://x",
             "http://a,http://b,http://c,http://d,http://e",
         ] {
-            let problem = config.set(ALARMS, bad).unwrap_err().to_string();
+            let problem = config.set(ALARM_RECEIVERS_KEY, bad).unwrap_err().to_string();
             assert!(problem.starts_with("config.alarms: "), "{problem}");
         }
-        assert_eq!(config.value(ALARMS), text, "bad values change nothing");
-        config.unset(ALARMS);
+        assert_eq!(config.value(ALARM_RECEIVERS_KEY), text, "bad values change nothing");
+        config.unset(ALARM_RECEIVERS_KEY);
         assert_eq!(config, Config::default());
     }
 }

@@ -4,7 +4,7 @@
 //! credentials. Host names prove nothing, because their owner decides what they resolve to. So the check takes addresses: of the URL
 //! itself, and each one that a name resolves to, just before it is dialled.
 
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::limits;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
@@ -264,12 +264,15 @@ impl EgressRule {
     }
 
     /// Checks the number of ranges.
-    pub(crate) fn validate(&self) -> Result<(), Reject> {
+    pub(crate) fn validate(&self) -> Result<(), Rejection> {
         let (given, most) = (self.networks.len(), limits::ALLOW_LIST_NAMES_MAX);
         if given <= most {
             return Ok(());
         }
-        Err(Reject::invalid("http", format!("{given} ranges given, at most {most}")))
+        Err(Rejection::invalid(
+            "http",
+            format!("{given} ranges given, at most {most}"),
+        ))
     }
 }
 

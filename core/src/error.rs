@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// A refusal. It is the same on every replica and changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum Reject {
+pub enum Rejection {
     /// The task, run, calendar or worker does not exist.
     #[error("{what} does not exist")]
     NotFound {
@@ -149,10 +149,10 @@ pub enum Reject {
     },
 }
 
-impl Reject {
+impl Rejection {
     /// Returns the refusal of an invalid field.
     pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {
-        Reject::Invalid {
+        Rejection::Invalid {
             field: field.into(),
             problem: problem.into(),
         }
@@ -160,20 +160,20 @@ impl Reject {
 
     /// Returns the refusal of a subject that does not exist.
     pub fn not_found(what: impl Into<String>) -> Self {
-        Reject::NotFound { what: what.into() }
+        Rejection::NotFound { what: what.into() }
     }
 
     /// Returns the refusal of a task that does not exist.
     pub fn unknown_task(task: &TaskRef) -> Self {
         match task.clone() {
-            TaskRef::Id(id) => Reject::not_found(format!("task {id}")),
-            TaskRef::Name { namespace, name } => Reject::UnknownName { namespace, name },
+            TaskRef::Id(id) => Rejection::not_found(format!("task {id}")),
+            TaskRef::Name { namespace, name } => Rejection::UnknownName { namespace, name },
         }
     }
 
     /// Returns the refusal of a subject that is in the wrong state.
     pub fn wrong_state(what: impl Into<String>, state: impl Into<String>, expected: impl Into<String>) -> Self {
-        Reject::WrongState {
+        Rejection::WrongState {
             what: what.into(),
             state: state.into(),
             expected: expected.into(),
@@ -182,7 +182,7 @@ impl Reject {
 
     /// Returns the refusal of a call that exceeds a limit for now.
     pub fn overloaded(what: impl Into<String>, retry_after_ms: u64) -> Self {
-        Reject::Overloaded {
+        Rejection::Overloaded {
             what: what.into(),
             retry_after_ms,
         }
@@ -191,7 +191,7 @@ impl Reject {
 
 /// Damaged data or a disk error below `apply`. It stops the node and is never a replicated reply.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Fault {
+pub enum StorageFault {
     /// The tables cannot be read or written.
     #[error("state tables: {0}")]
     Storage(String),

@@ -2,14 +2,16 @@
 
 use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::codec::Kind;
-use crate::error::Fault;
+use crate::error::StorageFault;
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::plan::{next_after_pause, next_run};
-use crate::run::{AttemptEnd, LedgerFact, LedgerLine, Run, RunOrigin, RunState};
+use crate::run::{AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
-use crate::session::{DrainedWorker, KIND_QUEUE_PREFIX, Session, serves_queue};
-use crate::tables::{GroupCapacity, Key, Meta, Table, View, decode_record, decode_session, decode_u64, read_record};
-use crate::task::{NextRun, Overlap, RunOutcome, ScheduleKind, Task, TaskState, TaskStatus};
+use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session, serves_queue};
+use crate::tables::{
+    GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_session, decode_u64, read_record,
+};
+use crate::task::{NextRun, OverlapPolicy, RunOutcome, ScheduleKind, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Maximum number of runs and ledger lines to describe.
@@ -25,7 +27,7 @@ const OUTPUT_CHARS_MAX: usize = 200;
 
 /// Facts about the next occurrence that depend on time zone data, so that the caller looks them up.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct NextRunOutlook {
+pub struct NextOccurrenceFacts {
     /// Next run time of a paused task.
     pub after_pause: Option<NextRun>,
     /// Calendar that closes the next occurrence, and the end of the closed time.
@@ -36,7 +38,7 @@ pub struct NextRunOutlook {
     pub over: Vec<(String, Timestamp)>,
 }
 
-impl NextRunOutlook {
+impl NextOccurrenceFacts {
     /// Looks up the facts for a task.
     pub fn compute(status: &TaskStatus, occurrences: &mut Occurrences<'_>) -> Self {
         let next = next_after_pause(status, occurrences);
@@ -64,7 +66,7 @@ impl NextRunOutlook {
             after_pause,
             over,
             closed: Some((name.to_owned(), stretch.to)),
-            open: Some(next_run(occurrences.next_open(next), next)),
+            open: Some(next_run(occurrences.next_allowed_by_calendars(next), next)),
         }
     }
 }
@@ -73,7 +75,11 @@ impl NextRunOutlook {
 ///
 /// # Errors
 /// When the tables cannot be read.
-pub fn task(view: &impl View, id: TaskId, ahead: &NextRunOutlook) -> Result<Option<Vec<String>>, Fault> {
+pub fn explain_task(
+    view: &impl View,
+    id: TaskId,
+    ahead: &NextOccurrenceFacts,
+) -> Result<Option<Vec<String>>, StorageFault> {
     let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
     let status: Option<TaskStatus> = read_record(view, &Key::Status(id), Kind::TaskStatus)?;
     let Some((task, status)) = task.zip(status) else {
@@ -94,7 +100,7 @@ pub fn task(view: &impl View, id: TaskId, ahead: &NextRunOutlook) -> Result<Opti
     explain_next_occurrence(&status, ahead, &mut lines);
     for number in status.live.iter().take(DESCRIBED_ITEMS_MAX) {
         let number = RunId::new(id, *number);
-        lines.extend(run(view, number)?.unwrap_or_default());
+        lines.extend(explain_run(view, number)?.unwrap_or_default());
     }
     if !status.deferred.is_empty() {
         let count = status.deferred.len();
@@ -105,7 +111,7 @@ pub fn task(view: &impl View, id: TaskId, ahead: &NextRunOutlook) -> Result<Opti
 }
 
 /// Adds the obstacles that keep a task from being fired.
-fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), Fault> {
+fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), StorageFault> {
     if status.state.is_ended() {
         if let Some(reason) = &status.fail_reason {
             let what = if status.kind == ScheduleKind::Chained {
@@ -117,7 +123,7 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
         }
         return Ok(());
     }
-    let meta: Meta = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     if let Some(message) = &meta.shutdown {
         let why = if message.is_empty() {
             String::new()
@@ -173,7 +179,7 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
 }
 
 /// Adds the next due time, and what could change it.
-fn explain_next_occurrence(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String>) {
+fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lines: &mut Vec<String>) {
     if status.state.is_ended() {
         return;
     }
@@ -207,12 +213,12 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextRunOutlook, lines: &
     }
     let has_live_run = !status.live.is_empty();
     let overlap = match status.policy.overlap {
-        Overlap::Skip => "is skipped",
-        Overlap::QueueOne if status.deferred.is_empty() => "waits",
-        Overlap::QueueOne => "is skipped, because one is already waiting",
-        Overlap::QueueAll => "waits",
-        Overlap::Replace => "replaces that run",
-        Overlap::Allow => return,
+        OverlapPolicy::Skip => "is skipped",
+        OverlapPolicy::QueueOne if status.deferred.is_empty() => "waits",
+        OverlapPolicy::QueueOne => "is skipped, because one is already waiting",
+        OverlapPolicy::QueueAll => "waits",
+        OverlapPolicy::Replace => "replaces that run",
+        OverlapPolicy::Allow => return,
     };
     if has_live_run && status.kind == ScheduleKind::Periodic {
         lines.push(format!(
@@ -222,7 +228,7 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextRunOutlook, lines: &
 }
 
 /// Adds the effect of the task's calendars on its next occurrence.
-fn explain_calendars(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String>) {
+fn explain_calendars(status: &TaskStatus, ahead: &NextOccurrenceFacts, lines: &mut Vec<String>) {
     let (names, recurs) = (&status.bounds.calendars, status.kind == ScheduleKind::Periodic);
     if names.is_empty() {
         return;
@@ -254,33 +260,38 @@ fn explain_calendars(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Ve
 }
 
 /// Adds the newest ledger lines.
-fn explain_history(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), Fault> {
+fn explain_history(
+    view: &impl View,
+    id: TaskId,
+    status: &TaskStatus,
+    lines: &mut Vec<String>,
+) -> Result<(), StorageFault> {
     let (from, to) = Key::ledger_range(id, 0);
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_ITEMS_MAX)? {
         let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
         lines.push(match line.fact {
-            LedgerFact::Missed {
+            LedgerLineContent::Missed {
                 first,
                 count: 1,
                 reason,
                 ..
             } => format!("The occurrence at {first} did not run: {reason}."),
-            LedgerFact::Missed {
+            LedgerLineContent::Missed {
                 first,
                 last,
                 count,
                 reason,
             } => format!("{count} occurrences from {first} to {last} did not run: {reason}."),
-            LedgerFact::Skipped { scheduled_at, reason } => {
+            LedgerLineContent::Skipped { scheduled_at, reason } => {
                 format!("The occurrence at {scheduled_at} was skipped: {reason}.")
             }
-            LedgerFact::Closed {
+            LedgerLineContent::Closed {
                 first,
                 count: 1,
                 calendar,
                 ..
             } => format!("The occurrence at {first} was skipped: calendar {calendar:?} closes that time."),
-            LedgerFact::Closed {
+            LedgerLineContent::Closed {
                 first,
                 last,
                 count,
@@ -288,22 +299,22 @@ fn explain_history(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mu
             } => format!(
                 "{count} occurrences from {first} to {last} were skipped: calendar {calendar:?} closes those times."
             ),
-            LedgerFact::StaleReport {
+            LedgerLineContent::StaleReport {
                 run, worker, verdict, ..
             } => format!(
                 "Worker {worker} reported {verdict} for run {run} after the attempt had been given up. It may have overlapped with a later attempt."
             ),
-            LedgerFact::Resolved {
+            LedgerLineContent::Resolved {
                 run,
                 resolution,
                 principal,
             } if principal.is_empty() => format!("Lost run {run} was resolved as {resolution}."),
-            LedgerFact::Resolved {
+            LedgerLineContent::Resolved {
                 run,
                 resolution,
                 principal,
             } => format!("Lost run {run} was resolved as {resolution} by {principal}."),
-            LedgerFact::DrainFailed { reason } => format!("A spooled operation failed: {reason}."),
+            LedgerLineContent::DrainFailed { reason } => format!("A spooled operation failed: {reason}."),
         });
     }
     let (finished, failed) = (status.finished, status.failed);
@@ -311,14 +322,14 @@ fn explain_history(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mu
         lines.push(format!("Runs so far: {finished} finished, {failed} failed."));
     }
     if let Some(failed) = last_failure(view, id, status)? {
-        lines.extend(run(view, failed)?.unwrap_or_default());
+        lines.extend(explain_run(view, failed)?.unwrap_or_default());
     }
     Ok(())
 }
 
 /// Returns the newest run that has ended or was lost, unless it finished, or is among the live ones.
-fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Option<RunId>, Fault> {
-    let newest = |outcome| -> Result<Option<u64>, Fault> {
+fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Option<RunId>, StorageFault> {
+    let newest = |outcome| -> Result<Option<u64>, StorageFault> {
         let (from, to) = Key::task_ended_runs_range(id, outcome);
         let last = view.scan_back(Table::Ended, &from, &to, 1)?.pop();
         Ok(last.and_then(|(key, _)| decode_u64(key.get(10..)?)))
@@ -337,7 +348,7 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
 ///
 /// # Errors
 /// When the tables cannot be read.
-pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
+pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, StorageFault> {
     let Some(run) = read_record::<Run>(view, &Key::Run(id), Kind::Run)? else {
         return Ok(None);
     };
@@ -460,7 +471,7 @@ fn explain_failure(run: &Run, lines: &mut Vec<String>) {
     }
 }
 
-fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, Fault> {
+fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
     let (sessions, wanted) = (load_sessions(view)?, describe_worker_requirements(run));
     if sessions.is_empty() {
         return Ok(format!("{wanted}: no worker is connected"));
@@ -522,7 +533,7 @@ fn join_names(names: &[&str]) -> String {
 /// Returns a run's requirements for a worker, to follow the words "a worker": ` of queue images with gpu=yes`. Empty if any worker will do.
 pub fn describe_worker_requirements(run: &Run) -> String {
     let mut text = match run.queue.as_deref() {
-        Some(queue) => match queue.strip_prefix(KIND_QUEUE_PREFIX) {
+        Some(queue) => match queue.strip_prefix(ACTION_KIND_QUEUE_PREFIX) {
             Some(kind) => format!(" that runs {kind} actions"),
             None => format!(" of queue {queue}"),
         },
@@ -536,7 +547,7 @@ pub fn describe_worker_requirements(run: &Run) -> String {
     text
 }
 
-fn load_sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fault> {
+fn load_sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, StorageFault> {
     let (from, to) = Key::sessions_range();
     let mut found = Vec::new();
     for (key, value) in view.scan(Table::Sessions, &from, &to, WORKERS_MAX)? {
@@ -547,7 +558,7 @@ fn load_sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fault> {
     Ok(found)
 }
 
-fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, Fault> {
+fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
     let Some(group) = &run.policy.group else {
         return Ok("It waits for capacity in its group.".to_owned());
     };

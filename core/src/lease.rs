@@ -1,7 +1,7 @@
 //! Leases: how long the cluster waits for a silent worker. `docs/protocol.md` has the rules.
 
 /// Lease of a session, and the shortest of an attempt, in milliseconds.
-pub const SESSION_MS: u64 = 10_000;
+pub const SESSION_LEASE_MS: u64 = 10_000;
 /// Default lease of an action that survives its worker: longer than an upgrade, a restart or a short outage of the network.
 pub const LONG_DEFAULT_MS: u64 = 5 * 60 * 1000;
 /// Longest lease: a dead machine holds the place of its runs for this long.
@@ -14,7 +14,7 @@ pub const fn with_margin_ms(lease_ms: u64) -> u64 {
 
 /// Whether an attempt starts only after a `Grant`. Without one, the end of the session's lease takes it back, because it cannot have started.
 pub const fn needs_grant(at_most_once: bool, lease_ms: u64) -> bool {
-    at_most_once || lease_ms > SESSION_MS
+    at_most_once || lease_ms > SESSION_LEASE_MS
 }
 
 /// Returns the default lease of an action that survives its worker. `period_ms` is the time between two occurrences of a recurring task.
@@ -22,7 +22,7 @@ pub const fn needs_grant(at_most_once: bool, lease_ms: u64) -> bool {
 /// The leader's count ends within one period, so a dead machine costs at most one further occurrence.
 pub fn default_ms(period_ms: Option<u64>) -> u64 {
     period_ms.map_or(LONG_DEFAULT_MS, |period| {
-        (period / 10 * 9).clamp(SESSION_MS, LONG_DEFAULT_MS)
+        (period / 10 * 9).clamp(SESSION_LEASE_MS, LONG_DEFAULT_MS)
     })
 }
 
@@ -32,9 +32,9 @@ mod tests {
 
     #[test]
     fn the_default_lease_of_a_recurring_task_ends_within_its_period() {
-        assert_eq!(with_margin_ms(SESSION_MS), 11_000);
+        assert_eq!(with_margin_ms(SESSION_LEASE_MS), 11_000);
         assert_eq!(default_ms(None), LONG_DEFAULT_MS);
-        assert_eq!(default_ms(Some(1000)), SESSION_MS);
+        assert_eq!(default_ms(Some(1000)), SESSION_LEASE_MS);
         assert_eq!(default_ms(Some(u64::MAX)), LONG_DEFAULT_MS);
         for period in (12..4000).map(|seconds| seconds * 1000) {
             assert!(with_margin_ms(default_ms(Some(period))) < period, "{period}");

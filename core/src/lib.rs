@@ -32,7 +32,7 @@ pub mod time;
 pub mod trace;
 pub mod validate;
 
-pub use command::{Command, Effect, Entry, Item, Outcome, Reply};
-pub use error::{Fault, Reject};
+pub use command::{Command, CommandWithOrigin, Entry, LeaderHint, Outcome, Reply};
+pub use error::{Rejection, StorageFault};
 pub use ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId};
 pub use time::Timestamp;

@@ -21,7 +21,7 @@ pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 /// Largest encoded record or entry that is decoded. One command may exceed the entry target, but not this.
 pub const RECORD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Items of one `Fire`, `Assign`, `Due`, `Drain` or `Retain`: bounds one round of a leader duty.
-pub const ROUND_ITEMS_MAX: usize = 512;
+pub const ITEMS_PER_COMMAND_MAX: usize = 512;
 /// Changes of the tables after which such a command, or `SessionExpire`, leaves its other items to the next round: one item can change
 /// thousands of records.
 pub const ROUND_CHANGES_MAX: usize = 20_000;
@@ -44,7 +44,7 @@ pub const STORED_REPLIES_MAX: u64 = 100_000_000;
 /// Default number of callers' keys that each namespace may have: 115 a second, at about 150 bytes each.
 pub const REQUEST_KEYS_DEFAULT: u64 = 10_000_000;
 /// Tokens one session may report as held when it opens.
-pub const HELD_TOKENS_MAX: usize = 10_000;
+pub const SESSION_ATTEMPT_TOKENS_MAX: usize = 10_000;
 /// Slots one worker may offer.
 pub const WORKER_SLOTS_MAX: u32 = 10_000;
 /// Runs that one worker may prefetch.
@@ -134,7 +134,7 @@ pub const TASK_NOTIFICATIONS_MAX: usize = 4;
 /// Longest address of a webhook or of a calendar's source in bytes.
 pub const NOTIFY_URL_BYTES_MAX: usize = 1024;
 /// Notifications that wait to be sent. Beyond it, the oldest are dropped: their receivers have not answered for very long.
-pub const NOTICES_MAX: u64 = 50_000;
+pub const PENDING_NOTIFICATIONS_MAX: u64 = 50_000;
 /// Age at which a notification is given up.
 pub const NOTICE_AGE_MS_MAX: i64 = 24 * 60 * 60 * 1000;
 /// Receivers of alarms.

@@ -1,6 +1,6 @@
 //! Totals of each minute, for charts of the past.
 //!
-//! The totals of the current minute are in [`Meta`](crate::tables::Meta). With the first entry of a later minute, they become a record of their
+//! The totals of the current minute are in [`SchedulerMetadata`](crate::tables::SchedulerMetadata). With the first entry of a later minute, they become a record of their
 //! own. The leader proposes an entry in each minute, so a minute without a record had no leader.
 
 use crate::run::RunState;

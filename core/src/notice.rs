@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// A notification for one receiver.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Notice {
+pub struct Notification {
     /// Receiver.
     pub to: NotifyTarget,
     /// Namespace whose rules say where it may be sent; empty for alarms of the cluster.

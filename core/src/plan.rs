@@ -5,7 +5,7 @@ mod demands;
 pub use demands::WorkerRequirements;
 
 use crate::command::{ClosedRange, FireItem, MissedRange};
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::ids::TaskId;
 use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, FIRE_RUNS_MAX, MISSED_THRESHOLD_MS};
 use crate::schedule::{
@@ -33,19 +33,19 @@ pub fn first_run(
     policy: &Policy,
     late_ok: bool,
     now: Timestamp,
-) -> Result<NextRun, Reject> {
+) -> Result<NextRun, Rejection> {
     if let Some(at) = schedule.instant() {
         return first_run_at(at, occurrences.calendars(), policy, late_ok, now);
     }
-    if let Some(problem) = occurrences.reason_cannot_move(now) {
-        return Err(Reject::invalid("schedule.on_closed", problem));
+    if let Some(problem) = occurrences.reason_cannot_move_to_open_day(now) {
+        return Err(Rejection::invalid("schedule.on_closed", problem));
     }
     match occurrences.first_from(now) {
         NextOccurrence::At(at) => Ok(NextRun::At(at)),
         NextOccurrence::Exhausted if matches!(schedule, Schedule::Manual | Schedule::After { .. }) => {
             Ok(NextRun::Never)
         }
-        NextOccurrence::Exhausted => Err(Reject::invalid(
+        NextOccurrence::Exhausted => Err(Rejection::invalid(
             "schedule",
             format!("{schedule} has no occurrence after {now}, within the task's bounds"),
         )),
@@ -59,8 +59,8 @@ fn first_run_at(
     policy: &Policy,
     late_ok: bool,
     now: Timestamp,
-) -> Result<NextRun, Reject> {
-    let invalid = |problem: String| Reject::invalid("schedule.at", problem);
+) -> Result<NextRun, Rejection> {
+    let invalid = |problem: String| Rejection::invalid("schedule.at", problem);
     let late_ms = now.millis_since(at);
     let covered = u64::try_from(late_ms).is_ok_and(|late| late <= policy.late_ms_max());
     let first = match late_ms {
@@ -130,7 +130,11 @@ pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) ->
 
 /// Computes the next run time of a recurring task after the cluster's time was set back: the first occurrence from now on. Returns `None`
 /// if it stays.
-pub fn next_after_reset(status: &TaskStatus, occurrences: &Occurrences<'_>, now: Timestamp) -> Option<NextRun> {
+pub fn next_run_after_clock_reset(
+    status: &TaskStatus,
+    occurrences: &Occurrences<'_>,
+    now: Timestamp,
+) -> Option<NextRun> {
     match (status.next, occurrences.next_after(now)) {
         (NextRun::At(old), NextOccurrence::At(first)) if first < old => Some(NextRun::At(first)),
         _ => None,
@@ -187,8 +191,8 @@ pub fn plan_backfill(
     from: Timestamp,
     to: Timestamp,
     now: Timestamp,
-) -> Result<Vec<Timestamp>, Reject> {
-    let invalid = |field: &str, problem: String| Reject::Invalid {
+) -> Result<Vec<Timestamp>, Rejection> {
+    let invalid = |field: &str, problem: String| Rejection::Invalid {
         field: field.into(),
         problem,
     };
@@ -202,7 +206,7 @@ pub fn plan_backfill(
         return Err(invalid("from", format!("{from} is after the end of the range, {to}")));
     }
     let mut times = Vec::new();
-    let mut next = occurrences.next_open(from.plus_millis(-1));
+    let mut next = occurrences.next_allowed_by_calendars(from.plus_millis(-1));
     loop {
         match next {
             NextOccurrence::At(at) if at <= to => {
@@ -213,7 +217,7 @@ pub fn plan_backfill(
                     return Err(invalid("from", problem));
                 }
                 times.push(at);
-                next = occurrences.next_open(at);
+                next = occurrences.next_allowed_by_calendars(at);
             }
             NextOccurrence::GaveUp { searched_until } if searched_until < to => {
                 let problem = format!("the search reached its limit at {searched_until}; give a shorter range");
@@ -276,7 +280,7 @@ fn empty_item(id: TaskId, status: &TaskStatus, calendars: &Calendars, cursor: Ti
 pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<FireItem> {
     let cursor = due_cursor(status, now)?;
     if status.kind != ScheduleKind::Periodic {
-        return plan_fire_single(id, status, due.calendars(), NextRun::Never, now);
+        return plan_single_occurrence(id, status, due.calendars(), NextRun::Never, now);
     }
     limit_to_count(status, due, cursor, now);
     let item = match due.calendars().closed_interval_at(cursor) {
@@ -285,7 +289,7 @@ pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now
     };
     if due.hit_step_limit() {
         let gave_up = NextOccurrence::GaveUp { searched_until: cursor };
-        return plan_fire_single(id, status, due.calendars(), next_run(gave_up, now), now);
+        return plan_single_occurrence(id, status, due.calendars(), next_run(gave_up, now), now);
     }
     item
 }
@@ -319,7 +323,7 @@ fn due_cursor(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
 
 /// Decides only the occurrence at the cursor, for tasks that have no others or whose others cannot be found now. Later due occurrences are
 /// decided once `next` is due.
-pub fn plan_fire_single(
+pub fn plan_single_occurrence(
     id: TaskId,
     status: &TaskStatus,
     calendars: &Calendars,
@@ -522,7 +526,7 @@ fn select_late_runs(
         MissedRunPolicy::Skip => (0, "the missed-run policy is skip"),
         MissedRunPolicy::Latest => {
             let newest = due.latest_open_in(cursor, fresh_from).unwrap_or(cursor);
-            let fresh = matches!(due.next_open(newest), NextOccurrence::At(at) if at <= now);
+            let fresh = matches!(due.next_allowed_by_calendars(newest), NextOccurrence::At(at) if at <= now);
             (
                 u32::from(!fresh),
                 "the missed-run policy is latest, and a later one was due",

@@ -3,7 +3,7 @@
 use crate::hash::Fnv;
 use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId};
 use crate::limits;
-use crate::task::{Delivery, RunPolicy, TaskStatus};
+use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
@@ -106,7 +106,7 @@ impl RunState {
     }
 
     /// Returns the current attempt and the session that holds it.
-    pub fn holder(self) -> Option<(AttemptToken, SessionId)> {
+    pub fn current_attempt_and_session(self) -> Option<(AttemptToken, SessionId)> {
         match self {
             RunState::Assigned { token, session } | RunState::Running { token, session } => Some((token, session)),
             _ => None,
@@ -334,7 +334,7 @@ impl Run {
     /// are prefetched, so a run that kills its workers still reaches the limit of losses. Others would block their group, be LOST without a
     /// start, or start after their task has expired.
     pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
-        let is_at_most_once = task.policy.delivery == Some(Delivery::AtMostOnce);
+        let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
         self.attempts_count == 0 && self.policy.group.is_none() && !is_at_most_once && task.bounds.expires.is_none()
     }
 
@@ -392,12 +392,12 @@ pub struct LedgerLine {
     /// Leader time at which it was written.
     pub at: Timestamp,
     /// Content.
-    pub fact: LedgerFact,
+    pub fact: LedgerLineContent,
 }
 
 /// Content of a [`LedgerLine`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum LedgerFact {
+pub enum LedgerLineContent {
     /// Occurrences that were later than the grace period, or dropped by the missed-run policy.
     Missed {
         /// First occurrence.
@@ -447,7 +447,7 @@ pub enum LedgerFact {
     Resolved {
         /// Run.
         run: RunId,
-        /// Outcome, see [`crate::command::Resolution::as_str`].
+        /// Outcome, see [`crate::command::LostRunOutcome::as_str`].
         resolution: String,
         /// The operator.
         principal: String,

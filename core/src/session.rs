@@ -35,7 +35,7 @@ pub struct Session {
     /// Whether the session is closing or expiring. It gets no new runs.
     pub closing: bool,
     /// Set once the session's lease has expired. The session stays for the attempts that have longer leases.
-    pub silence: Option<Silence>,
+    pub silence: Option<WorkerContactLoss>,
     /// Queues that the worker serves: see [`serves_queue`].
     pub queues: BTreeSet<String>,
     /// Highest journal position that the worker reported; absent if it keeps no journal on disk.
@@ -50,7 +50,7 @@ pub struct Session {
 
 /// The silence of a worker whose session's lease has expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Silence {
+pub struct WorkerContactLoss {
     /// Leader time of the last contact, for people.
     pub since: Timestamp,
     /// Its length as leaders have measured it, in milliseconds. A new leader continues from here.
@@ -73,7 +73,7 @@ impl Session {
 /// can submit tasks to it.
 pub const NODE_QUEUE: &str = "sched.node";
 /// Prefix of the queues for kinds of actions that not all workers can run, such as `@container`.
-pub const KIND_QUEUE_PREFIX: &str = "@";
+pub const ACTION_KIND_QUEUE_PREFIX: &str = "@";
 /// Queue of workers that take runs without a queue, although they serve others.
 pub const ANY_QUEUE: &str = "@any";
 
@@ -101,7 +101,7 @@ pub struct DrainedWorker {
 
 /// What a worker must do with an attempt it holds when it reopens its session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Disposition {
+pub enum HeldAttemptAction {
     /// Continue: the attempt is current.
     Continue,
     /// Kill: the attempt is current but being cancelled.

@@ -9,11 +9,11 @@ mod recent;
 mod status;
 mod value;
 
-pub use action::{EncodedAction, ExecutionSite};
+pub use action::{EncodedAction, ExecutionLocation};
 pub use compile::{catch_panic, compile_schedule};
 pub use notify::{NotifyEvent, NotifyRule, NotifyTarget};
 pub use placement::{Group, Placement};
-pub use policy::{POLICIES, Policy, PolicyField, PolicyForm, PolicySpec, RunPolicy};
+pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
 pub use status::{Pause, RetentionCursor, RunOutcome};
 
@@ -105,7 +105,7 @@ pub enum MissedRunPolicy {
 
 /// Handling of an occurrence that comes due while a run of the same task is live.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Overlap {
+pub enum OverlapPolicy {
     /// Both run.
     Allow,
     /// The new one is skipped, with a line in the ledger.
@@ -195,7 +195,7 @@ impl Retention {
 
 /// Handling of an unknown outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Delivery {
+pub enum DeliveryGuarantee {
     /// Try again: two starts are better than none.
     #[default]
     AtLeastOnce,

@@ -70,7 +70,7 @@ pub fn mask_passwords(text: &str) -> String {
 }
 
 /// Converts a file in UTF-16 to UTF-8, and removes a byte order mark; editors and shells on Windows write both. Other encodings stay.
-pub fn decode_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
+pub fn decode_text_with_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
     let wide = |unit: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
         let text: String = char::decode_utf16(units)

@@ -3,7 +3,7 @@
 //! Fields of a task have the names that they have in a task document, so that every client can use its own words for them.
 
 use crate::calendar::{CalendarSource, CalendarSpec, SUPPORTED_DAYS};
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::limits;
 use crate::schedule::{Bounds, ClosedTimePolicy, Interval, Schedule, format_duration};
 use crate::task::{Policy, ScheduleKind, TaskSpec};
@@ -15,12 +15,12 @@ use crate::time::Timestamp;
 ///
 /// # Errors
 /// Names the field, what is wrong with it, and what would be accepted.
-pub fn task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Reject> {
-    name("namespace", &spec.namespace)?;
+pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Rejection> {
+    validate_name("namespace", &spec.namespace)?;
     if let Some(text) = &spec.name {
-        name("name", text)?;
+        validate_name("name", text)?;
         if let Some(number) = id_digits(text) {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "name",
                 format!("{text:?} would be taken for a task id; add a letter, for example t{number}"),
             ));
@@ -28,7 +28,7 @@ pub fn task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Reject> {
         if let Some((front, number)) = text.rsplit_once(':')
             && let Some(number) = id_digits(number)
         {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "name",
                 format!(
                     "{text:?} would be taken for run {number} of task {front:?}; expected for example {front}-{number}"
@@ -36,31 +36,31 @@ pub fn task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Reject> {
             ));
         }
         if text.contains(',') {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "name",
                 format!("{text:?} has a comma, which separates names in a list; expected for example \"load-north\""),
             ));
         }
     }
     if spec.labels.len() > limits::LABELS_MAX {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "labels",
             format!("{} given, at most {}", spec.labels.len(), limits::LABELS_MAX),
         ));
     }
     for (label, value) in &spec.labels {
-        name("labels", label)?;
+        validate_name("labels", label)?;
         if !value.is_empty() {
-            name(&format!("labels.{label}"), value)?;
+            validate_name(&format!("labels.{label}"), value)?;
         }
     }
     if !spec.owner.is_empty() {
-        name("owner", &spec.owner)?;
+        validate_name("owner", &spec.owner)?;
     }
-    text("description", &spec.description)?;
+    validate_text("description", &spec.description)?;
     schedule(&spec.schedule)?;
     if let Some(zone) = &spec.zone {
-        name("schedule.tz", zone)?;
+        validate_name("schedule.tz", zone)?;
     }
     bounds(&spec.bounds, &spec.schedule)?;
     spec.resolve_policy(defaults)
@@ -72,7 +72,7 @@ fn id_digits(text: &str) -> Option<&str> {
     (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
 }
 
-fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Reject> {
+fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection> {
     let kind = ScheduleKind::from_schedule(schedule);
     let has_its_own_times = !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
     let Bounds {
@@ -87,7 +87,7 @@ fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Reject> {
     let only_periodic = "goes with a schedule that recurs: every, cron or rrule";
     for (field, at) in [("not_before", not_before), ("until", until), ("expires", expires)] {
         if at.is_some_and(|at| at <= Timestamp::MIN || at >= Timestamp::MAX) {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 format!("schedule.{field}"),
                 "is outside the years 1 to 9999",
             ));
@@ -101,17 +101,17 @@ fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Reject> {
             ("jitter", jitter.is_some()),
         ];
         if let Some((field, _)) = given.iter().find(|(_, given)| *given) {
-            return Err(Reject::invalid(format!("schedule.{field}"), only_periodic));
+            return Err(Rejection::invalid(format!("schedule.{field}"), only_periodic));
         }
     }
     if !calendars.is_empty() && !has_its_own_times {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "schedule.calendars",
             "goes with a schedule that has times of its own: at, in, every, cron or rrule",
         ));
     }
     if *on_closed != ClosedTimePolicy::Skip && (calendars.is_empty() || kind != ScheduleKind::Periodic) {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "schedule.on_closed",
             format!(
                 "{} goes with a calendar, and a schedule that recurs: cron or rrule",
@@ -120,7 +120,7 @@ fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Reject> {
         ));
     }
     if kind != ScheduleKind::OneShot && expires.is_some() {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "schedule.expires",
             "goes with a schedule that occurs once: now, at, in or after; until ends one that recurs",
         ));
@@ -128,38 +128,38 @@ fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Reject> {
     if let (Some(from), Some(to)) = (not_before, until)
         && from > to
     {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "schedule.until",
             format!("{to} is before not_before, {from}"),
         ));
     }
     if *count == Some(0) {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "schedule.count",
             "is 0; expected at least 1, for example 10",
         ));
     }
     if let Some(jitter) = jitter {
         if jitter.ms == 0 {
-            return Err(Reject::invalid("schedule.jitter", "is 0; leave it out for none"));
+            return Err(Rejection::invalid("schedule.jitter", "is 0; leave it out for none"));
         }
-        duration("schedule.jitter", jitter.ms)?;
+        validate_duration("schedule.jitter", jitter.ms)?;
     }
     calendar_names(calendars)
 }
 
-fn calendar_names(calendars: &[String]) -> Result<(), Reject> {
+fn calendar_names(calendars: &[String]) -> Result<(), Rejection> {
     if calendars.len() > limits::TASK_CALENDARS_MAX {
         let (given, most) = (calendars.len(), limits::TASK_CALENDARS_MAX);
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "schedule.calendars",
             format!("{given} given, at most {most}"),
         ));
     }
     for (index, calendar) in calendars.iter().enumerate() {
-        name("schedule.calendars", calendar)?;
+        validate_name("schedule.calendars", calendar)?;
         if calendars[..index].contains(calendar) {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "schedule.calendars",
                 format!("{calendar:?} is given twice"),
             ));
@@ -172,44 +172,44 @@ fn calendar_names(calendars: &[String]) -> Result<(), Reject> {
 ///
 /// # Errors
 /// Names the field, what is wrong with it, and what would be accepted.
-pub fn calendar(calendar: &CalendarSpec) -> Result<(), Reject> {
-    text("description", &calendar.description)?;
-    name("zone", &calendar.zone)?;
+pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
+    validate_text("description", &calendar.description)?;
+    validate_name("zone", &calendar.zone)?;
     let (given, most) = (calendar.entry_count(), limits::CALENDAR_ENTRIES_MAX);
     if given > most {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "entries",
             format!("{given} days and intervals, at most {most} in one calendar; split it, a task may name several"),
         ));
     }
     if let Some(day) = calendar.days.iter().find(|day| !SUPPORTED_DAYS.contains(*day)) {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "days",
             format!("{day} days from 1970-01-01 is outside the years 1 to 9999"),
         ));
     }
     for Interval { from, to } in &calendar.intervals {
         if from >= to {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "intervals",
                 format!("{from} to {to} has no length; expected FROM before TO"),
             ));
         }
         if *from <= Timestamp::MIN || *to >= Timestamp::MAX {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "intervals",
                 format!("{from} to {to} is outside the years 1 to 9999"),
             ));
         }
     }
-    calendar.source.as_deref().map_or(Ok(()), calendar_source)
+    calendar.source.as_deref().map_or(Ok(()), validate_calendar_source)
 }
 
 /// Checks the source of a calendar.
 ///
 /// # Errors
 /// Names the field, what is wrong with it, and what would be accepted.
-pub fn calendar_source(source: &CalendarSource) -> Result<(), Reject> {
+pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection> {
     let (url, most) = (&source.url, limits::NOTIFY_URL_BYTES_MAX);
     let is_file = source
         .file_path()
@@ -219,10 +219,10 @@ pub fn calendar_source(source: &CalendarSource) -> Result<(), Reject> {
             "{:?} is not the address of a calendar; expected https://, http:// or file:///, and at most {most} bytes",
             truncate_for_message(url)
         );
-        return Err(Reject::invalid("url", problem));
+        return Err(Rejection::invalid("url", problem));
     }
     if !source.zone.is_empty() {
-        name("tz", &source.zone)?;
+        validate_name("tz", &source.zone)?;
     }
     for (field, texts) in [
         ("only", &source.only),
@@ -231,9 +231,9 @@ pub fn calendar_source(source: &CalendarSource) -> Result<(), Reject> {
     ] {
         if texts.len() > limits::SOURCE_TEXTS_MAX {
             let (given, most) = (texts.len(), limits::SOURCE_TEXTS_MAX);
-            return Err(Reject::invalid(field, format!("{given} given, at most {most}")));
+            return Err(Rejection::invalid(field, format!("{given} given, at most {most}")));
         }
-        texts.iter().try_for_each(|text| name(field, text))?;
+        texts.iter().try_for_each(|text| validate_name(field, text))?;
     }
     Ok(())
 }
@@ -242,21 +242,21 @@ pub fn calendar_source(source: &CalendarSource) -> Result<(), Reject> {
 ///
 /// # Errors
 /// Empty, too long, or with control characters.
-pub fn name(field: &str, text: &str) -> Result<(), Reject> {
+pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::NAME_BYTES_MAX;
     if text.is_empty() || text.len() > most {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             field,
             format!("has {} bytes, expected 1 to {most}", text.len()),
         ));
     }
     if text.chars().any(char::is_control) {
         let problem = format!("{text:?} contains a control character; expected for example \"nightly\"");
-        return Err(Reject::invalid(field, problem));
+        return Err(Rejection::invalid(field, problem));
     }
     if text.trim() != text {
         let problem = format!("{text:?} begins or ends with a space; expected for example \"nightly\"");
-        return Err(Reject::invalid(field, problem));
+        return Err(Rejection::invalid(field, problem));
     }
     Ok(())
 }
@@ -265,10 +265,10 @@ pub fn name(field: &str, text: &str) -> Result<(), Reject> {
 ///
 /// # Errors
 /// Too long.
-pub fn text(field: &str, text: &str) -> Result<(), Reject> {
+pub fn validate_text(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::TEXT_BYTES_MAX;
     if text.len() > most {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             field,
             format!("has {} bytes, at most {most}", text.len()),
         ));
@@ -280,22 +280,22 @@ pub fn text(field: &str, text: &str) -> Result<(), Reject> {
 ///
 /// # Errors
 /// Too many, too long, or names that are not valid in an environment.
-pub fn params(params: &[(String, String)]) -> Result<(), Reject> {
+pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Rejection> {
     if params.len() > limits::TRIGGER_PARAMS_MAX {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "params",
             format!("{} given, at most {}", params.len(), limits::TRIGGER_PARAMS_MAX),
         ));
     }
     for (key, value) in params {
         if key.is_empty() || key.len() > 64 || !key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "params",
                 format!("{key:?} is not a name of 1 to 64 letters, digits and underscores"),
             ));
         }
         if value.len() > limits::TEXT_BYTES_MAX || value.contains('\0') {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 format!("params.{key}"),
                 format!("at most {} bytes, and no zero byte", limits::TEXT_BYTES_MAX),
             ));
@@ -304,27 +304,27 @@ pub fn params(params: &[(String, String)]) -> Result<(), Reject> {
     Ok(())
 }
 
-fn schedule(schedule: &Schedule) -> Result<(), Reject> {
+fn schedule(schedule: &Schedule) -> Result<(), Rejection> {
     let instant = |field: &str, at: Timestamp| {
         if at <= Timestamp::MIN || at >= Timestamp::MAX {
-            return Err(Reject::invalid(field, "is outside the years 1 to 9999"));
+            return Err(Rejection::invalid(field, "is outside the years 1 to 9999"));
         }
         Ok(())
     };
     match schedule {
         Schedule::At(at) => instant("schedule.at", *at),
-        Schedule::In { delay_ms } => duration("schedule.in", *delay_ms),
+        Schedule::In { delay_ms } => validate_duration("schedule.in", *delay_ms),
         Schedule::Every { anchor, .. } => instant("schedule.anchor", *anchor),
         Schedule::Rrule { dtstart, .. } => instant("schedule.dtstart", *dtstart),
         Schedule::After { parents, .. } if parents.is_empty() || parents.len() > limits::PARENTS_MAX => {
-            Err(Reject::invalid(
+            Err(Rejection::invalid(
                 "schedule.after",
                 format!("names {} tasks, expected 1 to {}", parents.len(), limits::PARENTS_MAX),
             ))
         }
         Schedule::Before { event, before_ms } => {
             instant("schedule.at", *event)?;
-            duration("schedule.before", *before_ms)?;
+            validate_duration("schedule.before", *before_ms)?;
             instant("schedule.before", schedule.instant().unwrap_or(Timestamp::MIN))
         }
         _ => Ok(()),
@@ -335,9 +335,9 @@ fn schedule(schedule: &Schedule) -> Result<(), Reject> {
 ///
 /// # Errors
 /// Too long.
-pub fn duration(field: &str, ms: u64) -> Result<(), Reject> {
+pub fn validate_duration(field: &str, ms: u64) -> Result<(), Rejection> {
     if ms > limits::DURATION_MS_MAX {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             field,
             format!(
                 "{} is more than {}",
@@ -359,7 +359,7 @@ mod tests {
         let check = |name: &str| {
             let mut spec = TaskSpec::new(Schedule::Manual, EncodedAction::default());
             spec.name = Some(name.to_owned());
-            task_spec(&spec, &Policy::default())
+            validate_task_spec(&spec, &Policy::default())
         };
         for bad in ["3", "+3", "x:3", "x:+3"] {
             assert!(check(bad).is_err(), "{bad}");
@@ -380,7 +380,7 @@ mod tests {
             "http://10.0.0.1:8080",
             "file:///etc/sched/a.ics",
         ] {
-            assert_eq!(calendar_source(&source(good)), Ok(()), "{good}");
+            assert_eq!(validate_calendar_source(&source(good)), Ok(()), "{good}");
         }
         let long = format!("https://example.org/{}", "x".repeat(limits::NOTIFY_URL_BYTES_MAX));
         for bad in [
@@ -391,14 +391,14 @@ mod tests {
             "file:///a\nb",
             long.as_str(),
         ] {
-            let refusal = calendar_source(&source(bad)).expect_err(bad).to_string();
+            let refusal = validate_calendar_source(&source(bad)).expect_err(bad).to_string();
             assert!(refusal.starts_with("url: ") && refusal.len() < 300, "{refusal}");
         }
         let texts = CalendarSource {
             only: vec!["a".to_owned(); limits::SOURCE_TEXTS_MAX + 1],
             ..source("http://x")
         };
-        assert!(calendar_source(&texts).is_err());
+        assert!(validate_calendar_source(&texts).is_err());
     }
 
     #[test]

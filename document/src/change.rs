@@ -3,7 +3,7 @@
 use crate::document::{self, Document};
 use crate::field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, name};
 use crate::task::{Context, Task};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::task::TaskSpec;
 use serde_json::{Map, Value};
 
@@ -19,12 +19,12 @@ pub fn apply_changes(
     given: &Document,
     unset: &[String],
     context: &Context<'_>,
-) -> Result<Task, Reject> {
+) -> Result<Task, Rejection> {
     let beside = |name: &str| ["late_ok", "request_id"].contains(&name);
     let is_given = |field: &&Field| given.has(&field.name) && !beside(&field.name);
     if unset.is_empty() && !fields().iter().any(|field| is_given(&field)) {
         let problem = "names nothing to change; expected for example `policy.tries` 3";
-        return Err(Reject::invalid("update", problem));
+        return Err(Rejection::invalid("update", problem));
     }
     let mut merged = Document::from_spec(stored);
     remove_incompatible_fields(&mut merged, given);
@@ -45,13 +45,13 @@ pub fn apply_changes(
 ///
 /// # Errors
 /// Names the field and what would be accepted.
-pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>) -> Result<Task, Reject> {
+pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>) -> Result<Task, Rejection> {
     let given = document_from_json(&strip_removals(patch, "")?)?;
     let before = Document::from_spec(stored);
     let mut merged = before.clone();
     remove_incompatible_fields(&mut merged, &given);
     merged.remove_overridden_values(&given);
-    let mut json = serde_json::to_value(&merged).map_err(|error| Reject::invalid("task", error.to_string()))?;
+    let mut json = serde_json::to_value(&merged).map_err(|error| Rejection::invalid("task", error.to_string()))?;
     merge_json(&mut json, patch);
     let mut merged = document_from_json(&json)?;
     merged.restore_bytes(&before);
@@ -59,15 +59,15 @@ pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>
 }
 
 /// Reads a document from its JSON form.
-fn document_from_json(json: &Value) -> Result<Document, Reject> {
+fn document_from_json(json: &Value) -> Result<Document, Rejection> {
     serde_path_to_error::deserialize(json).map_err(|error| {
         let field = Some(error.path().to_string()).filter(|path| path != ".");
-        Reject::invalid(field.unwrap_or_else(|| "task".to_owned()), error.inner().to_string())
+        Rejection::invalid(field.unwrap_or_else(|| "task".to_owned()), error.inner().to_string())
     })
 }
 
 /// Returns a patch without its removals, which must name places that a document can have.
-fn strip_removals(patch: &Value, place: &str) -> Result<Value, Reject> {
+fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
     let Value::Object(entries) = patch else {
         return Ok(patch.clone());
     };
@@ -91,7 +91,7 @@ fn strip_removals(patch: &Value, place: &str) -> Result<Value, Reject> {
 }
 
 /// Refuses to remove a field that no document has: it is a typing error.
-fn check_field_path(place: &str) -> Result<(), Reject> {
+fn check_field_path(place: &str) -> Result<(), Rejection> {
     // Mappings whose values can be secrets, and another name for a list.
     const ALIAS_PATHS: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
     let is_within = |outer: &str| place.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'));
@@ -106,7 +106,7 @@ fn check_field_path(place: &str) -> Result<(), Reject> {
         Some((part, key)) => (format!("{part}."), key),
         None => (String::new(), place),
     };
-    Err(Reject::invalid(place, document::unknown_field_message(&prefix, key)))
+    Err(Rejection::invalid(place, document::unknown_field_message(&prefix, key)))
 }
 
 /// Applies a merge patch.
@@ -134,7 +134,7 @@ fn rebuild_task(
     merged: &Document,
     changes: impl Fn(&str) -> bool,
     context: &Context<'_>,
-) -> Result<Task, Reject> {
+) -> Result<Task, Rejection> {
     let mut task = merged.to_task(context)?;
     task.spec.namespace.clone_from(&stored.namespace);
     if !changes("schedule") {

@@ -2,7 +2,7 @@
 
 use crate::field::{Field, ValueKind, field, fields, name};
 use crate::secret::{self, SecretOrText};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::text::closest_match;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{SerializeMap as _, Serializer};
@@ -172,7 +172,7 @@ impl Document {
     }
 
     /// Leaves out a field, or one key of a mapping: `policy.tries`, `labels.team`.
-    pub(crate) fn unset(&mut self, name: &str) -> Result<(), Reject> {
+    pub(crate) fn unset(&mut self, name: &str) -> Result<(), Rejection> {
         if let Some(field) = field(name) {
             self.set(field, Vec::new());
             return Ok(());
@@ -180,7 +180,7 @@ impl Document {
         let map = fields().iter().filter(|field| field.form == ValueKind::Map);
         let mut found = map.filter_map(|field| Some((field, name.strip_prefix(&field.name)?.strip_prefix('.')?)));
         let Some((field, key)) = found.next() else {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "unset",
                 format!(
                     "{name:.100?} is not a field of a task document; expected for example policy.tries, schedule.until, action.dir, owner or labels.team"

@@ -1,8 +1,8 @@
 //! The table of fields that a task document can have. Each is also a flag of `schedcli enqueue`.
 
 use crate::slot::Slot;
-use sched_core::schedule::{DstPolicy, Fold, Gap};
-use sched_core::task::{POLICIES, PolicyForm};
+use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
+use sched_core::task::{POLICIES, PolicyValueKind};
 use sched_core::text::truncate_for_message;
 use sched_proto::action::Action;
 use std::sync::LazyLock;
@@ -143,23 +143,33 @@ fn dst_policy_help(dst: DstPolicy) -> &'static str {
     match dst {
         DstPolicy::Shift => "Like shift-first, but hourly and finer schedules count absolute time (default)",
         DstPolicy::Skip => "Like skip-first, but hourly and finer schedules count absolute time",
-        DstPolicy::Exactly(Gap::Shift, Fold::First) => {
+        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::First) => {
             "Skipped times run right after the gap, repeated ones the first time"
         }
-        DstPolicy::Exactly(Gap::Shift, Fold::Second) => {
+        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Second) => {
             "Skipped times run right after the gap, repeated ones the second time"
         }
-        DstPolicy::Exactly(Gap::Shift, Fold::Both) => "Skipped times run right after the gap, repeated ones both times",
-        DstPolicy::Exactly(Gap::Later, Fold::First) => {
+        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Both) => {
+            "Skipped times run right after the gap, repeated ones both times"
+        }
+        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First) => {
             "Skipped times run later by the gap, repeated ones the first time"
         }
-        DstPolicy::Exactly(Gap::Later, Fold::Second) => {
+        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second) => {
             "Skipped times run later by the gap, repeated ones the second time"
         }
-        DstPolicy::Exactly(Gap::Later, Fold::Both) => "Skipped times run later by the gap, repeated ones both times",
-        DstPolicy::Exactly(Gap::Skip, Fold::First) => "Skipped times do not run, repeated ones run the first time",
-        DstPolicy::Exactly(Gap::Skip, Fold::Second) => "Skipped times do not run, repeated ones run the second time",
-        DstPolicy::Exactly(Gap::Skip, Fold::Both) => "Skipped times do not run, repeated ones run both times",
+        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both) => {
+            "Skipped times run later by the gap, repeated ones both times"
+        }
+        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::First) => {
+            "Skipped times do not run, repeated ones run the first time"
+        }
+        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Second) => {
+            "Skipped times do not run, repeated ones run the second time"
+        }
+        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both) => {
+            "Skipped times do not run, repeated ones run both times"
+        }
     }
 }
 
@@ -300,12 +310,12 @@ static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
     let policies = POLICIES.iter().map(|policy| Field {
         name: format!("policy.{}", policy.name),
         value: policy.value,
-        form: match policy.form() {
-            PolicyForm::Text => ValueKind::Text,
-            PolicyForm::Number => ValueKind::Number,
-            PolicyForm::Word(words) => ValueKind::Word(words),
-            PolicyForm::List => ValueKind::Texts,
-            PolicyForm::Map => ValueKind::Map,
+        form: match policy.value_kind() {
+            PolicyValueKind::Text => ValueKind::Text,
+            PolicyValueKind::Number => ValueKind::Number,
+            PolicyValueKind::Word(words) => ValueKind::Word(words),
+            PolicyValueKind::List => ValueKind::Texts,
+            PolicyValueKind::Map => ValueKind::Map,
         },
         with: &[],
         slot: |_| None,

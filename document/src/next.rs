@@ -11,7 +11,7 @@ const CLOCK_CHANGES_HORIZON_MS: i64 = 2 * 366 * 86_400_000;
 
 /// A schedule in words, with its next occurrences.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct Explained {
+pub struct ScheduleExplanation {
     /// Meaning of the schedule.
     pub meaning: String,
     /// General effect of clock changes: `untouched`, `wall` or `absolute`.
@@ -35,7 +35,7 @@ pub struct ClockChange {
     pub text: String,
 }
 
-impl Explained {
+impl ScheduleExplanation {
     /// Explains a schedule with these occurrences after an instant.
     pub fn new(
         schedule: &Schedule,
@@ -75,7 +75,7 @@ pub fn next_occurrences(open: &Occurrences<'_>, after: Timestamp, most: u32) -> 
     let mut after = after;
     let mut times = Vec::new();
     for _ in 0..most {
-        match open.next_open(after) {
+        match open.next_allowed_by_calendars(after) {
             NextOccurrence::At(at) => {
                 times.push(Instant(at));
                 after = at;

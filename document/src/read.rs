@@ -8,7 +8,7 @@
 use crate::document::{Document, SectionVisitor, TASKS_KEY};
 use crate::field::{ValueKind, field};
 use crate::yaml::{self, Aliases};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::text::truncate_for_message;
 use sched_proto::v1;
 use serde::Deserialize;
@@ -29,7 +29,7 @@ pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
 ///
 /// # Errors
 /// Names the invalid part and its position.
-pub fn read_remote(name: &str, text: &str) -> Result<Vec<Document>, String> {
+pub fn read_without_aliases(name: &str, text: &str) -> Result<Vec<Document>, String> {
     read_with(name, text, Aliases::Refused)
 }
 
@@ -123,16 +123,16 @@ const MESSAGE_JSON_BYTES_MAX: usize = 1024 * 1024;
 ///
 /// # Errors
 /// Names the invalid part, or `field` for the whole text.
-pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Reject> {
+pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Rejection> {
     if json.len() > MESSAGE_JSON_BYTES_MAX {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             field,
             format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes"),
         ));
     }
     from_json(json.as_bytes()).map_err(|error| {
         let field = if error.field.is_empty() { field } else { &error.field };
-        Reject::invalid(field, error.problem)
+        Rejection::invalid(field, error.problem)
     })
 }
 
@@ -149,17 +149,17 @@ impl Document {
     ///
     /// # Errors
     /// Names the invalid part.
-    pub fn from_message(message: &v1::TaskDocument) -> Result<Self, Reject> {
+    pub fn from_message(message: &v1::TaskDocument) -> Result<Self, Rejection> {
         let mut document: Self = parse_field("document", &message.json)?;
         if document.has("request_id") {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "request_id",
                 "belongs into the request key of the call",
             ));
         }
         for (name, bytes) in &message.contents {
             let field = field(name).filter(|field| matches!(field.form, ValueKind::Content | ValueKind::Json));
-            let invalid = || Reject::invalid(truncate_for_message(name), "cannot be bytes; expected a text");
+            let invalid = || Rejection::invalid(truncate_for_message(name), "cannot be bytes; expected a text");
             document.set_bytes(field.ok_or_else(invalid)?, bytes.to_vec());
         }
         Ok(document)

@@ -5,9 +5,9 @@ mod runs;
 mod tasks;
 mod value;
 
-pub use runs::{ListRuns, Resolve};
-pub use tasks::{Backfill, DeleteHistory, Dequeue, ListTasks, Move, Pause};
-pub use value::{Duration, Label, Past, Time};
+pub use runs::{ListRuns, ResolveLostRun};
+pub use tasks::{Backfill, DeleteHistory, Dequeue, ListTasks, MoveTask, Pause};
+pub use value::{Duration, InstantOrAge, Label, Time};
 
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
@@ -17,7 +17,7 @@ use sched_proto::v1;
 
 /// What the names and times of a request refer to.
 #[derive(Clone, Debug)]
-pub struct Scope<'a> {
+pub struct RequestScope<'a> {
     /// The namespace that the user has named.
     pub namespace: Option<&'a str>,
     /// The time of the request.
@@ -26,9 +26,9 @@ pub struct Scope<'a> {
     pub zone: Option<TimeZone>,
 }
 
-impl Scope<'_> {
+impl RequestScope<'_> {
     /// Reads a task: digits are an id, everything else is a name.
-    pub fn task(&self, word: &str) -> Option<v1::TaskRef> {
+    pub fn parse_task_ref(&self, word: &str) -> Option<v1::TaskRef> {
         Some(to_wire::task_ref(&TaskRef::parse(
             word,
             self.namespace.unwrap_or("default"),
@@ -36,7 +36,7 @@ impl Scope<'_> {
     }
 
     /// Returns the namespace that limits a list. With a task there is none: the namespace then belongs to the task's name.
-    pub fn namespace_unless(&self, task: Option<&str>) -> Option<String> {
+    pub fn namespace_filter(&self, task: Option<&str>) -> Option<String> {
         self.namespace.filter(|_| task.is_none()).map(str::to_owned)
     }
 }

@@ -1,6 +1,6 @@
 //! References to secrets as people write them: `db-password`, or `Bearer {api}` with a text before the value.
 
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_proto::action::SecretRef;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
@@ -8,14 +8,14 @@ use serde::de::{self, Deserializer, MapAccess, Visitor};
 use std::fmt;
 
 /// Reads a reference. A brace in a secret's name would be ambiguous.
-pub(crate) fn read(field: &str, text: &str) -> Result<SecretRef, Reject> {
+pub(crate) fn read(field: &str, text: &str) -> Result<SecretRef, Rejection> {
     let (prefix, name) = match text.strip_suffix('}').and_then(|rest| rest.rsplit_once('{')) {
         Some(parts) => parts,
         None => ("", text),
     };
     if name.is_empty() || name.contains(['{', '}']) {
         let problem = format!("{text:?} names no secret; expected for example db-password, or Bearer {{api}}");
-        return Err(Reject::invalid(field, problem));
+        return Err(Rejection::invalid(field, problem));
     }
     Ok(SecretRef {
         name: name.to_owned(),

@@ -4,7 +4,7 @@ use crate::document::Document;
 use crate::field::name;
 use crate::secret;
 use bytes::Bytes;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::schedule::parse_duration;
 use sched_core::text::truncate_for_message;
 use sched_proto::action::{Header, PullPolicy, SecretRef, Volume};
@@ -37,9 +37,9 @@ pub(crate) enum Slot<'a> {
 
 impl Slot<'_> {
     /// Fills it from a field of a document.
-    pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Reject> {
+    pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Rejection> {
         let (text, items) = (document.text(name), document.list(name));
-        let invalid = |problem| Reject::invalid(name, problem);
+        let invalid = |problem| Rejection::invalid(name, problem);
         match self {
             Slot::Text(value) => text.unwrap_or_default().clone_into(value),
             Slot::Optional(value) => *value = text.map(str::to_owned),

@@ -10,7 +10,7 @@ use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Jitter, Recurrence, RequiredOutcome, Schedule, Zones, parse_duration,
 };
 use sched_core::task::{Policy, PolicySpec, TaskSpec};
-use sched_core::{Reject, Timestamp, validate};
+use sched_core::{Rejection, Timestamp, validate};
 use sched_proto::action::{Action, HttpAction, KubernetesAction, MailAction, SampleAction, WorkerAction};
 use sched_proto::convert::from_wire::ceil_to_second;
 use sched_proto::convert::{from_wire, to_wire};
@@ -33,7 +33,7 @@ pub struct Context<'a> {
 
 impl<'a> Context<'a> {
     /// Returns the context of a document from the network, which has no folder of its own.
-    pub fn remote(zones: &'a dyn Zones, now: Timestamp, namespace: &'a str) -> Self {
+    pub fn for_network_document(zones: &'a dyn Zones, now: Timestamp, namespace: &'a str) -> Self {
         let folder = Path::new("");
         Self {
             zones,
@@ -62,7 +62,7 @@ impl Task {
     ///
     /// # Errors
     /// Names the invalid field.
-    pub fn from_message(message: v1::TaskSpec, now: Timestamp) -> Result<Self, Reject> {
+    pub fn from_message(message: v1::TaskSpec, now: Timestamp) -> Result<Self, Rejection> {
         let form = message.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
         Ok(Self {
             starts_when_accepted: matches!(form, Some(v1::schedule::Form::Rrule(rule)) if rule.dtstart_unix_ms.is_none()),
@@ -83,7 +83,7 @@ impl Document {
     ///
     /// # Errors
     /// Names the field and what would be accepted.
-    pub fn to_task(&self, context: &Context<'_>) -> Result<Task, Reject> {
+    pub fn to_task(&self, context: &Context<'_>) -> Result<Task, Rejection> {
         self.check()?;
         let text = |name: &str| self.text(name).unwrap_or_default().to_owned();
         let spec = TaskSpec {
@@ -101,7 +101,7 @@ impl Document {
                 .map(str::to_owned),
             ..TaskSpec::new(self.schedule(context)?, self.action(context)?.check_and_encode()?)
         };
-        validate::task_spec(&spec, &Policy::default())?;
+        validate::validate_task_spec(&spec, &Policy::default())?;
         redact::check_not_redacted(&Action::decode(&spec.action.bytes)?, &spec.policy)?;
         Ok(Task {
             spec,
@@ -112,7 +112,7 @@ impl Document {
     }
 
     /// Returns the policies that it asks for.
-    pub(crate) fn policy(&self) -> Result<PolicySpec, Reject> {
+    pub(crate) fn policy(&self) -> Result<PolicySpec, Rejection> {
         let policies = fields()
             .iter()
             .filter_map(|field| Some((field, field.name.strip_prefix("policy.")?)));
@@ -123,10 +123,10 @@ impl Document {
 
     /// Refuses input that would be silently ignored: unknown words, a second schedule or action, and fields that have no meaning beside the
     /// others.
-    fn check(&self) -> Result<(), Reject> {
+    fn check(&self) -> Result<(), Rejection> {
         for field in fields() {
             let checked = self.text(&field.name).map_or(Ok(()), |text| field.form.check(text));
-            checked.map_err(|problem| Reject::invalid(&field.name, problem))?;
+            checked.map_err(|problem| Rejection::invalid(&field.name, problem))?;
         }
         for leaders in [&SCHEDULE_FIELDS[..], &ACTION_FIELDS] {
             let is_part = |name: &str| name == name::ACTION_COMMAND && self.has(name::ACTION_IMAGE);
@@ -134,7 +134,7 @@ impl Document {
             if let (Some(first), Some(second)) = (given.next(), given.next()) {
                 let part = first.split('.').next().unwrap_or_default();
                 let problem = format!("`{first}` is given too; a task has one {part}");
-                return Err(Reject::invalid(*second, problem));
+                return Err(Rejection::invalid(*second, problem));
             }
         }
         let has = |name: &&&str| match **name {
@@ -156,31 +156,31 @@ impl Document {
                 let with = field.with.iter().filter(|name| **name != NO_SCHEDULE);
                 let names: Vec<String> = with.map(|name| format!("`{name}`")).collect();
                 let problem = format!("means something only together with {}", names.join(" or "));
-                Err(Reject::invalid(&field.name, problem))
+                Err(Rejection::invalid(&field.name, problem))
             }
         }
     }
 
     /// Reads a value of any kind.
-    pub(crate) fn read<T>(&self, name: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Reject> {
+    pub(crate) fn read<T>(&self, name: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Rejection> {
         let read = self.text(name).map(read).transpose();
-        read.map_err(|problem| Reject::invalid(name, problem))
+        read.map_err(|problem| Rejection::invalid(name, problem))
     }
 
-    pub(crate) fn duration(&self, name: &str) -> Result<Option<u64>, Reject> {
+    pub(crate) fn duration(&self, name: &str) -> Result<Option<u64>, Rejection> {
         self.read(name, |text| parse_duration(text).map_err(|error| error.to_string()))
     }
 
     /// Reads whole numbers.
-    pub(crate) fn numbers<T: FromStr>(&self, name: &str) -> Result<Vec<T>, Reject> {
+    pub(crate) fn numbers<T: FromStr>(&self, name: &str) -> Result<Vec<T>, Rejection> {
         let number = |text: &String| {
             let problem = || format!("{text:?} is not a whole number in range; expected for example 10");
-            text.parse().map_err(|_| Reject::invalid(name, problem()))
+            text.parse().map_err(|_| Rejection::invalid(name, problem()))
         };
         self.list(name).iter().map(number).collect()
     }
 
-    pub(crate) fn map(&self, name: &str) -> Result<BTreeMap<String, String>, Reject> {
+    pub(crate) fn map(&self, name: &str) -> Result<BTreeMap<String, String>, Rejection> {
         let mut map = BTreeMap::new();
         for item in self.list(name) {
             let pair = item.split_once('=').filter(|(key, _)| !key.is_empty());
@@ -190,33 +190,34 @@ impl Document {
                 _ => "gpu=yes",
             };
             let problem = || format!("{item:?} is not KEY=VALUE, for example {example}");
-            let (key, value) = pair.ok_or_else(|| Reject::invalid(name, problem()))?;
+            let (key, value) = pair.ok_or_else(|| Rejection::invalid(name, problem()))?;
             if map.insert(key.to_owned(), value.to_owned()).is_some() {
-                return Err(Reject::invalid(name, format!("{key:?} is given twice")));
+                return Err(Rejection::invalid(name, format!("{key:?} is given twice")));
             }
         }
         Ok(map)
     }
 
-    fn zone(&self, context: &Context<'_>) -> Result<Option<TimeZone>, Reject> {
+    fn zone(&self, context: &Context<'_>) -> Result<Option<TimeZone>, Rejection> {
         self.read(name::SCHEDULE_TZ, |name| {
             let problem = || format!("{name:?} is not a known time zone; expected an IANA name such as Europe/Zurich");
             context.zones.zone(name).ok_or_else(problem)
         })
     }
 
-    fn instants(&self, name: &str, context: &Context<'_>) -> Result<Vec<Timestamp>, Reject> {
+    fn instants(&self, name: &str, context: &Context<'_>) -> Result<Vec<Timestamp>, Rejection> {
         let zone = self.zone(context)?;
-        let read = |text: &String| parse_instant(text, zone.as_ref()).map_err(|problem| Reject::invalid(name, problem));
+        let read =
+            |text: &String| parse_instant(text, zone.as_ref()).map_err(|problem| Rejection::invalid(name, problem));
         self.list(name).iter().map(read).collect()
     }
 
-    fn instant(&self, name: &str, context: &Context<'_>) -> Result<Option<Timestamp>, Reject> {
+    fn instant(&self, name: &str, context: &Context<'_>) -> Result<Option<Timestamp>, Rejection> {
         Ok(self.instants(name, context)?.pop())
     }
 
     /// Reads the schedule and compiles it, so that one without occurrences is found here.
-    pub fn schedule(&self, context: &Context<'_>) -> Result<Schedule, Reject> {
+    pub fn schedule(&self, context: &Context<'_>) -> Result<Schedule, Rejection> {
         let form = SCHEDULE_FIELDS.into_iter().find(|form| self.has(form));
         let text = |name: &str| self.text(name).unwrap_or_default().to_owned();
         let zone = || self.text(name::SCHEDULE_TZ).unwrap_or("UTC").to_owned();
@@ -272,17 +273,17 @@ impl Document {
             // An unknown zone has been found already.
             Err(error) => {
                 self.zone(context)?;
-                Err(Reject::invalid(form.unwrap_or("schedule"), error.to_string()))
+                Err(Rejection::invalid(form.unwrap_or("schedule"), error.to_string()))
             }
         }
     }
 
     /// Reads ids and names of tasks, of which one text may hold several.
-    fn parents(&self, field: &str, context: &Context<'_>) -> Result<Vec<TaskRef>, Reject> {
+    fn parents(&self, field: &str, context: &Context<'_>) -> Result<Vec<TaskRef>, Rejection> {
         let parent = |text: &str| match text.trim() {
             "" => {
                 let problem = "names no task; expected ids or names separated by commas, for example 42,nightly";
-                Err(Reject::invalid(field, problem))
+                Err(Rejection::invalid(field, problem))
             }
             text => Ok(TaskRef::parse(
                 text,
@@ -300,7 +301,7 @@ impl Document {
     ///
     /// # Errors
     /// Names the field and what would be accepted.
-    pub fn bounds(&self, context: &Context<'_>) -> Result<Bounds, Reject> {
+    pub fn bounds(&self, context: &Context<'_>) -> Result<Bounds, Rejection> {
         Ok(Bounds {
             not_before: self.instant(name::SCHEDULE_NOT_BEFORE, context)?,
             until: self.instant(name::SCHEDULE_UNTIL, context)?,
@@ -316,7 +317,7 @@ impl Document {
         })
     }
 
-    pub(crate) fn action(&self, context: &Context<'_>) -> Result<Action, Reject> {
+    pub(crate) fn action(&self, context: &Context<'_>) -> Result<Action, Rejection> {
         let mut action = match ACTION_FIELDS.into_iter().find(|kind| self.has(kind)) {
             Some(name::ACTION_IMAGE) => Action::Container(Default::default()),
             Some(name::ACTION_KUBERNETES) => Action::Kubernetes(KubernetesAction {
@@ -342,15 +343,15 @@ impl Document {
             _ if self.has_part("action.mail") => Action::Mail(MailAction {
                 subject: self.text(name::ACTION_MAIL_SUBJECT).map(str::to_owned).ok_or_else(|| {
                     let problem = "is missing; a mail has one, for example \"Backup is due\"";
-                    Reject::invalid(name::ACTION_MAIL_SUBJECT, problem)
+                    Rejection::invalid(name::ACTION_MAIL_SUBJECT, problem)
                 })?,
                 text: String::from_utf8(self.content(name::ACTION_MAIL_TEXT))
-                    .map_err(|_| Reject::invalid(name::ACTION_MAIL_TEXT, "is not UTF-8"))?,
+                    .map_err(|_| Rejection::invalid(name::ACTION_MAIL_TEXT, "is not UTF-8"))?,
                 ..Default::default()
             }),
             _ => {
                 let problem = "is missing; expected one of command, http, image, kubernetes, mail, queue, sample";
-                return Err(Reject::invalid("action", problem));
+                return Err(Rejection::invalid("action", problem));
             }
         };
         for field in fields() {
@@ -365,9 +366,9 @@ impl Document {
     }
 
     /// Reads the template of a Job. A manifest, which can be YAML, also says that it is one.
-    fn job_template(&self) -> Result<Vec<u8>, Reject> {
+    fn job_template(&self) -> Result<Vec<u8>, Rejection> {
         let name = name::ACTION_KUBERNETES;
-        let text = String::from_utf8(self.content(name)).map_err(|_| Reject::invalid(name, "is not UTF-8"))?;
+        let text = String::from_utf8(self.content(name)).map_err(|_| Rejection::invalid(name, "is not UTF-8"))?;
         let mut documents = yaml::documents::<serde_json::Value>(&text, Aliases::Refused).into_iter();
         let read = match (documents.next(), documents.next()) {
             (Some(read), None) | (Some(read @ Err(_)), _) => read,
@@ -375,12 +376,12 @@ impl Document {
         };
         let mut job = read.map_err(|error| {
             let problem = format!("is neither YAML nor JSON ({error}); expected the template of a Job, or @FILE");
-            Reject::invalid(name, problem)
+            Rejection::invalid(name, problem)
         })?;
         if let Some(parts) = job.as_object_mut() {
             if let Some(kind) = parts.get("kind").filter(|kind| *kind != "Job") {
                 let problem = format!("is a {kind}; expected a Job (`schedcli import kubernetes` reads CronJobs)");
-                return Err(Reject::invalid(name, problem));
+                return Err(Rejection::invalid(name, problem));
             }
             for part in ["apiVersion", "kind", "status"] {
                 parts.remove(part);
@@ -395,7 +396,7 @@ impl Document {
     }
 
     /// JSON is kept in one form, however it was written: the same payload is the same task.
-    fn payload(&self) -> Result<Vec<u8>, Reject> {
+    fn payload(&self) -> Result<Vec<u8>, Rejection> {
         let json = self.read(name::ACTION_PAYLOAD, |text| {
             let value = serde_json::from_str::<serde_json::Value>(text);
             let shown: String = text.chars().take(80).collect();

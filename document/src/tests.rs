@@ -2,7 +2,7 @@ use super::*;
 use jiff::tz::TimeZone;
 use sched_core::schedule::{DstPolicy, Schedule, Zones};
 use sched_core::task::{POLICIES, Policy};
-use sched_core::{Reject, Timestamp};
+use sched_core::{Rejection, Timestamp};
 use sched_proto::action::{Action, ProcessLimits};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::redact;
@@ -218,7 +218,7 @@ fn document_with_redacted_values_is_refused() {
         let copy = read("x.yaml", &written).expect("reads");
         let reject = copy[0].to_task(&context()).expect_err(&written);
         assert!(
-            matches!(&reject, Reject::Invalid { field: named, problem } if named == field && problem.contains("is hidden")),
+            matches!(&reject, Rejection::Invalid { field: named, problem } if named == field && problem.contains("is hidden")),
             "{written}: {reject}"
         );
     }
@@ -474,7 +474,7 @@ fn task_errors_name_the_field() {
         let documents = read("x.yaml", text).unwrap_or_else(|error| panic!("{text}: {error}"));
         let reject = documents[0].to_task(&context()).expect_err(text);
         assert!(
-            matches!(&reject, Reject::Invalid { field: named, problem } if named.starts_with(field) && problem.contains(part)),
+            matches!(&reject, Rejection::Invalid { field: named, problem } if named.starts_with(field) && problem.contains(part)),
             "{text}: {reject}"
         );
     }
@@ -550,7 +550,7 @@ fn yaml_aliases_are_detected() {
         ("action: {http: \"https://example.org/?a=1&b=2\"}", false),
         ("", false),
     ] {
-        let is_refused = read_remote("x.yaml", text).is_err_and(|problem| problem.contains("&NAME and *NAME"));
+        let is_refused = read_without_aliases("x.yaml", text).is_err_and(|problem| problem.contains("&NAME and *NAME"));
         assert_eq!(is_refused, expected, "{text}");
     }
 }
@@ -854,7 +854,7 @@ policy: {tries: 3, time_limit: 1m}
         let json: serde_json::Value = serde_json::from_str(patch).expect("JSON");
         let reject = apply_merge_patch(&parse_single_task(stored).spec, &json, &context()).expect_err(patch);
         assert!(
-            matches!(&reject, Reject::Invalid { field: named, .. } if named == field),
+            matches!(&reject, Rejection::Invalid { field: named, .. } if named == field),
             "{patch}: {reject}"
         );
     }

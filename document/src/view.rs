@@ -18,15 +18,18 @@ mod workers;
 
 pub use access::{AuditLineView, ClusterKeyView, NamespaceView, SecretView, TokenView, TrustView};
 pub use calendar::{
-    CalendarHandle, CalendarSummary, CalendarView, IntervalView, SourceView, format_epoch_day, parse_epoch_day,
+    CalendarSummary, CalendarView, ChangedCalendarView, IntervalView, SourceView, format_epoch_day, parse_epoch_day,
 };
-pub use change::{Applied, Cleared, ClockView, Deleted, NewToken, SchedulerState, SecretHandle, Switched};
-pub use cluster::{CheckView, FindingView, LatenessView, NodeView, SettingView, SpoolView, StatusView};
+pub use change::{
+    AppliedTaskView, ChangedSecretView, ClearedSpoolView, ClockView, DeletedHistoryView, NewToken, SchedulerState,
+    WorkerDrainView,
+};
+pub use cluster::{ClusterCheckView, FindingView, LatenessView, NodeView, SettingView, SpoolView, StatusView};
 pub use event::{EventView, GoneView, MissedView};
-pub use ledger::{LedgerView, OccurrenceView, occurrences};
-pub use run::{AttemptView, ProgressView, RunDetails, RunHandle, RunView};
-pub use task::{Handle, PauseView, TaskDetails, TaskView, decode_task_spec};
-pub use upcoming::{GroupView, MinuteView, UpcomingView};
+pub use ledger::{LedgerView, OccurrenceView, list_occurrences_newest_first};
+pub use run::{AttemptView, ChangedRunView, ProgressView, RunDetails, RunView};
+pub use task::{ChangedTaskView, PauseView, TaskDetails, TaskView, decode_task_spec};
+pub use upcoming::{ConcurrencyGroupView, MinuteTotalsView, UpcomingView};
 pub use workers::WorkerView;
 
 use sched_core::Timestamp;
@@ -118,6 +121,6 @@ pub fn format_run_id(run: v1::RunId) -> String {
 }
 
 /// Whether a run takes much longer than is usual for its task: twice as long, and at least 30 s more.
-pub fn is_too_long(ran_ms: u64, usual_ms: u64) -> bool {
+pub fn is_much_longer_than_usual(ran_ms: u64, usual_ms: u64) -> bool {
     ran_ms > usual_ms.saturating_mul(2).max(usual_ms.saturating_add(30_000))
 }

@@ -30,12 +30,12 @@ use std::fmt;
 use times::{Failure, Series, StepBudget, TIMES_MAX, local_to_instant, to_jiff_timestamp, too_many_times_error};
 use zone::ZoneResolver;
 
-pub use closed::Effect;
+pub use closed::EventEffect;
 
 /// Largest file, in bytes: some ten thousand events, some of them with pictures.
 pub const FILE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Steps for all recurrence rules of a file, a few seconds at most. An ordinary rule takes some thousand.
-pub const STEPS_MAX: u64 = 50_000_000;
+pub const RECURRENCE_STEPS_MAX: u64 = 50_000_000;
 /// How far recurring events are usually expanded: two years. Files rarely know more about holidays that move.
 pub const HORIZON_MS: i64 = 2 * 366 * DAY_MS;
 /// How long closed times are usually kept after they are over: a year, for backfills.
@@ -60,7 +60,7 @@ pub struct Options<'a> {
     pub only: &'a [String],
     /// Events with one of these texts do not count.
     pub except: &'a [String],
-    /// Limit for the evaluation of recurrence rules, for example [`STEPS_MAX`].
+    /// Limit for the evaluation of recurrence rules, for example [`RECURRENCE_STEPS_MAX`].
     pub steps: u64,
 }
 

@@ -5,7 +5,9 @@ use crate::dialects::apscheduler::Trigger;
 use crate::fields::{NativeCron, join_expressions};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
-use sched_core::schedule::{Fold, Gap, Recurrence, Schedule, ScheduleError, Zones, explain};
+use sched_core::schedule::{
+    Recurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy, Zones, explain,
+};
 
 /// Why a schedule of another system has no counterpart here.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -43,7 +45,7 @@ pub(crate) struct Translation {
 
 pub(crate) enum ScheduleForm {
     /// By local time.
-    Cron(Vec<NativeCron>, (Gap, Fold)),
+    Cron(Vec<NativeCron>, (SkippedTimePolicy, RepeatedTimePolicy)),
     /// Anything else.
     Other(Schedule),
 }
@@ -185,7 +187,9 @@ impl Expression {
         let time_zone = context.zones.zone(&zone);
         let there = parts.into_iter().map(|part| {
             let runs = match &part.form {
-                _ if !part.pool.is_empty() => cron_schedule(&part.pool, &zone, (Gap::Skip, Fold::Both)),
+                _ if !part.pool.is_empty() => {
+                    cron_schedule(&part.pool, &zone, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
+                }
                 ScheduleForm::Cron(written, clock) => cron_schedule(written, &zone, *clock),
                 ScheduleForm::Other(schedule) => schedule.clone(),
             };
@@ -289,7 +293,7 @@ pub(crate) fn collect_runs(
     std::iter::successors(next(after), |at| next(*at)).take(most).collect()
 }
 
-fn cron_schedule(written: &[NativeCron], zone: &str, clock: (Gap, Fold)) -> Schedule {
+fn cron_schedule(written: &[NativeCron], zone: &str, clock: (SkippedTimePolicy, RepeatedTimePolicy)) -> Schedule {
     let (expr, dst) = join_expressions(written, zone, clock);
     Schedule::Cron {
         expr,
@@ -316,7 +320,7 @@ pub(crate) fn non_cron_translation(schedule: Schedule) -> Translation {
 }
 
 /// Returns the schedule of an expression whose runs do not depend on questions.
-pub(crate) fn cron_translation(written: NativeCron, clock: (Gap, Fold)) -> Translation {
+pub(crate) fn cron_translation(written: NativeCron, clock: (SkippedTimePolicy, RepeatedTimePolicy)) -> Translation {
     Translation {
         form: ScheduleForm::Cron(vec![written], clock),
         zone: None,

@@ -1,7 +1,7 @@
 //! The fields of a cron expression: read as another system reads them, written as this one does.
 
 use crate::expression::TranslationError;
-use sched_core::schedule::{DstPolicy, Fold, Gap};
+use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 
 /// A field of an expression, with the numbers that it can contain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -369,15 +369,19 @@ impl Fields {
 }
 
 /// Joins expressions and finds the simplest policy that treats clock changes in this way.
-pub(crate) fn join_expressions(written: &[NativeCron], zone: &str, (gap, fold): (Gap, Fold)) -> (String, DstPolicy) {
+pub(crate) fn join_expressions(
+    written: &[NativeCron],
+    zone: &str,
+    (gap, fold): (SkippedTimePolicy, RepeatedTimePolicy),
+) -> (String, DstPolicy) {
     let texts: Vec<&str> = written.iter().map(|one| one.text.as_str()).collect();
     let exact = DstPolicy::Exactly(gap, fold);
     let fixed = |wanted| written.iter().all(|one| one.fixed_hours == wanted);
     let dst = match (gap, fold) {
         _ if zone == "UTC" => DstPolicy::Shift,
-        (Gap::Shift, Fold::First) if fixed(true) => DstPolicy::Shift,
-        (Gap::Skip, Fold::First) if fixed(true) => DstPolicy::Skip,
-        (Gap::Skip, Fold::Both) if fixed(false) => DstPolicy::Shift,
+        (SkippedTimePolicy::Shift, RepeatedTimePolicy::First) if fixed(true) => DstPolicy::Shift,
+        (SkippedTimePolicy::Skip, RepeatedTimePolicy::First) if fixed(true) => DstPolicy::Skip,
+        (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both) if fixed(false) => DstPolicy::Shift,
         _ => exact,
     };
     (texts.join("; "), dst)

@@ -2,7 +2,7 @@
 
 use sched_core::Timestamp;
 use sched_core::schedule::{ClosedTimes, Interval};
-use sched_import::calendar::{self, Effect, Events, Options, STEPS_MAX};
+use sched_import::calendar::{self, EventEffect, Events, Options, RECURRENCE_STEPS_MAX};
 use std::path::Path;
 use zones::BundledZones;
 
@@ -22,7 +22,7 @@ fn default_options(zones: &BundledZones) -> Options<'_> {
         until: timestamp("2028-12-31T00:00:00Z"),
         only: &[],
         except: &[],
-        steps: STEPS_MAX,
+        steps: RECURRENCE_STEPS_MAX,
     }
 }
 
@@ -40,20 +40,20 @@ fn read(text: &str) -> Result<Events, String> {
 
 /// Returns the closed times as instants, without seconds that are zero.
 fn closed_times(events: &Events) -> Vec<String> {
-    closed_times_with(events, Effect::Close, &[])
+    closed_times_with(events, EventEffect::Close, &[])
 }
 
-fn closed_times_with(events: &Events, effect: Effect, open: &[Interval]) -> Vec<String> {
+fn closed_times_with(events: &Events, effect: EventEffect, open: &[Interval]) -> Vec<String> {
     closed_intervals(events, effect, open)
         .iter()
         .map(|interval| format!("{}/{}", interval.from, interval.to).replace(":00.000Z", "Z"))
         .collect()
 }
 
-fn closed_intervals(events: &Events, effect: Effect, open: &[Interval]) -> Vec<Interval> {
+fn closed_intervals(events: &Events, effect: EventEffect, open: &[Interval]) -> Vec<Interval> {
     let zones = BundledZones::new();
     let spec = events.to_calendar(effect, open, &zones).expect("a calendar");
-    sched_core::validate::calendar(&spec).expect("accepted by the cluster");
+    sched_core::validate::validate_calendar(&spec).expect("accepted by the cluster");
     let closed = ClosedTimes::compile(&spec, &zones).expect("a known zone");
     let mut found = Vec::new();
     let mut after = Timestamp::MIN;
@@ -214,7 +214,7 @@ fn whole_days_are_stored_as_days() {
     ] {
         let events = read(&single_event_calendar(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         let spec = events
-            .to_calendar(Effect::Close, &[], &BundledZones::new())
+            .to_calendar(EventEffect::Close, &[], &BundledZones::new())
             .unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         assert_eq!(spec.days.len(), expected, "{lines}");
     }
@@ -329,7 +329,7 @@ fn open_effect_closes_all_time_outside_events() {
         to: timestamp("2027-01-21T12:00:00Z"),
     };
     assert_eq!(
-        closed_times_with(&events, Effect::Open, &[noon]),
+        closed_times_with(&events, EventEffect::Open, &[noon]),
         [
             "2027-01-01T00:00Z/2027-01-05T20:00Z",
             "2027-01-06T00:00Z/2027-01-12T20:00Z",
@@ -339,7 +339,7 @@ fn open_effect_closes_all_time_outside_events() {
     );
     // Half of a closed day.
     assert_eq!(
-        closed_times_with(&events, Effect::Close, &[noon])[2..],
+        closed_times_with(&events, EventEffect::Close, &[noon])[2..],
         ["2027-01-20T00:00Z/2027-01-20T12:00Z"]
     );
 }
@@ -461,7 +461,7 @@ fn hostile_files_are_refused_within_limits() {
     })
     .expect("reads");
     let problem = events
-        .to_calendar(Effect::Close, &[], &BundledZones::new())
+        .to_calendar(EventEffect::Close, &[], &BundledZones::new())
         .expect_err("too much");
     assert!(problem.contains("at most 2000"), "{problem}");
 }
@@ -492,7 +492,7 @@ fn closed_times_of_shared_cases_match_other_libraries() {
         };
         let events = calendar::read(&bytes, &options);
         let found = events.map(|events| {
-            let found = closed_intervals(&events, Effect::Close, &[]).into_iter();
+            let found = closed_intervals(&events, EventEffect::Close, &[]).into_iter();
             let cut = found.map(|interval| (interval.from.max(from), interval.to.min(to)));
             cut.filter(|(from, to)| from < to).collect::<Vec<_>>()
         });

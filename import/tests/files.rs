@@ -69,7 +69,7 @@ fn format_plan(jobs: &[Job]) -> String {
 }
 
 fn format_task(task: &TaskSpec) -> String {
-    validate::task_spec(task, &Policy::default()).unwrap_or_else(|error| panic!("{:?}: {error}", task.name));
+    validate::validate_task_spec(task, &Policy::default()).unwrap_or_else(|error| panic!("{:?}: {error}", task.name));
     let mut text = String::new();
     match Action::decode(&task.action.bytes).expect("an action") {
         Action::Command(command) => {

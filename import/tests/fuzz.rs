@@ -1,6 +1,6 @@
 //! No input makes the import panic or run for long.
 
-use sched_import::calendar::{self, Effect, Options};
+use sched_import::calendar::{self, EventEffect, Options};
 use sched_import::{
     Context, CronJobAction, Dialect, File, Job, import_crontabs, import_dkron, import_kubernetes, import_quartz,
     import_systemd, translate_expression,
@@ -146,13 +146,15 @@ fn fuzz_calendar() {
         };
         let said = |effect| match events.to_calendar(effect, &[], &zones) {
             Ok(closed) => {
-                sched_core::validate::calendar(&closed).expect("accepted by the cluster");
+                sched_core::validate::validate_calendar(&closed).expect("accepted by the cluster");
                 format!("{} days", closed.days.len().min(1))
             }
             Err(problem) => problem,
         };
         let reasons = events.left_out.iter().map(|left_out| left_out.reason.clone());
-        let outcomes = [said(Effect::Close), said(Effect::Open)].into_iter().chain(reasons);
+        let outcomes = [said(EventEffect::Close), said(EventEffect::Open)]
+            .into_iter()
+            .chain(reasons);
         outcomes.collect::<Vec<_>>().join("; ")
     });
 }

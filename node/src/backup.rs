@@ -92,7 +92,7 @@ pub(crate) async fn open(
     call: Request<BackupRequest>,
     passed_on: bool,
 ) -> Result<ChunkStream, Status> {
-    let leads = shared.replica.roles().borrow().leading;
+    let leads = shared.replica.watch_role().borrow().leading;
     let (metadata, extensions, message) = call.into_parts();
     if leads && !passed_on {
         let call = Request::from_parts(metadata, extensions, message.clone());
@@ -155,7 +155,7 @@ impl StateCopy {
         let reader = shared.replica.snapshot_now().await.map_err(backup_error)?;
         let reader = reader.ok_or_else(|| backup_error("the node has no state yet"))?;
         let meta = state::meta(&shared.replica.view()).or_stop();
-        let cluster = cluster_id_hex(&shared.replica.bootstrap().borrow());
+        let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
         let head = BackupHeader {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             level: meta.level,

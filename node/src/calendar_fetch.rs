@@ -15,7 +15,7 @@ use sched_core::access::NamespaceRules;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::text::format_error_chain;
 use sched_document::parse_open_times;
-use sched_import::calendar::{self, Effect, FILE_BYTES_MAX, HORIZON_MS, Options, RETENTION_MS};
+use sched_import::calendar::{self, EventEffect, FILE_BYTES_MAX, HORIZON_MS, Options, RETENTION_MS};
 use sched_worker::executors::egress_client;
 use std::io::Read as _;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of redirects.
 const REDIRECTS_MAX: usize = 5;
 /// Steps for the recurrence rules of a file: a tenth of what the command line takes, because the leader has other work.
-const STEPS_MAX: u64 = calendar::STEPS_MAX / 10;
+const RECURRENCE_STEPS_MAX: u64 = calendar::RECURRENCE_STEPS_MAX / 10;
 /// The times of a calendar begin and end at multiples of this, so that a file that stays the same changes the calendar only once a month.
 const WINDOW_STEP_MS: i64 = 30 * 86_400_000;
 /// Maximum number of left-out entries that the warnings name.
@@ -141,14 +141,18 @@ fn parse_calendar(
         until,
         only: &source.only,
         except: &source.except,
-        steps: STEPS_MAX,
+        steps: RECURRENCE_STEPS_MAX,
     };
     let events = calendar::read(file, &options)?;
     if let Some(first) = events.left_out.first().filter(|_| source.strict) {
         return Err(format!("the file cannot be read completely: {first}"));
     }
     let open = parse_open_times(&source.open, &events.zone, zones)?;
-    let effect = if source.invert { Effect::Open } else { Effect::Close };
+    let effect = if source.invert {
+        EventEffect::Open
+    } else {
+        EventEffect::Close
+    };
     let spec = events.to_calendar(effect, &open, zones)?;
     let left_out = events.left_out.iter().take(SKIPPED_ENTRY_WARNINGS_MAX);
     let mut warnings: Vec<String> = left_out.map(|one| format!("left out: {one}")).collect();

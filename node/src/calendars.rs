@@ -1,7 +1,7 @@
 //! The calendars of tasks, read from the tables and compiled with this machine's zone data.
 
 use crate::state;
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::calendar::{Calendar, CalendarSpec};
 use sched_core::codec::Kind;
 use sched_core::schedule::{Calendars, ClosedTimes, Zones};
@@ -29,7 +29,7 @@ impl CalendarCache {
         zones: &dyn Zones,
         namespace: &str,
         names: &[String],
-    ) -> Result<Calendars, Fault> {
+    ) -> Result<Calendars, StorageFault> {
         if names.is_empty() {
             return Ok(Calendars::default());
         }
@@ -56,7 +56,12 @@ impl CalendarCache {
 }
 
 /// Compiles a calendar. A missing one closes nothing: only a task without further occurrences can name one.
-fn compile_calendar(view: &impl View, zones: &dyn Zones, namespace: &str, name: &str) -> Result<ClosedTimes, Fault> {
+fn compile_calendar(
+    view: &impl View,
+    zones: &dyn Zones,
+    namespace: &str,
+    name: &str,
+) -> Result<ClosedTimes, StorageFault> {
     let calendar: Option<Calendar> = read_record(view, &Key::Calendar(namespace, name), Kind::Calendar)?;
     let Some(Calendar { spec, .. }) = calendar else {
         return Ok(ClosedTimes::default());

@@ -5,7 +5,7 @@ use crate::{backup, clock};
 use sched_raft::Role;
 use sched_storage::DataDir;
 use sched_worker::confinement::TaskOptions;
-use sched_worker::executors::NodeTasks;
+use sched_worker::executors::NodeQueueExecutor;
 use sched_worker::output::OutputLimits;
 use sched_worker::{
     GRACE_DEFAULT, Worker, WorkerClock, WorkerCredentials, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
@@ -45,7 +45,9 @@ impl EmbeddedWorker {
             mail: shared.mail_options(),
             tasks: task_options(shared),
             tracer: shared.tracer.clone(),
-            node_tasks: Some(NodeTasks(Arc::new(backup::task::NodeTasks(Arc::downgrade(shared))))),
+            node_tasks: Some(NodeQueueExecutor(Arc::new(backup::task::NodeQueueExecutor(
+                Arc::downgrade(shared),
+            )))),
         };
         let keys = shared.keys.clone();
         let credentials = WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
@@ -88,7 +90,7 @@ fn task_options(shared: &Shared) -> TaskOptions {
 async fn follow_leader(shared: Arc<Shared>, to: watch::Sender<Vec<String>>) {
     let this = shared.replica.node();
     let own = own_address(shared.config.listen);
-    let mut roles = shared.replica.roles();
+    let mut roles = shared.replica.watch_role();
     loop {
         let address: Vec<String> = leader_address(&roles.borrow_and_update(), this, &own)
             .into_iter()

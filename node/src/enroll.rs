@@ -4,10 +4,10 @@ use crate::auth::authenticate;
 use crate::keys::Keys;
 use crate::shared::Shared;
 use sched_core::NodeId;
-use sched_core::command::{AccessChange, Command, Item};
+use sched_core::command::{AccessChange, Command, CommandWithOrigin};
 use sched_core::ids::RequestKey;
 use sched_proto::convert;
-use sched_raft::{KeyHolder, Origin, ProposeError};
+use sched_raft::{CommandOrigin, KeyHolder, ProposeError};
 use sched_trust::Peer;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -49,7 +49,7 @@ impl KeyHolder for EnrollmentService {
         let change = AccessChange::Enter {
             node: NodeId(node.node),
         };
-        let item = Item {
+        let item = CommandWithOrigin {
             request: Some(request),
             content: 0,
             principal: access.principal,
@@ -57,7 +57,7 @@ impl KeyHolder for EnrollmentService {
             trace: None,
             command: Command::Access(Box::new(change)),
         };
-        match shared.propose(Origin::default(), vec![item]).await.pop() {
+        match shared.propose(CommandOrigin::default(), vec![item]).await.pop() {
             Some(Ok(_)) => Ok(()),
             Some(Err(ProposeError::Reject(reject))) => Err(convert::reject_status(&reject)),
             Some(Err(error)) => Err(Status::unavailable(error.to_string())),

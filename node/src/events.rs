@@ -4,7 +4,7 @@
 //! another one. Each node keeps the newest events in memory. It starts with none after a restart, and after it has received a snapshot.
 
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::Effect;
+use sched_core::LeaderHint;
 use sched_core::ids::{RunId, TaskId};
 use std::collections::VecDeque;
 use std::fmt;
@@ -69,11 +69,11 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    fn from_effect(effect: &Effect) -> Option<Self> {
+    fn from_effect(effect: &LeaderHint) -> Option<Self> {
         match effect {
-            Effect::TaskChanged { task } => Some(Self::Task(*task)),
-            Effect::RunChanged { run } => Some(Self::Run(*run)),
-            Effect::OccurrencesMissed { task, line } => Some(Self::Missed {
+            LeaderHint::TaskChanged { task } => Some(Self::Task(*task)),
+            LeaderHint::RunChanged { run } => Some(Self::Run(*run)),
+            LeaderHint::OccurrencesMissed { task, line } => Some(Self::Missed {
                 task: *task,
                 line: *line,
             }),
@@ -124,12 +124,12 @@ impl Events {
     }
 
     /// Adds the effects of whole entries. If some are missing, the gap shows when the next entry is added.
-    pub(crate) fn add(&self, batch: &[Effect]) {
+    pub(crate) fn add(&self, batch: &[LeaderHint]) {
         let mut kept = self.lock();
         let mut changes: Vec<Change> = Vec::new();
         for effect in batch {
             match (effect, Change::from_effect(effect)) {
-                (Effect::Applied { index }, _) => kept.add(*index, &mut changes),
+                (LeaderHint::Applied { index }, _) => kept.add(*index, &mut changes),
                 // One command can change a record several times.
                 (_, Some(change)) if changes.last() != Some(&change) => changes.push(change),
                 _ => {}
@@ -200,9 +200,9 @@ impl EventBuffer {
 mod tests {
     use super::*;
 
-    fn entry(index: u64, tasks: &[u64]) -> Vec<Effect> {
-        let changed = tasks.iter().map(|task| Effect::TaskChanged { task: TaskId(*task) });
-        changed.chain([Effect::Applied { index }]).collect()
+    fn entry(index: u64, tasks: &[u64]) -> Vec<LeaderHint> {
+        let changed = tasks.iter().map(|task| LeaderHint::TaskChanged { task: TaskId(*task) });
+        changed.chain([LeaderHint::Applied { index }]).collect()
     }
 
     /// Returns the tasks after a place, and where they end.

@@ -26,7 +26,7 @@ pub fn inspect(path: &Path) -> Result<Report, StorageError> {
     let _ = writeln!(text, "node         {}", identity.node);
     let cluster = identity.cluster.map(|id| hex(&id));
     let _ = writeln!(text, "cluster      {}", cluster.as_deref().unwrap_or("none yet"));
-    let group = data.group(0)?;
+    let group = data.open_raft_group(0)?;
     let view = group.state.view();
     let findings = match check(&view) {
         Ok(findings) => findings,

@@ -46,7 +46,7 @@ pub(crate) async fn maintain_keys(shared: Arc<Shared>, web: Arc<WebCertificate>,
         if in_use != now {
             in_use = now;
             shared.channels.clear();
-            plain.replace(&shared.keys.issuer());
+            plain.replace_certificate(&shared.keys.issuer());
         }
         // The sender lives as long as this node, so the wait cannot fail.
         let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
@@ -91,7 +91,7 @@ fn read_trust(view: &impl View) -> ClusterKeyRecord {
 
 /// Gets the cluster keys from the leader, which knows this node by its own key.
 async fn fetch_keys_from_leader(shared: &Arc<Shared>) {
-    let Some(leader) = shared.replica.roles().borrow().leader.clone() else {
+    let Some(leader) = shared.replica.watch_role().borrow().leader.clone() else {
         return;
     };
     let mut peers = shared.replica.peers().into_iter();

@@ -75,7 +75,7 @@ impl KeyRing {
         let issuer = issuer.unwrap_or(oldest).clone();
         Ok(Self {
             newest: newest.clone(),
-            certificate: Arc::new(issuer.certify(own, node)?),
+            certificate: Arc::new(issuer.issue_node_certificate(own, node)?),
             issuer,
             trusted: oldest.fingerprint(),
             keys,
@@ -217,10 +217,11 @@ impl Keys {
         if let Some(folder) = &self.folder {
             folder.store(&next.keys).map_err(io::Error::other)?;
         }
-        let replaced = self.tls.replace(&next.certificate);
+        let replaced = self.tls.replace_certificate(&next.certificate);
         let replaced = replaced.and_then(|()| {
             let certificate = next.certificate.clone();
-            self.identity.replace(certificate, &next.issuer, next.trusted)
+            self.identity
+                .replace_certificate(certificate, &next.issuer, next.trusted)
         });
         replaced.map_err(io::Error::other)?;
         if next.newest.fingerprint() != ring.newest.fingerprint() {

@@ -7,7 +7,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use rustix::fs::{FileType, Mode};
 use sched_trust::ClusterKey;
 use sched_worker::daemon::{self, EXIT_FAILED, EXIT_USAGE, exit_on_next_signal, init_logging};
-use sched_worker::signals::{HANG_UP, INTERRUPT, Signals};
+use sched_worker::signals::{SIGHUP_NAME, SIGINT_NAME, Signals};
 use sched_worker::{out, umask};
 use schednode::config::{self, Config, ConfigError, Settings};
 use schednode::keys::KeyError;
@@ -298,8 +298,8 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
         let mut ends_runs = false;
         let ended = tokio::select! {
             name = signals.wait_for_stop() => {
-                ends_runs = dev && name == INTERRUPT;
-                if name == HANG_UP {
+                ends_runs = dev && name == SIGINT_NAME;
+                if name == SIGHUP_NAME {
                     // No user waits at the terminal for the node to end.
                     tokio::select! {
                         () = node.drain_worker() => {}

@@ -129,7 +129,7 @@ fn add_node_metrics(shared: &Shared, page: &mut MetricsPage) {
     ];
     page.0
         .register("node", "Identity and version of this node", Info::new(identity));
-    let role = shared.replica.roles().borrow().clone();
+    let role = shared.replica.watch_role().borrow().clone();
     page.flag("leader", "1 while this node leads", role.leading);
     page.flag(
         "leader_known",

@@ -147,7 +147,7 @@ impl Node {
     /// # Errors
     /// The configuration, the data folder or an address cannot be used. The message says what to do.
     pub async fn start(config: Config, listeners: Listeners) -> Result<Self, StartError> {
-        Self::start_with(config, listeners, supervisor::program()).await
+        Self::start_with(config, listeners, supervisor::supervisor_program_path()).await
     }
 
     /// Like [`start`](Self::start), for a process other than `schednode`. `supervisor` is the program that supervises the processes of
@@ -211,7 +211,7 @@ impl Node {
         }
         entrance.open(shared);
         let plain = server::plaintext_responder(shared);
-        let tls = shared.keys.tls().with_web(web.clone());
+        let tls = shared.keys.tls().with_web_certificate(web.clone());
         let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
         let disk = tokio::spawn(disk::watch(shared.disk.clone(), shared.config.data_dir.clone()));
@@ -275,14 +275,14 @@ impl Node {
             .services
             .api
             .replica
-            .roles()
+            .watch_role()
             .wait_for(|role| role.leader.is_some())
             .await;
     }
 
     /// Waits until this node cannot become part of a cluster, and returns the reason and the remedy.
     pub async fn wait_until_refused(&self) -> String {
-        let mut bootstrap = self.services.api.replica.bootstrap();
+        let mut bootstrap = self.services.api.replica.watch_bootstrap_state();
         loop {
             if let BootstrapState::Failed { reason } = &*bootstrap.borrow_and_update() {
                 return reason.clone();
@@ -339,7 +339,7 @@ impl Node {
         {
             worker = None;
         }
-        let leading = shared.replica.roles().borrow().leading;
+        let leading = shared.replica.watch_role().borrow().leading;
         let voters = shared.replica.members().iter().filter(|member| member.voter).count();
         if leading && voters > 1 {
             match shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
@@ -353,7 +353,7 @@ impl Node {
             // A panic is reported where it happens.
             let _ = worker.await;
         }
-        self.services.stop_duties();
+        self.services.stop_leader_jobs();
         join_or_abort("the duties", CLOSE_TIMEOUT, self.services.duties).await;
         shared.tracer.flush().await;
         self.server_stop.cancel();

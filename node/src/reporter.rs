@@ -6,8 +6,8 @@ use crate::shared::{OrStop, Shared};
 use crate::state;
 use sched_core::NodeId;
 use sched_core::access::Refusal;
-use sched_core::command::{AccessChange, Command, Item};
-use sched_core::limits::ROUND_ITEMS_MAX;
+use sched_core::command::{AccessChange, Command, CommandWithOrigin};
+use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_proto::convert::access::{refusal_from_wire, refusal_to_wire};
 use sched_proto::v1::ReportRequest;
 use sched_proto::v1::access_client::AccessClient;
@@ -65,7 +65,7 @@ fn unreported_key_epoch(shared: &Shared) -> Option<u32> {
 }
 
 async fn deliver(shared: &Shared, report: ReportRequest) -> Result<(), String> {
-    let is_leading = shared.replica.roles().borrow().leading;
+    let is_leading = shared.replica.watch_role().borrow().leading;
     if is_leading {
         return record(shared, &report).await.map_err(|e| e.to_string());
     }
@@ -89,13 +89,13 @@ pub(crate) async fn record(shared: &Shared, report: &ReportRequest) -> Result<()
         node: NodeId(report.node),
         epoch,
     });
-    let ids: Vec<u64> = report.tokens_used.iter().copied().take(ROUND_ITEMS_MAX).collect();
+    let ids: Vec<u64> = report.tokens_used.iter().copied().take(ITEMS_PER_COMMAND_MAX).collect();
     let used = (!ids.is_empty()).then_some(AccessChange::TokensUsed { ids });
-    let refused = report.refused.iter().take(ROUND_ITEMS_MAX);
+    let refused = report.refused.iter().take(ITEMS_PER_COMMAND_MAX);
     let refused: Vec<_> = refused.filter_map(refusal_from_wire).collect();
     let refused = (!refused.is_empty()).then_some(AccessChange::CallsRefused(refused));
     let changes = key.into_iter().chain(used).chain(refused);
-    let items = changes.map(|change| Item::internal(Command::Access(Box::new(change))));
+    let items = changes.map(|change| CommandWithOrigin::from_leader(Command::Access(Box::new(change))));
     for reply in shared.replica.propose_internal(items.collect()).await {
         reply?;
     }

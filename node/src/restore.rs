@@ -8,14 +8,16 @@ use crate::backup::{BackupHeader, CHUNK_BYTES, MAGIC, StoredKeys, store};
 use crate::clock::wall;
 use crate::{keys, state};
 use ring::digest::{Context, SHA256};
-use sched_core::apply::{Position, apply_entry};
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::codec::{self, Kind};
-use sched_core::command::{Command, Entry, Item, Reply};
-use sched_core::level::LEVEL;
+use sched_core::command::{Command, CommandWithOrigin, Entry, Reply};
+use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::RECORD_BYTES_MAX;
 use sched_core::tables::StagedView;
-use sched_core::{Fault, NodeId, Timestamp};
-use sched_storage::{AppliedState, DataDir, Group, LogPosition, Manifest, ManifestFile, Storage, StorageError};
+use sched_core::{NodeId, StorageFault, Timestamp};
+use sched_storage::{
+    AppliedState, DataDir, LogPosition, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError,
+};
 use sched_trust::TrustError;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -47,7 +49,7 @@ pub enum RestoreError {
     Keys(#[from] TrustError),
     /// The tables in the backup are inconsistent.
     #[error("the backup cannot be used: {0}")]
-    State(#[from] Fault),
+    State(#[from] StorageFault),
 }
 
 /// A restored cluster.
@@ -120,7 +122,7 @@ async fn populate_data_dir(
     backup: &mut Backup,
     keys: &[(u32, String)],
 ) -> Result<RestoreSummary, RestoreError> {
-    let group = data.group(0)?;
+    let group = data.open_raft_group(0)?;
     backup.install(&group)?;
     let message = format!(
         "restored from a backup of {}; stop the old cluster, then run `schedcli start`",
@@ -151,7 +153,7 @@ fn first_index(now: Timestamp) -> u64 {
 }
 
 /// Shuts the scheduler down, and takes back all runs from the workers of the old cluster.
-fn end_sessions(group: &Group, message: String) -> Result<(), RestoreError> {
+fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
     let mut tables = OfflineTables::new(group)?;
     tables.apply(Command::Restored { message })?;
     let sessions = state::sessions(&group.state.view())?;
@@ -171,15 +173,15 @@ fn end_sessions(group: &Group, message: String) -> Result<(), RestoreError> {
 
 /// Changes restored tables as if their log continued.
 struct OfflineTables<'a> {
-    group: &'a Group,
+    group: &'a RaftGroupStorage,
     membership: Vec<u8>,
     last: LogPosition,
 }
 
 impl<'a> OfflineTables<'a> {
-    fn new(group: &'a Group) -> Result<Self, RestoreError> {
-        let AppliedState { last, membership } = group.state.applied()?;
-        let last = last.ok_or_else(|| Fault::Inconsistent("nothing was ever applied".to_owned()))?;
+    fn new(group: &'a RaftGroupStorage) -> Result<Self, RestoreError> {
+        let AppliedState { last, membership } = group.state.applied_state()?;
+        let last = last.ok_or_else(|| StorageFault::Inconsistent("nothing was ever applied".to_owned()))?;
         Ok(Self {
             group,
             membership,
@@ -189,7 +191,7 @@ impl<'a> OfflineTables<'a> {
 
     fn apply(&mut self, command: Command) -> Result<Reply, RestoreError> {
         self.last.index += 1;
-        let at = Position {
+        let at = LogPosition {
             index: self.last.index,
             term: self.last.term,
         };
@@ -197,7 +199,7 @@ impl<'a> OfflineTables<'a> {
             term: at.term,
             // The time of the state stands still until the new cluster has confirmed its own.
             now: Timestamp::MIN,
-            items: vec![Item::internal(command)],
+            items: vec![CommandWithOrigin::from_leader(command)],
         };
         let mut staged = StagedView::new(self.group.state.view());
         let outcome = apply_entry(&mut staged, at, &entry)?.pop();
@@ -208,8 +210,8 @@ impl<'a> OfflineTables<'a> {
         self.group.state.write(staged.into_changes(), &applied)?;
         match outcome.map(|outcome| outcome.reply) {
             Some(Ok(reply)) => Ok(reply),
-            Some(Err(reject)) => Err(Fault::Inconsistent(reject.to_string()).into()),
-            None => Err(Fault::Inconsistent("a command had no outcome".to_owned()).into()),
+            Some(Err(reject)) => Err(StorageFault::Inconsistent(reject.to_string()).into()),
+            None => Err(StorageFault::Inconsistent("a command had no outcome".to_owned()).into()),
         }
     }
 }
@@ -262,9 +264,9 @@ impl Backup {
         let (head, manifest) = (next()?, next()?);
         let head: BackupHeader =
             codec::decode(Kind::Backup, &head).map_err(|e| bad(format!("damaged: its head: {e}")))?;
-        if head.level > LEVEL {
+        if head.level > SUPPORTED_FEATURE_LEVEL_MAX {
             return Err(bad(format!(
-                "made at feature level {} by release {}, this release supports {LEVEL}; use that release or a newer one",
+                "made at feature level {} by release {}, this release supports {SUPPORTED_FEATURE_LEVEL_MAX}; use that release or a newer one",
                 head.level, head.release
             )));
         }
@@ -304,7 +306,7 @@ impl Backup {
     }
 
     /// Makes the files the tables of a group.
-    fn install(&mut self, group: &Group) -> Result<(), RestoreError> {
+    fn install(&mut self, group: &RaftGroupStorage) -> Result<(), RestoreError> {
         let mut writer = group.snapshots.begin_receive(self.manifest.clone())?;
         self.for_each_chunk(|file, offset, bytes| Ok(writer.write_chunk(&file.name, offset, bytes)?))?;
         writer.finish()?.install()?;

@@ -4,20 +4,20 @@
 //! whenever one is sent.
 
 use reqwest::Url;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::access::NamespaceRules;
 use sched_core::task::{NotifyTarget, Policy, TaskSpec};
-use sched_proto::action::{Action, with_activity};
+use sched_proto::action::{Action, with_action_summary};
 use sched_proto::redact;
 
 /// Checks a task before it is accepted.
 ///
 /// # Errors
 /// Names the rule, and what it allows; or a value that a viewer's copy of the task does not have.
-pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Reject> {
+pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Rejection> {
     let action = Action::decode(&spec.action.bytes)?;
     redact::check_not_redacted(&action, &spec.policy)?;
-    with_activity(&action, |activity| rules.check(activity))?;
+    with_action_summary(&action, |activity| rules.check(activity))?;
     // The recipients of the cluster's default are not the caller's choice.
     let stated = spec.policy.get("notify").and(Some(&policy.notify));
     let mut stated = stated.into_iter().flatten();
@@ -29,14 +29,14 @@ pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Polic
 ///
 /// # Errors
 /// Names the rule, and what it allows.
-pub(crate) fn check_recipient(rules: &NamespaceRules, to: &NotifyTarget) -> Result<(), Reject> {
+pub(crate) fn check_recipient(rules: &NamespaceRules, to: &NotifyTarget) -> Result<(), Rejection> {
     match to {
         NotifyTarget::Webhook { url } => check_url(rules, url),
         NotifyTarget::Mail { to } => rules.check_recipient(to),
     }
 }
 
-fn check_url(rules: &NamespaceRules, url: &str) -> Result<(), Reject> {
+fn check_url(rules: &NamespaceRules, url: &str) -> Result<(), Rejection> {
     // Only the parser of the HTTP client knows which address `http://0x7f.1` means.
     let url = Url::parse(url).ok();
     rules.check_host(url.as_ref().and_then(Url::host_str).unwrap_or_default())

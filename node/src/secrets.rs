@@ -5,8 +5,8 @@
 
 use crate::keys::Keys;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use sched_core::Reject;
-use sched_core::access::{ClusterKeyRecord, SealedValue};
+use sched_core::Rejection;
+use sched_core::access::{ClusterKeyRecord, EncryptedValue};
 use sched_trust::ClusterKey;
 use std::sync::Arc;
 use zeroize::Zeroizing;
@@ -21,7 +21,7 @@ pub(crate) struct SecretId<'a> {
 
 impl SecretId<'_> {
     fn derive_key(self, cluster: &ClusterKey, salt: &[u8]) -> Option<LessSafeKey> {
-        let key = cluster.secret_key(salt, self.namespace, self.name, self.version);
+        let key = cluster.derive_secret_encryption_key(salt, self.namespace, self.name, self.version);
         let key = UnboundKey::new(&AES_256_GCM, &key[..]).ok()?;
         Some(LessSafeKey::new(key))
     }
@@ -33,7 +33,7 @@ fn nonce() -> Nonce {
 }
 
 /// Encrypts a value with a cluster key and its epoch. Returns `None` only for values that are far too large.
-pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: SecretId<'_>, value: &[u8]) -> Option<SealedValue> {
+pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: SecretId<'_>, value: &[u8]) -> Option<EncryptedValue> {
     let salt: [u8; 16] = rand::random();
     let key = place.derive_key(cluster, &salt)?;
     // With capacity for the tag, so that no copy of the value is left behind.
@@ -41,7 +41,7 @@ pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: SecretId<'_>, va
     ciphertext.extend_from_slice(value);
     key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext)
         .ok()?;
-    Some(SealedValue {
+    Some(EncryptedValue {
         epoch,
         salt,
         ciphertext,
@@ -49,7 +49,7 @@ pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: SecretId<'_>, va
 }
 
 /// Decrypts a value. Returns `None` if it was encrypted with another key, or for another place.
-pub(crate) fn open(cluster: &ClusterKey, place: SecretId<'_>, sealed: &SealedValue) -> Option<Zeroizing<Vec<u8>>> {
+pub(crate) fn open(cluster: &ClusterKey, place: SecretId<'_>, sealed: &EncryptedValue) -> Option<Zeroizing<Vec<u8>>> {
     let key = place.derive_key(cluster, &sealed.salt)?;
     let mut value = Zeroizing::new(sealed.ciphertext.clone());
     let length = key.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
@@ -72,11 +72,11 @@ pub(crate) fn key_for_epoch(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -
 ///
 /// # Errors
 /// This node does not have it yet.
-pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, Arc<ClusterKey>), Reject> {
+pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, Arc<ClusterKey>), Rejection> {
     let epoch = trust.epoch();
     key_for_epoch(keys, trust, epoch)
         .map(|key| (epoch, key))
-        .ok_or_else(|| Reject::Overloaded {
+        .ok_or_else(|| Rejection::Overloaded {
             what: "the leader does not have the newest cluster key yet; if a node was lost with it, run `schedcli trust rotate`".to_owned(),
             retry_after_ms: 1000,
         })

@@ -16,7 +16,7 @@ use crate::leader::{self, Leadership};
 use crate::shared::{Shared, WorkerFault};
 use crate::watchers::Watchers;
 use crate::zones::SystemZones;
-use sched_core::Effect;
+use sched_core::LeaderHint;
 use sched_raft::{Channel, Replica};
 use sched_worker::traces::Tracer;
 use std::sync::atomic::AtomicBool;
@@ -45,7 +45,7 @@ impl Services {
         connect: impl Fn(&str) -> Option<Channel> + Send + Sync + 'static,
     ) -> Self {
         // Subscribed first, so that no entry is missing in between.
-        let changes = replica.effects();
+        let changes = replica.subscribe_to_effects();
         let applied = replica.metrics().applied_index;
         let shared = Arc::new(Shared {
             replica,
@@ -83,14 +83,14 @@ impl Services {
     }
 
     /// Asks the leader's duties to stop. Clients are still answered.
-    pub fn stop_duties(&self) {
+    pub fn stop_leader_jobs(&self) {
         self.duties_stop.cancel();
     }
 }
 
 /// Notifies watchers of changes, and collects events, until the effects end. One task does both, because each task that wakes up for an
 /// entry costs processor time on every node.
-async fn publish_effects(mut effects: Receiver<Arc<[Effect]>>, watchers: Arc<Watchers>, events: Arc<Events>) {
+async fn publish_effects(mut effects: Receiver<Arc<[LeaderHint]>>, watchers: Arc<Watchers>, events: Arc<Events>) {
     loop {
         match effects.recv().await {
             Ok(batch) => {

@@ -12,12 +12,12 @@ use crate::state;
 use crate::watchers::Watchers;
 use crate::zones::SystemZones;
 use parking_lot::Mutex;
-use sched_core::command::{Item, Reply};
+use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::text::hex;
-use sched_core::{Fault, NodeId, Reject, Timestamp};
+use sched_core::{NodeId, Rejection, StorageFault, Timestamp};
 use sched_proto::v1;
-use sched_raft::{BootstrapState, Origin, ProposeError, Replica, Role};
+use sched_raft::{BootstrapState, CommandOrigin, ProposeError, Replica, Role};
 use sched_worker::executors::MailOptions;
 use sched_worker::traces::Tracer;
 use std::io::Write;
@@ -73,8 +73,8 @@ impl WorkerFault {
     }
 }
 
-fn unconfirmed_clock_error() -> Reject {
-    Reject::overloaded("the clocks of a majority of nodes do not confirm the leader's", 500)
+fn unconfirmed_clock_error() -> Rejection {
+    Rejection::overloaded("the clocks of a majority of nodes do not confirm the leader's", 500)
 }
 
 impl Shared {
@@ -82,7 +82,11 @@ impl Shared {
     ///
     /// Until a majority's clocks confirm leader time, the state's time stands still. That is harmless if the state's time is recent. After
     /// a long standstill, request keys would seem to come from the future, so calls wait, and are then rejected with a temporary error.
-    pub(crate) async fn propose(&self, origin: Origin, items: Vec<Item>) -> Vec<Result<Reply, ProposeError>> {
+    pub(crate) async fn propose(
+        &self,
+        origin: CommandOrigin,
+        items: Vec<CommandWithOrigin>,
+    ) -> Vec<Result<Reply, ProposeError>> {
         let mut confirmed = self.clock.watch_confirmed();
         // Do not check for leadership here: a leader accepts proposals shortly before its duties start.
         let held = !*confirmed.borrow_and_update() && self.is_state_time_stale();
@@ -100,12 +104,12 @@ impl Shared {
     ///
     /// # Errors
     /// A majority's clocks do not confirm leader time within the limit for a call, or another node leads now.
-    pub(crate) async fn leader_time(&self) -> Result<Timestamp, Reject> {
+    pub(crate) async fn leader_time(&self) -> Result<Timestamp, Rejection> {
         let mut confirmed = self.clock.watch_confirmed();
         if *confirmed.borrow() {
             return Ok(self.clock.now());
         }
-        let mut roles = self.replica.roles();
+        let mut roles = self.replica.watch_role();
         let this = self.replica.node();
         let deposed = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node != this);
         tokio::select! {
@@ -114,7 +118,7 @@ impl Shared {
                 Ok(_) => Ok(self.clock.now()),
                 Err(_) => Err(unconfirmed_clock_error()),
             },
-            _ = roles.wait_for(deposed) => Err(Reject::overloaded("another node leads now", 1)),
+            _ = roles.wait_for(deposed) => Err(Rejection::overloaded("another node leads now", 1)),
         }
     }
 
@@ -131,7 +135,7 @@ impl Shared {
 
     /// Returns the leader's client address. For this node it is the configured one, because the membership may still have an older address.
     pub(crate) fn leader_address(&self) -> Option<String> {
-        let leader = self.replica.roles().borrow().leader.clone()?;
+        let leader = self.replica.watch_role().borrow().leader.clone()?;
         Some(if leader.node == self.replica.node() {
             self.config.advertise.clone()
         } else {
@@ -141,13 +145,13 @@ impl Shared {
 
     /// Returns the mail options, for this node's worker and for notifications.
     pub(crate) fn mail_options(&self) -> MailOptions {
-        let bootstrap = self.replica.bootstrap();
+        let bootstrap = self.replica.watch_bootstrap_state();
         self.config.mail.options(move || cluster_id_hex(&bootstrap.borrow()))
     }
 
     /// Returns the leader's client address, if the leader is another node and accepts this node's messages.
     pub(crate) fn remote_leader_address(&self) -> Option<String> {
-        let leader = self.replica.roles().borrow().leader.clone()?;
+        let leader = self.replica.watch_role().borrow().leader.clone()?;
         let elsewhere = leader.node != self.replica.node() && !self.is_refused_by(leader.node);
         elsewhere.then_some(leader.client_address)
     }
@@ -177,7 +181,7 @@ pub(crate) fn cluster_id_hex(bootstrap: &BootstrapState) -> String {
 }
 
 /// Stops the process, because this node's tables are damaged or unreadable. Its peers have all acknowledged data.
-pub(crate) fn stop_on_fault(fault: &Fault) -> ! {
+pub(crate) fn stop_on_fault(fault: &StorageFault) -> ! {
     tracing::error!(error = %fault, "state tables unusable");
     // Print it too, in case logging is off.
     let _ = writeln!(
@@ -194,7 +198,7 @@ pub(crate) trait OrStop<T> {
     fn or_stop(self) -> T;
 }
 
-impl<T> OrStop<T> for Result<T, Fault> {
+impl<T> OrStop<T> for Result<T, StorageFault> {
     fn or_stop(self) -> T {
         match self {
             Ok(value) => value,

@@ -1,6 +1,6 @@
 //! Typed reads of records from a view of the tables.
 
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::access::{AccessToken, ClusterKeyRecord, Secret};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
@@ -10,8 +10,8 @@ use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MA
 use sched_core::run::Run;
 use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{
-    Key, Meta, ReadyPosition, Table, View, decode_key_count, decode_ready, decode_record, decode_run, decode_session,
-    decode_source_status, read_record,
+    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_key_count, decode_ready_list_key, decode_record,
+    decode_run, decode_session, decode_source_status, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 
@@ -25,17 +25,17 @@ const RECORDS_MAX: usize = 1 << 20;
 const SECRETS_PER_PAGE: usize = 100;
 
 /// Returns the state's counters and flags.
-pub(crate) fn meta(view: &impl View) -> Result<Meta, Fault> {
+pub(crate) fn meta(view: &impl View) -> Result<SchedulerMetadata, StorageFault> {
     Ok(read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default())
 }
 
 /// Returns the record of an access token.
-pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessToken>, Fault> {
+pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessToken>, StorageFault> {
     read_record(view, &Key::AccessToken(id), Kind::AccessToken)
 }
 
 /// Returns the record of cluster keys.
-pub(crate) fn trust(view: &impl View) -> Result<ClusterKeyRecord, Fault> {
+pub(crate) fn trust(view: &impl View) -> Result<ClusterKeyRecord, StorageFault> {
     Ok(read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default())
 }
 
@@ -43,8 +43,8 @@ pub(crate) fn trust(view: &impl View) -> Result<ClusterKeyRecord, Fault> {
 pub(crate) fn for_each_secret(
     view: &impl View,
     (mut from, to): (Vec<u8>, Vec<u8>),
-    mut visit: impl FnMut(&[u8], Secret) -> Result<(), Fault>,
-) -> Result<(), Fault> {
+    mut visit: impl FnMut(&[u8], Secret) -> Result<(), StorageFault>,
+) -> Result<(), StorageFault> {
     loop {
         let page = view.scan(Table::Access, &from, &to, SECRETS_PER_PAGE)?;
         for (key, value) in &page {
@@ -58,32 +58,32 @@ pub(crate) fn for_each_secret(
 }
 
 /// Returns a task's definition.
-pub(crate) fn task(view: &impl View, id: TaskId) -> Result<Option<Task>, Fault> {
+pub(crate) fn task(view: &impl View, id: TaskId) -> Result<Option<Task>, StorageFault> {
     read_record(view, &Key::Task(id), Kind::Task)
 }
 
 /// Returns a task's run-time state.
-pub(crate) fn status(view: &impl View, id: TaskId) -> Result<Option<TaskStatus>, Fault> {
+pub(crate) fn status(view: &impl View, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
     read_record(view, &Key::Status(id), Kind::TaskStatus)
 }
 
 /// Returns a session.
-pub(crate) fn session(view: &impl View, id: SessionId) -> Result<Option<Session>, Fault> {
+pub(crate) fn session(view: &impl View, id: SessionId) -> Result<Option<Session>, StorageFault> {
     read_record(view, &Key::Session(id), Kind::Session)
 }
 
 /// Returns a run.
-pub(crate) fn run(view: &impl View, id: RunId) -> Result<Option<Run>, Fault> {
+pub(crate) fn run(view: &impl View, id: RunId) -> Result<Option<Run>, StorageFault> {
     read_record(view, &Key::Run(id), Kind::Run)
 }
 
 /// Returns an operation in the spool.
-pub(crate) fn spool_op(view: &impl View, seq: u64) -> Result<Option<SpoolOp>, Fault> {
+pub(crate) fn spool_op(view: &impl View, seq: u64) -> Result<Option<SpoolOp>, StorageFault> {
     read_record(view, &Key::Spool(seq), Kind::SpoolOp)
 }
 
 /// Returns the id of a task that is given by id or name.
-pub(crate) fn resolve_task(view: &impl View, task: &TaskRef) -> Result<Option<TaskId>, Fault> {
+pub(crate) fn resolve_task(view: &impl View, task: &TaskRef) -> Result<Option<TaskId>, StorageFault> {
     match task {
         TaskRef::Id(id) => Ok(Some(*id)),
         TaskRef::Name { namespace, name } => read_record(view, &Key::Name(namespace, name), Kind::NameEntry),
@@ -91,36 +91,37 @@ pub(crate) fn resolve_task(view: &impl View, task: &TaskRef) -> Result<Option<Ta
 }
 
 /// Returns all live sessions, one per worker.
-pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fault> {
+pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, StorageFault> {
     let (from, to) = Key::sessions_range();
     let mut found = Vec::new();
     for (key, value) in view.scan(Table::Sessions, &from, &to, RECORDS_MAX)? {
         let session = decode_record(Table::Sessions, &key, Kind::Session, &value)?;
-        let id = decode_session(&key).ok_or_else(|| Fault::Inconsistent("key of a session".into()))?;
+        let id = decode_session(&key).ok_or_else(|| StorageFault::Inconsistent("key of a session".into()))?;
         found.push((id, session));
     }
     Ok(found)
 }
 
 /// Returns the oldest ready run of each class of demands and each priority.
-pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, Fault> {
+pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, StorageFault> {
     let (mut found, mut from) = (Vec::new(), Vec::new());
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.pop() {
-        let first = decode_ready(&key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))?;
-        from = Key::ready_priority_end(first);
+        let first =
+            decode_ready_list_key(&key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))?;
+        from = Key::end_of_ready_runs_with_priority(first);
         found.push(first);
     }
     Ok(found)
 }
 
 /// Returns the namespaces and names of all calendars with a source, and the status of their readings.
-pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, Fault> {
+pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, StorageFault> {
     let (from, to) = Key::source_statuses_range();
     let most = usize::try_from(CALENDARS_TOTAL_MAX).unwrap_or(usize::MAX);
     let pairs = view.scan(Table::Calendars, &from, &to, most)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let (namespace, name) =
-            decode_source_status(key).ok_or_else(|| Fault::Inconsistent("key of a source".into()))?;
+            decode_source_status(key).ok_or_else(|| StorageFault::Inconsistent("key of a source".into()))?;
         let status: SourceStatus = decode_record(Table::Calendars, key, Kind::SourceStatus, value)?;
         Ok((namespace.to_owned(), name.to_owned(), status))
     };
@@ -128,8 +129,8 @@ pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, 
 }
 
 /// Returns namespaces with the numbers of their callers' request keys, by name. Reads as many namespaces as may have rules.
-pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>, Fault> {
-    let (from, to) = Key::key_counts_range();
+pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>, StorageFault> {
+    let (from, to) = Key::request_key_counts_range();
     let mut counts = Vec::new();
     for (key, value) in view.scan(Table::Requests, &from, &to, NAMESPACES_MAX as usize)? {
         let count = decode_record(Table::Requests, &key, Kind::KeyCount, &value)?;
@@ -139,7 +140,7 @@ pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>,
 }
 
 /// Returns the drained workers, at most `DRAINED_WORKERS_MAX`.
-pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, Fault> {
+pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, StorageFault> {
     let (from, to) = Key::drained_workers_range();
     let pairs = view.scan(Table::Sessions, &from, &to, DRAINED_WORKERS_MAX)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Sessions, key, Kind::Drained, value);
@@ -147,15 +148,15 @@ pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, Fa
 }
 
 /// Returns the runs that a session holds, at most one per slot.
-pub(crate) fn runs_held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, Fault> {
+pub(crate) fn runs_held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, StorageFault> {
     let (from, to) = Key::session_runs_range(session);
     let pairs = view.scan(Table::Running, &from, &to, RECORDS_MAX)?;
     pairs.iter().map(|(key, _)| decode_run_id(key)).collect()
 }
 
 /// Returns the run at the end of an index key.
-pub(crate) fn decode_run_id(key: &[u8]) -> Result<RunId, Fault> {
-    decode_run(key).ok_or_else(|| Fault::Inconsistent("an index key holds no run".into()))
+pub(crate) fn decode_run_id(key: &[u8]) -> Result<RunId, StorageFault> {
+    decode_run(key).ok_or_else(|| StorageFault::Inconsistent("an index key holds no run".into()))
 }
 
 #[cfg(test)]

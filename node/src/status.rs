@@ -1,6 +1,6 @@
 //! Converts rejects and failures into gRPC statuses for clients.
 
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_proto::convert;
 use sched_proto::v1::{Failure, FailureKind};
 use sched_raft::ProposeError;
@@ -16,8 +16,8 @@ impl From<Status> for ApiError {
     }
 }
 
-impl From<Reject> for ApiError {
-    fn from(reject: Reject) -> Self {
+impl From<Rejection> for ApiError {
+    fn from(reject: Rejection) -> Self {
         Self(from_reject(&reject))
     }
 }
@@ -73,18 +73,18 @@ pub(crate) fn no_quorum(e: &ProposeError) -> Status {
 }
 
 /// Returns the status for a reject.
-pub(crate) fn from_reject(reject: &Reject) -> Status {
+pub(crate) fn from_reject(reject: &Rejection) -> Status {
     convert::reject_status(reject)
 }
 
 /// Returns the status for something that does not exist.
 pub(crate) fn not_found(what: impl Into<String>) -> Status {
-    from_reject(&Reject::not_found(what))
+    from_reject(&Rejection::not_found(what))
 }
 
 /// Returns the status for an invalid field.
 pub(crate) fn invalid(field: &str, problem: impl Into<String>) -> Status {
-    from_reject(&Reject::invalid(field, problem))
+    from_reject(&Rejection::invalid(field, problem))
 }
 
 /// Returns the status for an internal error, and logs it.
@@ -100,5 +100,5 @@ pub(crate) fn stopping() -> Status {
 
 /// Returns the status for a call over a limit.
 pub(crate) fn overloaded(what: &str, retry_after_ms: u64) -> Status {
-    from_reject(&Reject::overloaded(what, retry_after_ms))
+    from_reject(&Rejection::overloaded(what, retry_after_ms))
 }

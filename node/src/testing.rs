@@ -1,7 +1,7 @@
 //! Commands and tables for the unit tests of several modules.
 
 use sched_core::Timestamp;
-use sched_core::access::{AllowList, ClusterKeyRecord, SealedValue, Secret};
+use sched_core::access::{AllowList, ClusterKeyRecord, EncryptedValue, Secret};
 use sched_core::codec::{Kind, encode};
 use sched_core::command::{Command, FireItem};
 use sched_core::tables::{Change, Key, MemTables};
@@ -38,8 +38,8 @@ pub(crate) fn session_open_command() -> Command {
     }
 }
 
-pub(crate) fn sealed_value(epoch: u32) -> SealedValue {
-    SealedValue {
+pub(crate) fn sealed_value(epoch: u32) -> EncryptedValue {
+    EncryptedValue {
         epoch,
         salt: [0; 16],
         ciphertext: Vec::new(),

@@ -1,6 +1,6 @@
 //! Rules for the set of voters, which operators and the leader's own changes both follow.
 
-use sched_core::{NodeId, Reject};
+use sched_core::{NodeId, Rejection};
 use sched_raft::Member;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const LAG_ENTRIES_MAX: u64 = 1000;
 pub(crate) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks that a member can vote without delaying the others.
-pub(crate) fn check_can_vote(member: &Member) -> Result<(), Reject> {
+pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
     let node = member.node.0;
     match member {
         Member { voter: true, .. } => Ok(()),
@@ -46,8 +46,8 @@ pub(crate) fn check_can_vote(member: &Member) -> Result<(), Reject> {
 }
 
 /// Rejects a set of voters without a majority that the leader can reach: the change could commit, but nothing after it.
-pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Reject> {
-    let invalid = |problem: String| Reject::Invalid {
+pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Rejection> {
+    let invalid = |problem: String| Rejection::Invalid {
         field: "change".to_owned(),
         problem,
     };
@@ -75,6 +75,6 @@ pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<No
     Ok(())
 }
 
-fn wrong_node_state(node: u64, state: &str, expected: &str) -> Reject {
-    Reject::wrong_state(format!("node {node}"), state, expected)
+fn wrong_node_state(node: u64, state: &str, expected: &str) -> Rejection {
+    Rejection::wrong_state(format!("node {node}"), state, expected)
 }

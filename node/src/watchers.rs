@@ -1,7 +1,7 @@
 //! Watchers of tasks, runs and access records. Every node has them; the effects of applied commands wake them, without polling.
 
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::Effect;
+use sched_core::LeaderHint;
 use sched_core::ids::TaskId;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -49,8 +49,8 @@ impl Watchers {
     }
 
     /// Notifies the watchers of the changed records.
-    pub(crate) fn notify(&self, batch: &[Effect]) {
-        if batch.contains(&Effect::AccessChanged) {
+    pub(crate) fn notify(&self, batch: &[LeaderHint]) {
+        if batch.contains(&LeaderHint::AccessChanged) {
             self.access.send_modify(|changes| *changes += 1);
         }
         let by_task = self.lock();
@@ -59,8 +59,8 @@ impl Watchers {
         }
         for effect in batch {
             let task = match effect {
-                Effect::RunChanged { run } => run.task,
-                Effect::TaskChanged { task } => *task,
+                LeaderHint::RunChanged { run } => run.task,
+                LeaderHint::TaskChanged { task } => *task,
                 _ => continue,
             };
             if let Some((notify, _)) = by_task.get(&task) {
@@ -111,8 +111,8 @@ mod tests {
             let mut changed = pin!(watch.changed());
             changed.as_mut().enable();
             watchers.notify(&[
-                Effect::TaskChanged { task: TaskId(2) },
-                Effect::TaskChanged { task: TaskId(1) },
+                LeaderHint::TaskChanged { task: TaskId(2) },
+                LeaderHint::TaskChanged { task: TaskId(1) },
             ]);
             changed.await;
         }

@@ -15,11 +15,11 @@ use crate::pattern::compile_pattern;
 use crate::v1;
 use prost::Message as _;
 use sched_core::access::ActionSummary;
-use sched_core::session::KIND_QUEUE_PREFIX;
-use sched_core::task::{Delivery, EncodedAction, ExecutionSite};
+use sched_core::session::ACTION_KIND_QUEUE_PREFIX;
+use sched_core::task::{DeliveryGuarantee, EncodedAction, ExecutionLocation};
 use sched_core::text::{is_http_url, is_mail_address, truncate_for_message};
-use sched_core::validate::{duration, name};
-use sched_core::{Reject, limits};
+use sched_core::validate::{validate_duration, validate_name};
+use sched_core::{Rejection, limits};
 use std::collections::{BTreeMap, BTreeSet};
 use url::Url;
 
@@ -49,31 +49,31 @@ impl Action {
     ///
     /// # Errors
     /// Names the field of a task document, what is wrong with it, and what is accepted.
-    pub fn check_and_encode(mut self) -> Result<EncodedAction, Reject> {
+    pub fn check_and_encode(mut self) -> Result<EncodedAction, Rejection> {
         match &mut self {
             Action::Command(action) => check_command(action)?,
             Action::Http(action) => check_http(action)?,
-            Action::Sample(action) => duration("action.sample", action.duration_ms)?,
+            Action::Sample(action) => validate_duration("action.sample", action.duration_ms)?,
             Action::Mail(action) => check_mail(action)?,
             Action::Worker(action) => check_worker_action(action)?,
             Action::Container(action) => container::check(action)?,
             Action::Kubernetes(action) => kubernetes::check(action)?,
         }
-        let (once, again) = (Delivery::AtMostOnce, Delivery::AtLeastOnce);
+        let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
         let (queue, delivery, site) = match &self {
-            Action::Worker(action) => (Some(action.queue.clone()), again, ExecutionSite::Worker),
-            Action::Mail(_) => (None, once, ExecutionSite::Worker),
-            Action::Http(action) => (None, default_delivery(action), ExecutionSite::Worker),
-            Action::Sample(_) => (None, again, ExecutionSite::Worker),
-            Action::Command(_) => (None, once, ExecutionSite::Machine),
-            Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionSite::Machine),
-            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, ExecutionSite::Remote),
+            Action::Worker(action) => (Some(action.queue.clone()), again, ExecutionLocation::Worker),
+            Action::Mail(_) => (None, once, ExecutionLocation::Worker),
+            Action::Http(action) => (None, default_delivery(action), ExecutionLocation::Worker),
+            Action::Sample(_) => (None, again, ExecutionLocation::Worker),
+            Action::Command(_) => (None, once, ExecutionLocation::Machine),
+            Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionLocation::Machine),
+            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, ExecutionLocation::Remote),
         };
         let bytes = v1::Action { kind: Some(self) }.encode_to_vec();
         let most = limits::PAYLOAD_BYTES_MAX;
         if bytes.len() > most {
             let problem = format!("has {} bytes, at most {most}; pass a reference instead", bytes.len());
-            return Err(Reject::invalid("action", problem));
+            return Err(Rejection::invalid("action", problem));
         }
         Ok(EncodedAction {
             queue,
@@ -87,8 +87,8 @@ impl Action {
     ///
     /// # Errors
     /// When it has a kind or a field that only a newer release knows: carried out without it, it would do something else.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Reject> {
-        let newer = || Reject::invalid("action", "has a part that only a newer release knows");
+    pub fn decode(bytes: &[u8]) -> Result<Self, Rejection> {
+        let newer = || Rejection::invalid("action", "has a part that only a newer release knows");
         let message = v1::Action::decode(bytes).map_err(|_| newer())?;
         // Unknown fields are skipped when they are read, so the rest is shorter.
         if message.encoded_len() != bytes.len() {
@@ -121,7 +121,7 @@ fn collect_secret_names<'a>(
 
 /// Calls `decide` with what an action does, as the rules of a namespace see it:
 /// `activity(&action, |activity| rules.check(activity))`.
-pub fn with_activity<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
+pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
     match action {
         Action::Command(action) => decide(ActionSummary::Command {
             program: action.argv.first().map_or("", String::as_str),
@@ -152,10 +152,10 @@ fn check_secret_refs(
     values: &BTreeMap<String, SecretRef>,
     input: Option<&SecretRef>,
     plain: &[u8],
-) -> Result<(), Reject> {
+) -> Result<(), Rejection> {
     const INPUT: &str = "action.secret_input";
     if input.is_some() && !plain.is_empty() {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             INPUT,
             "is given together with a text; leave one of them out",
         ));
@@ -163,13 +163,15 @@ fn check_secret_refs(
     let count = collect_secret_names(values, input).len();
     if count > SECRETS_MAX {
         let problem = format!("{count} secrets given, at most {SECRETS_MAX}");
-        return Err(Reject::invalid(field, problem));
+        return Err(Rejection::invalid(field, problem));
     }
-    values.values().try_for_each(|secret| name(field, &secret.name))?;
-    input.map_or(Ok(()), |secret| name(INPUT, &secret.name))
+    values
+        .values()
+        .try_for_each(|secret| validate_name(field, &secret.name))?;
+    input.map_or(Ok(()), |secret| validate_name(INPUT, &secret.name))
 }
 
-fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Reject> {
+fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Rejection> {
     let problem = if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
         "is not a name, or its value has a zero byte"
     } else if key.starts_with("SCHED_") {
@@ -177,10 +179,10 @@ fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Reject>
     } else {
         return Ok(());
     };
-    Err(Reject::invalid(field, format!("{key:?} {problem}")))
+    Err(Rejection::invalid(field, format!("{key:?} {problem}")))
 }
 
-fn check_environment(env: &BTreeMap<String, String>, secrets: &BTreeMap<String, SecretRef>) -> Result<(), Reject> {
+fn check_environment(env: &BTreeMap<String, String>, secrets: &BTreeMap<String, SecretRef>) -> Result<(), Rejection> {
     for (key, value) in env {
         check_env_variable("action.env", key, value)?;
     }
@@ -188,30 +190,30 @@ fn check_environment(env: &BTreeMap<String, String>, secrets: &BTreeMap<String, 
     for (key, secret) in secrets {
         check_env_variable(field, key, &secret.prefix)?;
         if env.contains_key(key) {
-            return Err(Reject::invalid(field, format!("{key:?} is given twice")));
+            return Err(Rejection::invalid(field, format!("{key:?} is given twice")));
         }
     }
     Ok(())
 }
 
-fn check_header(field: &str, name: &str, value: &str) -> Result<(), Reject> {
+fn check_header(field: &str, name: &str, value: &str) -> Result<(), Rejection> {
     if is_header_name(name) && !value.bytes().any(|b| b < 32 && b != b'\t' || b == 127) {
         return Ok(());
     }
     let name = truncate_for_message(name);
     let problem = format!("{name:?} is not the name of a header, or its value is not text");
-    Err(Reject::invalid(field, problem))
+    Err(Rejection::invalid(field, problem))
 }
 
-fn check_command(action: &mut CommandAction) -> Result<(), Reject> {
+fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     if action.argv.first().is_none_or(String::is_empty) {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "action.command",
             "is empty; expected a program and its arguments",
         ));
     }
     if action.argv.iter().any(|arg| arg.contains('\0')) {
-        return Err(Reject::invalid("action.command", "contains a zero byte"));
+        return Err(Rejection::invalid("action.command", "contains a zero byte"));
     }
     check_environment(&action.env, &action.secret_env)?;
     let input = action.secret_input.as_ref();
@@ -221,7 +223,7 @@ fn check_command(action: &mut CommandAction) -> Result<(), Reject> {
         .as_ref()
         .filter(|dir| !dir.starts_with('/') || dir.contains('\0'))
     {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "action.dir",
             format!("{dir:?} is not an absolute path"),
         ));
@@ -234,39 +236,39 @@ fn check_command(action: &mut CommandAction) -> Result<(), Reject> {
     if let Some(user) = action.user.as_ref().filter(|user| !is_user(user)) {
         let user = truncate_for_message(user);
         let problem = format!("{user:?} is not the name of a user; expected for example backup");
-        return Err(Reject::invalid("action.user", problem));
+        return Err(Rejection::invalid("action.user", problem));
     }
     action.limits = action.limits.filter(|limits| *limits != ProcessLimits::default());
     check_process_limits(&action.limits.unwrap_or_default())
 }
 
-fn check_process_limits(given: &ProcessLimits) -> Result<(), Reject> {
+fn check_process_limits(given: &ProcessLimits) -> Result<(), Rejection> {
     if given.cpu_s == Some(0) {
         let problem = "is 0; expected at least 1, or leave it out for no limit";
-        return Err(Reject::invalid("action.limit_cpu", problem));
+        return Err(Rejection::invalid("action.limit_cpu", problem));
     }
-    duration("action.limit_cpu", given.cpu_s.unwrap_or(0).saturating_mul(1000))?;
+    validate_duration("action.limit_cpu", given.cpu_s.unwrap_or(0).saturating_mul(1000))?;
     let least = limits::PROCESS_MEMORY_BYTES_MIN;
     if let Some(bytes) = given.memory_bytes.filter(|bytes| *bytes < least) {
         let problem = format!("{bytes}; expected at least {least}, for example 67108864 for 64 MiB");
-        return Err(Reject::invalid("action.limit_memory", problem));
+        return Err(Rejection::invalid("action.limit_memory", problem));
     }
     let fewest = limits::PROCESS_FILES_MIN;
     if let Some(files) = given.files.filter(|files| *files < fewest) {
         let problem = format!("{files}; expected at least {fewest}, for example 256");
-        return Err(Reject::invalid("action.limit_files", problem));
+        return Err(Rejection::invalid("action.limit_files", problem));
     }
     Ok(())
 }
 
-fn check_http(action: &mut HttpAction) -> Result<(), Reject> {
+fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
     const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
     if action.method.is_empty() {
         action.method = "GET".to_owned();
     }
     if !METHODS.contains(&action.method.as_str()) {
         let (method, known) = (truncate_for_message(&action.method), METHODS.join(", "));
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "action.http",
             format!("{method:?} is not one of {known}"),
         ));
@@ -275,7 +277,7 @@ fn check_http(action: &mut HttpAction) -> Result<(), Reject> {
         let url = truncate_for_message(&action.url);
         let problem =
             format!("{url:?} is not an absolute http or https address; expected for example https://example.org/hook");
-        return Err(Reject::invalid("action.http", problem));
+        return Err(Rejection::invalid("action.http", problem));
     }
     let mut headers = action.headers.iter();
     headers.try_for_each(|given| check_header("action.header", &given.name, &given.value))?;
@@ -293,14 +295,14 @@ fn check_http(action: &mut HttpAction) -> Result<(), Reject> {
         .iter()
         .find(|status| !(100..=599).contains(*status))
     {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "action.http_status",
             format!("{bad} is not an HTTP status"),
         ));
     }
     match action.timeout_ms.get_or_insert(HTTP_TIMEOUT_MS_DEFAULT) {
-        0 => return Err(Reject::invalid("action.http_timeout", "is 0; expected at least 1")),
-        ms => duration("action.http_timeout", *ms)?,
+        0 => return Err(Rejection::invalid("action.http_timeout", "is 0; expected at least 1")),
+        ms => validate_duration("action.http_timeout", *ms)?,
     }
     if let Some(expect) = &action.expect {
         check_expect_pattern("action.expect", expect)?;
@@ -308,29 +310,29 @@ fn check_http(action: &mut HttpAction) -> Result<(), Reject> {
     let most = limits::EXPECT_HEADERS_MAX;
     if action.expect_headers.len() > most {
         let problem = format!("{} given, at most {most}", action.expect_headers.len());
-        return Err(Reject::invalid("action.expect_header", problem));
+        return Err(Rejection::invalid("action.expect_header", problem));
     }
     action.expect_headers.iter().try_for_each(|header| {
         if !is_header_name(&header.name) {
             let name = truncate_for_message(&header.name);
             let problem = format!("{name:?} is not the name of a header; expected for example Content-Type");
-            return Err(Reject::invalid("action.expect_header", problem));
+            return Err(Rejection::invalid("action.expect_header", problem));
         }
         check_expect_pattern("action.expect_header", &header.value)
     })
 }
 
 /// Checks a regular expression for a response.
-fn check_expect_pattern(field: &str, text: &str) -> Result<(), Reject> {
+fn check_expect_pattern(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::EXPECT_REGEX_BYTES_MAX;
     if !(1..=most).contains(&text.len()) {
         let size = text.len();
         let problem = format!("has {size} bytes; expected a regular expression of 1 to {most}, for example ok|done");
-        return Err(Reject::invalid(field, problem));
+        return Err(Rejection::invalid(field, problem));
     }
     compile_pattern(text)
         .map(|_| ())
-        .map_err(|problem| Reject::invalid(field, problem))
+        .map_err(|problem| Rejection::invalid(field, problem))
 }
 
 /// Whether a text is a token as HTTP defines it.
@@ -340,27 +342,27 @@ fn is_header_name(name: &str) -> bool {
 }
 
 /// Returns the default delivery of a request: only a request that can be repeated without harm is tried again.
-fn default_delivery(action: &HttpAction) -> Delivery {
+fn default_delivery(action: &HttpAction) -> DeliveryGuarantee {
     // RFC 9110, 9.2.2. With a key of the caller, the other side recognises a repeat.
     let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
     let is_key = |header: &Header| header.name.eq_ignore_ascii_case("idempotency-key");
     if idempotent || action.headers.iter().any(is_key) {
-        Delivery::AtLeastOnce
+        DeliveryGuarantee::AtLeastOnce
     } else {
-        Delivery::AtMostOnce
+        DeliveryGuarantee::AtMostOnce
     }
 }
 
-fn check_mail(action: &mut MailAction) -> Result<(), Reject> {
+fn check_mail(action: &mut MailAction) -> Result<(), Rejection> {
     let most = limits::MAIL_RECIPIENTS_MAX;
     let given = action.to.len() + action.cc.len();
     if action.to.is_empty() {
         let problem = "is empty; expected at least one address, for example ann@example.org";
-        return Err(Reject::invalid("action.mail.to", problem));
+        return Err(Rejection::invalid("action.mail.to", problem));
     }
     if given > most {
         let problem = format!("{given} recipients including cc, at most {most}; use the address of a list");
-        return Err(Reject::invalid("action.mail.to", problem));
+        return Err(Rejection::invalid("action.mail.to", problem));
     }
     let addresses = action.from.iter().map(|from| ("from", from));
     let addresses = addresses.chain(action.to.iter().map(|to| ("to", to)));
@@ -369,7 +371,7 @@ fn check_mail(action: &mut MailAction) -> Result<(), Reject> {
             let address = truncate_for_message(address);
             let problem =
                 format!("{address:?} is not a mail address; expected a plain one, for example ann@example.org");
-            return Err(Reject::invalid(format!("action.mail.{field}"), problem));
+            return Err(Rejection::invalid(format!("action.mail.{field}"), problem));
         }
     }
     let (subject, most) = (&action.subject, limits::MAIL_SUBJECT_BYTES_MAX);
@@ -378,25 +380,25 @@ fn check_mail(action: &mut MailAction) -> Result<(), Reject> {
         let problem = format!(
             "{subject:?} is not a subject; expected one line of 1 to {most} bytes, for example \"Backup is due\""
         );
-        return Err(Reject::invalid("action.mail.subject", problem));
+        return Err(Rejection::invalid("action.mail.subject", problem));
     }
     Ok(())
 }
 
-fn check_worker_action(action: &mut WorkerAction) -> Result<(), Reject> {
-    name("action.queue", &action.queue)?;
-    if action.queue.starts_with(KIND_QUEUE_PREFIX) {
+fn check_worker_action(action: &mut WorkerAction) -> Result<(), Rejection> {
+    validate_name("action.queue", &action.queue)?;
+    if action.queue.starts_with(ACTION_KIND_QUEUE_PREFIX) {
         let problem = format!(
-            "{:?} begins with {KIND_QUEUE_PREFIX}, like the queues that actions have; choose another name",
+            "{:?} begins with {ACTION_KIND_QUEUE_PREFIX}, like the queues that actions have; choose another name",
             action.queue
         );
-        return Err(Reject::invalid("action.queue", problem));
+        return Err(Rejection::invalid("action.queue", problem));
     }
     if action.progress_timeout_ms == Some(0) {
         let problem = "is 0; leave it out for a handler that reports no progress, or expect it for example every 30s";
-        return Err(Reject::invalid("action.progress_timeout", problem));
+        return Err(Rejection::invalid("action.progress_timeout", problem));
     }
-    duration("action.progress_timeout", action.progress_timeout_ms.unwrap_or(0))
+    validate_duration("action.progress_timeout", action.progress_timeout_ms.unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -457,8 +459,9 @@ mod tests {
 
     #[test]
     fn namespace_rules_check_normalized_host_user_and_recipients() {
-        let refused =
-            |action: &Action| with_activity(action, |activity| NamespaceRules::default().check(activity)).is_err();
+        let refused = |action: &Action| {
+            with_action_summary(action, |activity| NamespaceRules::default().check(activity)).is_err()
+        };
         for (url, expected) in [
             ("http://169.254.169.254/latest", true),
             ("http://user@2852039166/", true),
@@ -482,7 +485,7 @@ mod tests {
             ..NamespaceRules::default()
         };
         let allowed = |cc| {
-            with_activity(&check_mail(&["a@b"], &[cc], None, "s"), |activity| {
+            with_action_summary(&check_mail(&["a@b"], &[cc], None, "s"), |activity| {
                 rules.check(activity)
             })
             .is_ok()
@@ -573,7 +576,7 @@ mod tests {
         ] {
             let encoded = action.check_and_encode();
             assert!(
-                matches!(&encoded, Err(Reject::Invalid { field: named, .. }) if named == field),
+                matches!(&encoded, Err(Rejection::Invalid { field: named, .. }) if named == field),
                 "{field}: {encoded:?}"
             );
         }
@@ -589,12 +592,18 @@ mod tests {
             });
         };
         for (action, delivery) in [
-            (check_command(|_| {}), Delivery::AtMostOnce),
-            (check_mail(&["a@b"], &[], None, "s"), Delivery::AtMostOnce),
-            (check_http(|_| {}), Delivery::AtLeastOnce),
-            (check_http(|http| http.method = "PUT".to_owned()), Delivery::AtLeastOnce),
-            (check_http(|http| http.method = "POST".to_owned()), Delivery::AtMostOnce),
-            (check_http(keyed), Delivery::AtLeastOnce),
+            (check_command(|_| {}), DeliveryGuarantee::AtMostOnce),
+            (check_mail(&["a@b"], &[], None, "s"), DeliveryGuarantee::AtMostOnce),
+            (check_http(|_| {}), DeliveryGuarantee::AtLeastOnce),
+            (
+                check_http(|http| http.method = "PUT".to_owned()),
+                DeliveryGuarantee::AtLeastOnce,
+            ),
+            (
+                check_http(|http| http.method = "POST".to_owned()),
+                DeliveryGuarantee::AtMostOnce,
+            ),
+            (check_http(keyed), DeliveryGuarantee::AtLeastOnce),
         ] {
             assert_eq!(
                 action.clone().check_and_encode().unwrap().delivery,

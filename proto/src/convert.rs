@@ -1,7 +1,7 @@
 //! Conversions between the wire and `sched-core`, and the one table from refusals to status codes.
 //!
 //! [`to_wire`] cannot fail. [`from_wire`] refuses invalid values (an absent schedule, an unknown enumeration value, an instant outside the
-//! years 1 to 9999) with a [`Reject`] that names the field; the caller checks sizes afterwards, with [`sched_core::validate`]. [`worker`]
+//! years 1 to 9999) with a [`Rejection`] that names the field; the caller checks sizes afterwards, with [`sched_core::validate`]. [`worker`]
 //! does the same for the stream of a worker, and [`access`] for tokens and all that belongs to them.
 
 pub mod access;
@@ -17,7 +17,7 @@ use crate::metadata;
 use crate::v1::{Failure, FailureKind};
 use http::StatusCode;
 use prost::Message as _;
-use sched_core::Reject;
+use sched_core::Rejection;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -83,33 +83,33 @@ pub fn not_leader(leader: Option<&str>) -> Failure {
 }
 
 /// Maps each refusal to its form on the wire.
-pub fn failure_from_reject(reject: &Reject) -> Failure {
+pub fn failure_from_reject(reject: &Rejection) -> Failure {
     let kind = match reject {
-        Reject::NotFound { .. } | Reject::UnknownName { .. } => FailureKind::NotFound,
-        Reject::NameTaken { .. } => FailureKind::NameTaken,
-        Reject::WrongState { .. } => FailureKind::WrongState,
-        Reject::Conflict { .. } | Reject::Changed { .. } => FailureKind::Conflict,
-        Reject::Invalid { .. } | Reject::UnknownParent { .. } => FailureKind::Invalid,
-        Reject::RequestExpired { .. } => FailureKind::RequestExpired,
-        Reject::Overloaded { .. } => FailureKind::Overloaded,
-        Reject::StaleAttempt { .. } => FailureKind::StaleAttempt,
-        Reject::NoSession { .. } => FailureKind::NoSession,
-        Reject::OtherJournal { .. } => FailureKind::OtherJournal,
-        Reject::NotYours { .. } => FailureKind::NotYours,
-        Reject::Unauthenticated { .. } => FailureKind::Unauthenticated,
-        Reject::Denied { .. } => FailureKind::Denied,
+        Rejection::NotFound { .. } | Rejection::UnknownName { .. } => FailureKind::NotFound,
+        Rejection::NameTaken { .. } => FailureKind::NameTaken,
+        Rejection::WrongState { .. } => FailureKind::WrongState,
+        Rejection::Conflict { .. } | Rejection::Changed { .. } => FailureKind::Conflict,
+        Rejection::Invalid { .. } | Rejection::UnknownParent { .. } => FailureKind::Invalid,
+        Rejection::RequestExpired { .. } => FailureKind::RequestExpired,
+        Rejection::Overloaded { .. } => FailureKind::Overloaded,
+        Rejection::StaleAttempt { .. } => FailureKind::StaleAttempt,
+        Rejection::NoSession { .. } => FailureKind::NoSession,
+        Rejection::OtherJournal { .. } => FailureKind::OtherJournal,
+        Rejection::NotYours { .. } => FailureKind::NotYours,
+        Rejection::Unauthenticated { .. } => FailureKind::Unauthenticated,
+        Rejection::Denied { .. } => FailureKind::Denied,
         // Nothing was done: the leader of the next term takes the same request.
-        Reject::WrongTerm { .. } => FailureKind::OutcomeUnknown,
+        Rejection::WrongTerm { .. } => FailureKind::OutcomeUnknown,
     };
     let mut failure = failure(kind, reject.to_string());
     match reject {
-        Reject::NameTaken { by, .. } => failure.existing_task = Some(by.0),
-        Reject::Invalid { field, .. } => failure.field = truncate_message(field.clone()),
-        Reject::UnknownName { name, .. } => failure.unknown_task = truncate_message(name.clone()),
-        Reject::UnknownParent { field, name, .. } => {
+        Rejection::NameTaken { by, .. } => failure.existing_task = Some(by.0),
+        Rejection::Invalid { field, .. } => failure.field = truncate_message(field.clone()),
+        Rejection::UnknownName { name, .. } => failure.unknown_task = truncate_message(name.clone()),
+        Rejection::UnknownParent { field, name, .. } => {
             (failure.field, failure.unknown_task) = (field.clone(), truncate_message(name.clone()))
         }
-        Reject::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,
+        Rejection::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,
         _ => {}
     }
     failure
@@ -127,7 +127,7 @@ pub fn status_from_failure(failure: &Failure) -> Status {
 }
 
 /// Returns the status of a refusal.
-pub fn reject_status(refusal: &Reject) -> Status {
+pub fn reject_status(refusal: &Rejection) -> Status {
     status_from_failure(&failure_from_reject(refusal))
 }
 

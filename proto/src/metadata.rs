@@ -3,16 +3,16 @@
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// Response metadata: the leader's client address, `host:port`.
-pub const LEADER: &str = "sched-leader";
+pub const LEADER_ADDRESS_KEY: &str = "sched-leader";
 /// Trailer of a refusal: an encoded `Failure`. `grpc-status-details-bin` is reserved for a `google.rpc.Status`, and gRPC for Go turns a status
 /// with anything else there into `Internal`.
 pub const FAILURE: &str = "sched-failure-bin";
 /// Request metadata: the node that forwarded the call and its term, `node,term`. Such a call is never forwarded again.
 pub const FORWARDED_FOR: &str = "sched-forwarded-for";
 /// Request metadata of a forwarded call: a number that stands for the client it came from.
-pub const ORIGIN: &str = "sched-origin";
+pub const CLIENT_ORIGIN_KEY: &str = "sched-origin";
 /// Request metadata of a forwarded call: the IP address of the client it came from. A call that a node makes itself has none.
-pub const ADDRESS: &str = "sched-address";
+pub const CLIENT_ADDRESS_KEY: &str = "sched-address";
 /// Request metadata, whatever its value: a read of runs is answered by the node that is asked. It is as fresh as any, but only the leader
 /// knows the progress of running attempts. Callers use it to compare nodes.
 pub const LOCAL_READ: &str = "sched-here";
@@ -20,7 +20,7 @@ pub const LOCAL_READ: &str = "sched-here";
 /// whether they are up to date, so there is an answer without one, too.
 pub const UNCONFIRMED_READ: &str = "sched-unconfirmed";
 /// Request metadata of a worker's stream, whatever its value: the worker cannot reach the leader, so a follower passes the stream on.
-pub const RELAY: &str = "sched-relay";
+pub const WORKER_RELAY_KEY: &str = "sched-relay";
 /// Request metadata: the caller's trace, as W3C's Trace Context defines it.
 pub const TRACEPARENT: &str = "traceparent";
 /// The name by which clients call any node of any cluster, in place of its address: a browser never does.
@@ -31,13 +31,13 @@ const ADDRESS_BYTES_MAX: usize = 262;
 /// States the leader's client address; leaves the metadata alone when the address is not valid in a header.
 pub fn set_leader(metadata: &mut MetadataMap, client_address: &str) {
     if let Ok(value) = MetadataValue::<Ascii>::try_from(client_address) {
-        metadata.insert(LEADER, value);
+        metadata.insert(LEADER_ADDRESS_KEY, value);
     }
 }
 
 /// Returns the leader's client address, unless it is absent or is not an address.
 pub fn leader(metadata: &MetadataMap) -> Option<&str> {
-    let text = metadata.get(LEADER)?.to_str().ok()?;
+    let text = metadata.get(LEADER_ADDRESS_KEY)?.to_str().ok()?;
     is_address(text).then_some(text)
 }
 

@@ -5,12 +5,12 @@
 use crate::action::Action;
 use crate::v1;
 use bytes::Bytes;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::task::PolicySpec;
 use sched_core::text::{MASK, is_http_url, mask_passwords};
 
 /// Stands for a hidden value.
-pub const HIDDEN: &str = "(hidden)";
+pub const REDACTED_VALUE: &str = "(hidden)";
 /// Stands for the address of a webhook or heartbeat. It is a valid address itself, so that the task can still be read.
 const HIDDEN_URL: &str = "https://(hidden)";
 /// Stands for a Job. Without a container, the task could not be read.
@@ -64,13 +64,13 @@ fn redact_values(action: &mut Action) {
 /// Hides a text, unless it is empty.
 pub fn redact_text(value: &mut String) {
     if !value.is_empty() {
-        HIDDEN.clone_into(value);
+        REDACTED_VALUE.clone_into(value);
     }
 }
 
 fn redact_bytes(value: &mut Bytes) {
     if !value.is_empty() {
-        *value = Bytes::from_static(HIDDEN.as_bytes());
+        *value = Bytes::from_static(REDACTED_VALUE.as_bytes());
     }
 }
 
@@ -78,7 +78,7 @@ fn redact_bytes(value: &mut Bytes) {
 ///
 /// # Errors
 /// Names the field of a task document, and what is hidden in it.
-pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Reject> {
+pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Rejection> {
     if let Some((name, _)) = policy.pairs().find(|(_, text)| text.ends_with(HIDDEN_URL)) {
         return Err(redacted_value_error(&format!("policy.{name}"), "the address"));
     }
@@ -109,29 +109,32 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
 ///
 /// # Errors
 /// Names the parameter.
-pub fn check_params_not_redacted(params: &[(String, String)]) -> Result<(), Reject> {
+pub fn check_params_not_redacted(params: &[(String, String)]) -> Result<(), Rejection> {
     let pairs = params.iter().map(|(name, value)| (name, value));
     find_redacted_entry("params", pairs).map_or(Ok(()), Err)
 }
 
 /// Returns the refusal of the first hidden value that has a name.
-fn find_redacted_entry<'a>(field: &str, values: impl IntoIterator<Item = (&'a String, &'a String)>) -> Option<Reject> {
+fn find_redacted_entry<'a>(
+    field: &str,
+    values: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> Option<Rejection> {
     let mut values = values.into_iter();
-    let (name, _) = values.find(|(_, value)| *value == HIDDEN)?;
+    let (name, _) = values.find(|(_, value)| *value == REDACTED_VALUE)?;
     Some(redacted_value_error(field, &format!("the value of {name:?}")))
 }
 
-fn find_redacted_content(field: &str, value: &[u8]) -> Option<Reject> {
+fn find_redacted_content(field: &str, value: &[u8]) -> Option<Rejection> {
     // A document holds the payload for a remote worker as JSON, so the placeholder has become a JSON text.
     let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
-    (text.unwrap_or(value) == HIDDEN.as_bytes()).then(|| redacted_value_error(field, "the value"))
+    (text.unwrap_or(value) == REDACTED_VALUE.as_bytes()).then(|| redacted_value_error(field, "the value"))
 }
 
-fn redacted_value_error(field: &str, what: &str) -> Reject {
+fn redacted_value_error(field: &str, what: &str) -> Rejection {
     let problem = format!(
         "{what} is hidden, because a viewer has read this document; read it with a token that may change the task"
     );
-    Reject::invalid(field, problem)
+    Rejection::invalid(field, problem)
 }
 
 #[cfg(test)]
@@ -265,7 +268,9 @@ mod tests {
     fn redacted_parameters_are_refused() {
         let params = |value: &str| [("key".to_owned(), value.to_owned())];
         assert!(check_params_not_redacted(&params("large")).is_ok());
-        let refusal = check_params_not_redacted(&params(HIDDEN)).unwrap_err().to_string();
+        let refusal = check_params_not_redacted(&params(REDACTED_VALUE))
+            .unwrap_err()
+            .to_string();
         assert!(
             refusal.starts_with("params: the value of \"key\" is hidden"),
             "{refusal}"

@@ -5,7 +5,7 @@ use crate::v1;
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use prost::Message;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::call::Call;
 use sched_core::text::truncate_for_message;
 use tonic::body::Body;
@@ -28,7 +28,7 @@ pub trait Rpc: Message + Default + Clone + 'static {
 
     /// Returns the request with a key, unless it has one already or takes none.
     #[must_use]
-    fn with_key(mut self, key: impl FnOnce() -> v1::RequestKey) -> Self {
+    fn with_request_key(mut self, key: impl FnOnce() -> v1::RequestKey) -> Self {
         if let Some(field) = self.key_mut() {
             field.get_or_insert_with(key);
         }
@@ -50,7 +50,7 @@ pub trait PagedRpc: UnaryRpc {
     ///
     /// # Errors
     /// The cursor is not one of this list.
-    fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Reject>;
+    fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection>;
 
     /// Returns the entries of a page, and the cursor of the next one, which is empty at the end.
     fn split_page(reply: Self::Reply) -> (Vec<Self::Item>, String);
@@ -61,7 +61,7 @@ macro_rules! paged {
         impl PagedRpc for v1::$request {
             type Item = v1::$item;
 
-            fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Reject> {
+            fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection> {
                 (self.limit, self.cursor) = (limit, cursor);
                 Ok(())
             }
@@ -85,9 +85,9 @@ paged! {
 impl PagedRpc for v1::ListTokensRequest {
     type Item = v1::AccessToken;
 
-    fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Reject> {
+    fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection> {
         let after = if cursor.is_empty() { Ok(0) } else { cursor.parse() };
-        let invalid = |_| Reject::invalid("cursor", format!("{:?} is not a number", truncate_for_message(&cursor)));
+        let invalid = |_| Rejection::invalid("cursor", format!("{:?} is not a number", truncate_for_message(&cursor)));
         (self.limit, self.after) = (limit, after.map_err(invalid)?);
         Ok(())
     }

@@ -96,7 +96,7 @@ pub(crate) fn current_agreement(core: &Core) -> Option<Agreement> {
 /// the first message would make the log look like one that is merely behind.
 pub(crate) fn has_lost_log(core: &Core) -> bool {
     let log = &core.log_store;
-    let is_empty = log.vote().is_none() && log.purged().is_none() && log.first_index().is_none();
+    let is_empty = log.vote().is_none() && log.last_purged_position().is_none() && log.first_index().is_none();
     is_empty && current_agreement(core).is_some_and(|agreement| agreement.begun)
 }
 

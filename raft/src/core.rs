@@ -112,7 +112,7 @@ impl Core {
     /// one.
     pub(crate) fn member_key(&self, node: u64) -> Option<KeyHash> {
         if node == self.node {
-            return Some(self.options.network.key());
+            return Some(self.options.network.public_key_hash());
         }
         self.membership().get_node(&node).map(|member| member.key)
     }
@@ -123,7 +123,7 @@ impl Core {
             peer_address: self.options.peer_advertise.clone(),
             client_address: self.options.client_advertise.clone(),
             name: self.options.name.clone(),
-            key: self.options.network.key(),
+            key: self.options.network.public_key_hash(),
         }
     }
 

@@ -1,14 +1,14 @@
 //! Errors of the public API.
 
 use crate::role::Leader;
-use sched_core::Reject;
+use sched_core::Rejection;
 
 /// Why a command was not executed, or why its outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
     /// `apply` rejected the command; nothing changed.
     #[error(transparent)]
-    Reject(#[from] Reject),
+    Reject(#[from] Rejection),
     /// Another node leads; nothing changed.
     #[error("this node is not the leader; {}", leader_hint(.leader.as_ref()))]
     NotLeader {

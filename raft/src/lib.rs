@@ -81,7 +81,7 @@ pub use error::{FatalError, ProposeError, RaftError};
 pub use options::{
     ApplyFn, Clock, ELECTION_TIMEOUT_MS_DEFAULT, FATAL_EXIT_CODE, FatalHook, HEARTBEAT_MS_DEFAULT, Options,
 };
-pub use proposer::{FairQueue, Origin, Ticket};
+pub use proposer::{CommandOrigin, FairQueue, Ticket};
 pub use replica::Replica;
 pub use restore::create_cluster_from_restore;
 pub use role::{BootstrapState, Leader, Member, Metrics, Role};

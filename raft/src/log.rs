@@ -154,7 +154,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let purged = self.store.purged().map(|p| to_log_id(&p));
+        let purged = self.store.last_purged_position().map(|p| to_log_id(&p));
         let last = self.store.last_entry().map_err(|e| self.faults.record(e))?;
         let last = last
             .map(|(index, record)| self.decode(index, record))

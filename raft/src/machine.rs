@@ -15,9 +15,9 @@ use crate::views::{Views, with_read_limit};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use sched_core::apply::Position;
+use sched_core::apply::LogPosition;
 use sched_core::codec::{self, Kind};
-use sched_core::command::{Effect, Entry};
+use sched_core::command::{Entry, LeaderHint};
 use sched_core::tables::{Changes, StagedView};
 use sched_storage::{AppliedState, ReceivedSnapshot, SnapshotReader, Snapshots, StateView, StorageError, offload};
 use std::io;
@@ -65,7 +65,7 @@ struct Batch {
 struct AppliedBatch {
     last: LogId,
     members: Members,
-    effects: Vec<Effect>,
+    effects: Vec<LeaderHint>,
     /// The replies of each entry.
     replies: Vec<Replies>,
     items: usize,
@@ -94,7 +94,7 @@ impl StateMachine {
 
     /// Reads the applied position and the members, at the start and after the tables were replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
-        let applied = self.views.state().applied().map_err(|e| self.faults.record(e))?;
+        let applied = self.views.state().applied_state().map_err(|e| self.faults.record(e))?;
         self.members = decode_applied_members(&applied).map_err(|e| self.faults.record(e))?;
         self.publish_removed();
         let last = applied.last.as_ref().map(to_log_id);
@@ -199,7 +199,7 @@ fn stage_entries(
             }
             EntryPayload::Normal(Commands(bytes)) => {
                 let entry: Entry = codec::decode(Kind::Entry, bytes).map_err(|e| ApplyError::Unknown(id.index(), e))?;
-                let at = Position {
+                let at = LogPosition {
                     index: id.index(),
                     term: log_id_term(&id),
                 };
@@ -211,7 +211,7 @@ fn stage_entries(
                 }
             }
         }
-        effects.push(Effect::Applied { index: id.index() });
+        effects.push(LeaderHint::Applied { index: id.index() });
         replies.push(Replies(answers));
     }
     let done = AppliedBatch {
@@ -238,7 +238,7 @@ fn write_batch(views: &Views, (changes, done): (Changes, AppliedBatch)) -> Resul
 #[derive(Debug, thiserror::Error)]
 enum ApplyError {
     #[error(transparent)]
-    Fault(#[from] sched_core::Fault),
+    Fault(#[from] sched_core::StorageFault),
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error("a batch has no entries")]

@@ -3,11 +3,11 @@
 use crate::enroll::KeyHolder;
 use crate::error::{FatalError, RaftError};
 use crate::transport::Network;
-use sched_core::apply::{Position, apply_entry};
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::command::{Entry, Outcome};
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::tables::StagedView;
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use sched_storage::StateView;
 use std::collections::hash_map::RandomState;
 use std::fmt;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
 /// State machine: applies one log entry to the tables.
-pub type ApplyFn = fn(&mut StagedView<StateView>, Position, &Entry) -> Result<Vec<Outcome>, Fault>;
+pub type ApplyFn = fn(&mut StagedView<StateView>, LogPosition, &Entry) -> Result<Vec<Outcome>, StorageFault>;
 
 /// Callback for a fatal failure, called once.
 pub type FatalHook = Arc<dyn Fn(&FatalError) + Send + Sync>;

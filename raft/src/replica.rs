@@ -14,7 +14,7 @@ use crate::net::refusals::{LogOnce, RestartedRemovedNodes, STRANGER_LOG_INTERVAL
 use crate::net::senders::PeerAuthInterceptor;
 use crate::net::service::Service;
 use crate::options::Options;
-use crate::proposer::{self, Lane, Origin, Queue};
+use crate::proposer::{self, CommandOrigin, Lane, Queue};
 use crate::reads::{self, ReadQueues, ReadReceivers};
 use crate::role::{BootstrapState, Member, Metrics, Role};
 use crate::shared::ApplyPublisher;
@@ -25,10 +25,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, Instant as _, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
 use sched_core::NodeId;
-use sched_core::command::{Effect, Item, Reply};
+use sched_core::command::{CommandWithOrigin, LeaderHint, Reply};
 use sched_proto::peer::entrance_server::EntranceServer;
 use sched_proto::peer::peer_server::PeerServer;
-use sched_storage::{Group, SnapshotReader, StateView, Storage, StorageError, offload};
+use sched_storage::{RaftGroupStorage, SnapshotReader, StateView, Storage, StorageError, offload};
 use sched_trust::{KeyHash, Peer};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -64,7 +64,7 @@ impl Replica {
         let data: Arc<dyn Storage> = Arc::new(data);
         let opened = data.clone();
         let group = offload(move || {
-            let group = opened.group(GROUP)?;
+            let group = opened.open_raft_group(GROUP)?;
             snapshot_if_tables_ahead(&group)?;
             Ok::<_, StorageError>(group)
         })
@@ -95,28 +95,36 @@ impl Replica {
     /// Proposes client commands and waits until they are applied here. Returns one result per item, in order.
     ///
     /// The waiting commands of all callers share log entries. Each item succeeds or fails on its own. Dropping the future stops only the
-    /// wait: proposed commands are still executed. Fair queuing applies between origins: see [`Origin`].
-    pub async fn propose(&self, origin: Origin, items: Vec<Item>) -> Vec<Result<Reply, ProposeError>> {
+    /// wait: proposed commands are still executed. Fair queuing applies between origins: see [`CommandOrigin`].
+    pub async fn propose(
+        &self,
+        origin: CommandOrigin,
+        items: Vec<CommandWithOrigin>,
+    ) -> Vec<Result<Reply, ProposeError>> {
         proposer::propose(&self.core, Lane::Client(origin), items).await
     }
 
     /// Proposes the leader's own commands (fire, assign, complete, sessions). They have priority, so that clients cannot starve them.
-    pub async fn propose_internal(&self, items: Vec<Item>) -> Vec<Result<Reply, ProposeError>> {
+    pub async fn propose_internal(&self, items: Vec<CommandWithOrigin>) -> Vec<Result<Reply, ProposeError>> {
         proposer::propose(&self.core, Lane::Internal, items).await
     }
 
     /// Proposes the leader's own commands with the next entry, but within `delay`. They keep their place before later ones.
-    pub async fn propose_within(&self, delay: Duration, items: Vec<Item>) -> Vec<Result<Reply, ProposeError>> {
+    pub async fn propose_within_delay(
+        &self,
+        delay: Duration,
+        items: Vec<CommandWithOrigin>,
+    ) -> Vec<Result<Reply, ProposeError>> {
         let mut answers = std::pin::pin!(proposer::propose(&self.core, Lane::Rider, items));
         if let Ok(answers) = tokio::time::timeout(delay, &mut answers).await {
             return answers;
         }
-        self.flush();
+        self.flush_delayed_proposals();
         answers.await
     }
 
     /// Ends the delay of all commands of [`propose_within`](Self::propose_within).
-    pub fn flush(&self) {
+    pub fn flush_delayed_proposals(&self) {
         self.core.queue.flush();
     }
 
@@ -157,12 +165,12 @@ impl Replica {
     }
 
     /// Returns a watch of this node's role and the leader.
-    pub fn roles(&self) -> watch::Receiver<Role> {
+    pub fn watch_role(&self) -> watch::Receiver<Role> {
         self.core.roles.subscribe()
     }
 
     /// Returns a watch of the bootstrap progress.
-    pub fn bootstrap(&self) -> watch::Receiver<BootstrapState> {
+    pub fn watch_bootstrap_state(&self) -> watch::Receiver<BootstrapState> {
         self.core.bootstrap.subscribe()
     }
 
@@ -230,7 +238,7 @@ impl Replica {
 
     /// Subscribes to the effects of each batch applied on this node. A slow receiver misses some, which is harmless: effects are only
     /// hints.
-    pub fn effects(&self) -> broadcast::Receiver<Arc<[Effect]>> {
+    pub fn subscribe_to_effects(&self) -> broadcast::Receiver<Arc<[LeaderHint]>> {
         self.core.board.effects.subscribe()
     }
 
@@ -368,10 +376,10 @@ fn shutdown_error() -> RaftError {
 ///
 /// A leader applies entries that the other members have synced, before its own disk has. A power cut may thus lose the end of its log but
 /// not of its tables. openraft then continues the log after the applied entries, which requires a snapshot up to there.
-fn snapshot_if_tables_ahead(group: &Group) -> Result<(), StorageError> {
+fn snapshot_if_tables_ahead(group: &RaftGroupStorage) -> Result<(), StorageError> {
     let last = group.log.last_entry()?.map(|(index, _)| index);
-    let last = last.max(group.log.purged().map(|purged| purged.index));
-    let applied = group.state.applied()?.index();
+    let last = last.max(group.log.last_purged_position().map(|purged| purged.index));
+    let applied = group.state.applied_state()?.index();
     if applied > last
         && group
             .snapshots
@@ -387,7 +395,7 @@ fn snapshot_if_tables_ahead(group: &Group) -> Result<(), StorageError> {
 
 async fn build_core(
     data: Arc<dyn Storage>,
-    group: Group,
+    group: RaftGroupStorage,
     options: Options,
 ) -> Result<(Arc<Core>, ReadReceivers), RaftError> {
     let identity = data.identity();

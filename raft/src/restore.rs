@@ -2,7 +2,7 @@
 
 use crate::record::{Members, encode_members, encode_vote, to_log_id};
 use crate::types::{MemberInfo, Membership, StoredMembership, Vote};
-use sched_storage::{AppliedState, Group, LogPosition, Storage, StorageError};
+use sched_storage::{AppliedState, LogPosition, RaftGroupStorage, Storage, StorageError};
 use sched_trust::KeyHash;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +18,13 @@ const PLACEHOLDER_ADDRESS: &str = "localhost:1";
 /// The folder belongs to a cluster already, or cannot be written.
 pub async fn create_cluster_from_restore(
     data: &dyn Storage,
-    group: &Group,
+    group: &RaftGroupStorage,
     cluster: [u8; 16],
     index: u64,
     key: KeyHash,
 ) -> Result<(), StorageError> {
     let node = data.identity().node.0;
-    let last = group.state.applied()?.last;
+    let last = group.state.applied_state()?.last;
     let begin = LogPosition {
         term: last.map_or(0, |last| last.term) + 1,
         node: 0,
@@ -37,7 +37,7 @@ pub async fn create_cluster_from_restore(
         key,
     };
     let membership = Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, member)]))
-        .map_err(|e| StorageError::misuse(data.path(), e.to_string()))?;
+        .map_err(|e| StorageError::precondition_violated(data.path(), e.to_string()))?;
     let members = Members {
         current: StoredMembership::new(Some(to_log_id(&begin)), membership),
         removed: Vec::new(),

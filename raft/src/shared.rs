@@ -1,7 +1,7 @@
 //! Metrics counters, and the progress that apply publishes to the rest of the replica.
 
 use crate::role::Metrics;
-use sched_core::command::Effect;
+use sched_core::command::LeaderHint;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{broadcast, watch};
@@ -75,7 +75,7 @@ pub(crate) struct ApplyPublisher {
     pub(crate) applied: Arc<watch::Sender<AppliedPosition>>,
     /// Ids of the members that were removed, as of the last applied entry.
     pub(crate) removed: Arc<watch::Sender<Vec<u64>>>,
-    pub(crate) effects: broadcast::Sender<Arc<[Effect]>>,
+    pub(crate) effects: broadcast::Sender<Arc<[LeaderHint]>>,
     pub(crate) counters: Arc<Counters>,
 }
 

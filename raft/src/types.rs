@@ -6,7 +6,7 @@ use openraft::impls::{TokioRuntime, leader_id_std};
 use openraft::raft::responder::Responder;
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::{EntryPayload, OptionalSend, RaftTypeConfig};
-use sched_core::{Reject, Reply};
+use sched_core::{Rejection, Reply};
 use sched_trust::KeyHash;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -108,7 +108,7 @@ impl fmt::Display for Commands {
 
 /// The replies to the commands of one entry, in order. Empty for entries without commands.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub(crate) struct Replies(pub(crate) Vec<Result<Reply, Reject>>);
+pub(crate) struct Replies(pub(crate) Vec<Result<Reply, Rejection>>);
 
 /// A log entry with its encoded record. The same bytes go to the disk and to every peer.
 pub(crate) struct LogEntry {

@@ -4,7 +4,7 @@
 //! same for all calls. So the shared view reads each of them once, and a call neither locks the database for a view of its own nor reads it.
 
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::tables::{Pair, Table, View};
 use sched_storage::{StateStore, StateView};
 use std::collections::{BTreeMap, HashMap};
@@ -97,7 +97,7 @@ impl ViewCache {
 struct SharedView(Arc<ViewCache>);
 
 impl View for SharedView {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         let shared = &*self.0;
         if !matches!(table, Table::Meta | Table::Access) {
             return shared.view.get(table, key);
@@ -110,11 +110,11 @@ impl View for SharedView {
         Ok(value)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.0.view.scan(table, from, to, limit)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.0.view.scan_back(table, from, to, limit)
     }
 }
@@ -139,10 +139,10 @@ impl ReadLimitedView {
     /// Runs a read, which gets the number of records that are left. Each read counts as one in addition to its `records`.
     fn read_within_limit<T>(
         &self,
-        read: impl FnOnce(usize) -> Result<T, Fault>,
+        read: impl FnOnce(usize) -> Result<T, StorageFault>,
         records: impl FnOnce(&T) -> usize,
-    ) -> Result<T, Fault> {
-        let exceeded = || Fault::Storage("too many reads".to_owned());
+    ) -> Result<T, StorageFault> {
+        let exceeded = || StorageFault::Storage("too many reads".to_owned());
         let mut left = self.left.lock();
         let before = left.take().and_then(|left| left.checked_sub(1)).ok_or_else(exceeded)?;
         let found = read(before)?;
@@ -152,16 +152,16 @@ impl ReadLimitedView {
 }
 
 impl View for ReadLimitedView {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         self.read_within_limit(|_| self.view.get(table, key), |_| 0)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         // One more than is left shows whether the whole scan would have read too many.
         self.read_within_limit(|left| self.view.scan(table, from, to, limit.min(left + 1)), Vec::len)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.read_within_limit(
             |left| self.view.scan_back(table, from, to, limit.min(left + 1)),
             Vec::len,
@@ -186,16 +186,16 @@ mod tests {
     struct CountingView(MemTables, Arc<AtomicUsize>);
 
     impl View for CountingView {
-        fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+        fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
             self.1.fetch_add(1, Ordering::Relaxed);
             self.0.get(table, key)
         }
 
-        fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+        fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
             self.0.scan(table, from, to, limit)
         }
 
-        fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+        fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
             self.0.scan_back(table, from, to, limit)
         }
     }
@@ -206,7 +206,7 @@ mod tests {
             Ok(())
         }
 
-        fn applied(&self) -> Result<AppliedState, StorageError> {
+        fn applied_state(&self) -> Result<AppliedState, StorageError> {
             Ok(AppliedState::default())
         }
 
@@ -239,7 +239,7 @@ mod tests {
         tables.write((0..5).map(put).collect());
         for (records, limit, found) in [(6, 100, Some(5)), (5, 100, None), (5, 4, Some(4)), (0, 1, None)] {
             // The reader ignores errors.
-            let count = |pairs: Result<Vec<Pair>, Fault>| pairs.unwrap_or_default().len();
+            let count = |pairs: Result<Vec<Pair>, StorageFault>| pairs.unwrap_or_default().len();
             let up = with_read_limit(Box::new(tables.clone()), records, |view| {
                 count(view.scan(Table::Ready, &[], &[9], limit))
             });

@@ -2,20 +2,24 @@
 
 use crate::environment::env;
 use crate::mutants::Mutant;
-use sched_core::Fault;
-use sched_core::apply::{Position, apply_entry};
+use sched_core::StorageFault;
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::codec::{Kind, encode};
-use sched_core::command::{Command, Entry, Item, Outcome};
+use sched_core::command::{Command, CommandWithOrigin, Entry, Outcome};
 use sched_core::ids::{AttemptToken, RunId, TaskId};
 use sched_core::run::Run;
-use sched_core::tables::{Key, Meta, StagedView, Table, View, WaitingEntry, read_record};
+use sched_core::tables::{Key, SchedulerMetadata, StagedView, Table, View, WaitingEntry, read_record};
 use sched_core::task::{NextRun, TaskStatus};
 
 /// Operations of the spool that are reversed at once.
 const REVERSED_OPERATIONS_MAX: u64 = 64;
 
 /// Applies an entry as the product does, or as the current mutant does.
-pub(crate) fn apply<V: View>(staged: &mut StagedView<V>, at: Position, entry: &Entry) -> Result<Vec<Outcome>, Fault> {
+pub(crate) fn apply<V: View>(
+    staged: &mut StagedView<V>,
+    at: LogPosition,
+    entry: &Entry,
+) -> Result<Vec<Outcome>, StorageFault> {
     let Some(mutant) = env().mutant else {
         return apply_entry(staged, at, entry);
     };
@@ -42,12 +46,18 @@ pub(crate) fn apply<V: View>(staged: &mut StagedView<V>, at: Position, entry: &E
     Ok(outcomes)
 }
 
-fn current_token<V: View>(staged: &StagedView<V>, run: RunId, named: AttemptToken) -> Result<AttemptToken, Fault> {
+fn current_token<V: View>(
+    staged: &StagedView<V>,
+    run: RunId,
+    named: AttemptToken,
+) -> Result<AttemptToken, StorageFault> {
     let run: Option<Run> = read_record(staged, &Key::Run(run), Kind::Run)?;
-    Ok(run.and_then(|run| run.state.holder()).map_or(named, |(token, _)| token))
+    Ok(run
+        .and_then(|run| run.state.current_attempt_and_session())
+        .map_or(named, |(token, _)| token))
 }
 
-fn ignore_token<V: View>(staged: &StagedView<V>, item: &mut Item) -> Result<(), Fault> {
+fn ignore_token<V: View>(staged: &StagedView<V>, item: &mut CommandWithOrigin) -> Result<(), StorageFault> {
     if let Command::Complete { run, token, .. } | Command::Nack { run, token, .. } = &mut item.command {
         *token = current_token(staged, *run, *token)?;
     }
@@ -61,8 +71,8 @@ fn has_drain_command(entry: &Entry) -> bool {
         .any(|item| matches!(item.command, Command::Drain { .. }))
 }
 
-fn reverse_spool<V: View>(staged: &mut StagedView<V>) -> Result<(), Fault> {
-    let meta: Meta = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+fn reverse_spool<V: View>(staged: &mut StagedView<V>) -> Result<(), StorageFault> {
+    let meta: SchedulerMetadata = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     let last = meta.spool_tail.min(meta.spool_head + REVERSED_OPERATIONS_MAX);
     let mut values = Vec::new();
     for seq in meta.spool_head..last {
@@ -74,7 +84,10 @@ fn reverse_spool<V: View>(staged: &mut StagedView<V>) -> Result<(), Fault> {
     Ok(())
 }
 
-fn next_runs_before_fire<V: View>(staged: &StagedView<V>, entry: &Entry) -> Result<Vec<(TaskId, NextRun)>, Fault> {
+fn next_runs_before_fire<V: View>(
+    staged: &StagedView<V>,
+    entry: &Entry,
+) -> Result<Vec<(TaskId, NextRun)>, StorageFault> {
     let mut found = Vec::new();
     for item in &entry.items {
         let Command::Fire { items, .. } = &item.command else {
@@ -89,7 +102,7 @@ fn next_runs_before_fire<V: View>(staged: &StagedView<V>, entry: &Entry) -> Resu
 }
 
 /// Resets a task's next run time, in its record and in the waiting queue.
-fn reset_next_run<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextRun) -> Result<(), Fault> {
+fn reset_next_run<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextRun) -> Result<(), StorageFault> {
     let status: Option<TaskStatus> = read_record(staged, &Key::Status(task), Kind::TaskStatus)?;
     let Some(mut status) = status else { return Ok(()) };
     let (NextRun::At(old), NextRun::At(new)) = (next, status.next) else {

@@ -4,7 +4,7 @@ use crate::disk::Disk;
 use crate::log::Log;
 use crate::snapshots::SnapshotStore;
 use crate::tables::Tables;
-use sched_storage::{Group, Identity, LogStore, Storage, StorageError};
+use sched_storage::{Identity, LogStore, RaftGroupStorage, Storage, StorageError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -66,7 +66,10 @@ impl Storage for DataDir {
         self.check_alive()?;
         let mut kept = self.disk.durable_data();
         match kept.identity.cluster {
-            Some(other) if other != id => Err(StorageError::misuse(&self.path, "belongs to another cluster")),
+            Some(other) if other != id => Err(StorageError::precondition_violated(
+                &self.path,
+                "belongs to another cluster",
+            )),
             _ => {
                 kept.identity.cluster = Some(id);
                 Ok(())
@@ -84,12 +87,12 @@ impl Storage for DataDir {
         Ok(self.disk.durable_data().formation.clone())
     }
 
-    fn group(&self, _group: u32) -> Result<Group> {
+    fn open_raft_group(&self, _group: u32) -> Result<RaftGroupStorage> {
         self.check_alive()?;
         self.disk.mark_read_by(self.life);
         let log = Log::open(self);
-        let state = Arc::new(Tables::open(self, log.purged())?);
+        let state = Arc::new(Tables::open(self, log.last_purged_position())?);
         let snapshots = Arc::new(SnapshotStore::new(self, &state));
-        Ok(Group { log, state, snapshots })
+        Ok(RaftGroupStorage { log, state, snapshots })
     }
 }

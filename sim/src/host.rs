@@ -103,7 +103,8 @@ impl Host {
 
     /// Whether it leads, as far as it knows.
     pub fn is_leader(&self) -> bool {
-        self.replica().is_some_and(|replica| replica.roles().borrow().leading)
+        self.replica()
+            .is_some_and(|replica| replica.watch_role().borrow().leading)
     }
 
     /// Starts the node, unless it runs.
@@ -213,7 +214,7 @@ impl Host {
         self.disk.crash();
         // The rest of the process reaches neither disk nor network. It is only cleared away.
         tokio::spawn(async move {
-            process.services.stop_duties();
+            process.services.stop_leader_jobs();
             drop(timeout(CRASH_CLEANUP_TIMEOUT, process.replica.shutdown()).await);
         });
     }
@@ -227,7 +228,7 @@ fn clock(host: &str) -> Clock {
 
 /// Records leadership changes, and reports a failed bootstrap as a finding, unless a simulated disk fault stopped it.
 async fn watch_role_and_bootstrap(env: Arc<Environment>, node: u64, replica: Replica, life: CancellationToken) {
-    let (mut roles, mut bootstrap) = (replica.roles(), replica.bootstrap());
+    let (mut roles, mut bootstrap) = (replica.watch_role(), replica.watch_bootstrap_state());
     loop {
         {
             let role = roles.borrow_and_update().clone();

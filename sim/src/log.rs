@@ -158,7 +158,7 @@ impl LogStore for Log {
         };
         let refusal = now
             .closed_error()
-            .or(problem.map(|problem| StorageError::misuse(self.dir.path(), problem)));
+            .or(problem.map(|problem| StorageError::precondition_violated(self.dir.path(), problem)));
         if let Some(e) = refusal {
             drop(now);
             return done(Err(e));
@@ -175,11 +175,16 @@ impl LogStore for Log {
     }
 
     fn purge(&self, upto: LogPosition) -> WriteFuture {
-        self.submit_change(if self.purged().is_none_or(|purged| purged.index < upto.index) {
-            Change::Purge(upto)
-        } else {
-            Change::Append(Vec::new())
-        })
+        self.submit_change(
+            if self
+                .last_purged_position()
+                .is_none_or(|purged| purged.index < upto.index)
+            {
+                Change::Purge(upto)
+            } else {
+                Change::Append(Vec::new())
+            },
+        )
     }
 
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()> {
@@ -195,7 +200,7 @@ impl LogStore for Log {
         self.lock_state().image.vote.clone()
     }
 
-    fn purged(&self) -> Option<LogPosition> {
+    fn last_purged_position(&self) -> Option<LogPosition> {
         self.lock_state().image.purged
     }
 

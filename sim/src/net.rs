@@ -100,7 +100,7 @@ pub(crate) fn peer_address(host: &str) -> String {
 
 #[tonic::async_trait]
 impl Network for Port {
-    fn key(&self) -> KeyHash {
+    fn public_key_hash(&self) -> KeyHash {
         peer_for_host(&self.host).map(|node| node.key).unwrap_or_default()
     }
 

@@ -107,7 +107,10 @@ impl Snapshots for SnapshotStore {
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>> {
         self.dir.check_alive()?;
         let [file] = &manifest.files[..] else {
-            return Err(StorageError::misuse(self.dir.path(), "a snapshot has one file"));
+            return Err(StorageError::precondition_violated(
+                self.dir.path(),
+                "a snapshot has one file",
+            ));
         };
         Ok(Box::new(IncomingSnapshot {
             snapshots: self.clone(),
@@ -138,7 +141,7 @@ impl SnapshotWriter for IncomingSnapshot {
                 place.copy_from_slice(bytes);
                 Ok(())
             }
-            None => Err(StorageError::misuse(
+            None => Err(StorageError::precondition_violated(
                 self.snapshots.dir.path(),
                 "a chunk extends past the end of its file",
             )),

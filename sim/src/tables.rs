@@ -3,7 +3,7 @@
 use crate::dir::{DataDir, Result};
 use crate::environment::env;
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::check::Checker;
 use sched_core::tables::{Change, Changes, MemTables, Pair, Table, View};
 use sched_storage::{AppliedState, LogPosition, StateStore, StateView, Storage, StorageError};
@@ -46,14 +46,14 @@ impl Image {
         self.hash
     }
 
-    fn remove_from_hash(&mut self, table: Table, key: &[u8]) -> std::result::Result<(), Fault> {
+    fn remove_from_hash(&mut self, table: Table, key: &[u8]) -> std::result::Result<(), StorageFault> {
         if let Some(old) = self.tables.get(table, key)? {
             self.hash = self.hash.wrapping_sub(hash_pair(table, key, &old));
         }
         Ok(())
     }
 
-    fn write(&mut self, changes: Changes, checker: &mut Checker) -> std::result::Result<(), Fault> {
+    fn write(&mut self, changes: Changes, checker: &mut Checker) -> std::result::Result<(), StorageFault> {
         for change in changes {
             checker.apply_change(&self.tables, &change)?;
             match &change {
@@ -91,7 +91,7 @@ impl Image {
     }
 
     /// Decodes the tables written by [`encode`](Self::encode).
-    pub(crate) fn decode(bytes: &[u8], applied: AppliedState) -> std::result::Result<Self, Fault> {
+    pub(crate) fn decode(bytes: &[u8], applied: AppliedState) -> std::result::Result<Self, StorageFault> {
         let mut image = Self {
             applied,
             ..Self::default()
@@ -111,7 +111,7 @@ impl Image {
                 .zip(next())
                 .zip(next());
             let Some(((table, key), value)) = pair else {
-                return Err(Fault::Inconsistent("a snapshot ends early".into()));
+                return Err(StorageFault::Inconsistent("a snapshot ends early".into()));
             };
             changes.push(Change::Put {
                 table: *table,
@@ -212,7 +212,7 @@ impl StateStore for Tables {
         Ok(())
     }
 
-    fn applied(&self) -> Result<AppliedState> {
+    fn applied_state(&self) -> Result<AppliedState> {
         Ok(self.image().applied.clone())
     }
 
@@ -228,7 +228,7 @@ impl StateStore for Tables {
 /// The tables at one moment.
 struct ImageView(Arc<Image>);
 
-type ReadResult<T> = std::result::Result<T, Fault>;
+type ReadResult<T> = std::result::Result<T, StorageFault>;
 
 impl View for ImageView {
     fn get(&self, table: Table, key: &[u8]) -> ReadResult<Option<Vec<u8>>> {

@@ -2,7 +2,7 @@
 
 use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use crate::files;
-use crate::interface::{Group, LogStore, StateStore, Storage};
+use crate::interface::{LogStore, RaftGroupStorage, StateStore, Storage};
 use crate::log::RocksLog;
 use crate::record::Identity;
 use crate::rocks::DbFactory;
@@ -154,7 +154,7 @@ impl DataDir {
     pub fn open_with(path: &Path, options: StorageOptions) -> Result<Self> {
         if path.join(RESTORING).exists() {
             let problem = "a backup was not restored completely; run `schednode restore` again";
-            return Err(StorageError::misuse(path, problem));
+            return Err(StorageError::precondition_violated(path, problem));
         }
         Self::open_unchecked(path, options)
     }
@@ -170,7 +170,7 @@ impl DataDir {
         if let Some(name) = files::list_names(path)?.into_iter().find(|name| name != LOST_AND_FOUND) {
             let problem =
                 format!("contains {name:?}; a backup is restored into an empty folder or one that does not exist");
-            return Err(StorageError::misuse(path, problem));
+            return Err(StorageError::precondition_violated(path, problem));
         }
         files::replace(&path.join(RESTORING), b"")?;
         Self::open_unchecked(path, StorageOptions::default())
@@ -298,10 +298,13 @@ impl Storage for DataDir {
             .map_err(|e| StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN))
     }
 
-    fn group(&self, group: u32) -> Result<Group> {
+    fn open_raft_group(&self, group: u32) -> Result<RaftGroupStorage> {
         let dir = self.inner.path.join(GROUPS).join(group.to_string());
         if !self.inner.opened.lock().insert(group) {
-            return Err(StorageError::misuse(&dir, "the group is already open in this process"));
+            return Err(StorageError::precondition_violated(
+                &dir,
+                "the group is already open in this process",
+            ));
         }
         files::make_dir(&dir)?;
         let ctx = GroupContext {
@@ -319,17 +322,17 @@ impl Storage for DataDir {
 }
 
 impl GroupContext {
-    fn open(self) -> Result<Group> {
+    fn open(self) -> Result<RaftGroupStorage> {
         let had_log = RocksLog::exists(&self);
         let log = RocksLog::open(&self)?;
         let snapshots = StoredSnapshots::load(&self)?;
-        let state = RocksState::open(&self, log.purged(), &snapshots)?;
-        if !had_log && state.applied()?.last.is_some() {
+        let state = RocksState::open(&self, log.last_purged_position(), &snapshots)?;
+        if !had_log && state.applied_state()?.last.is_some() {
             // The vote is lost with the log, so the node could vote twice in one term.
             let problem = "the log and its vote are missing although the tables hold entries";
             return Err(StorageError::damaged(&self.dir, problem, REMEDY_REJOIN));
         }
-        Ok(Group {
+        Ok(RaftGroupStorage {
             log: Arc::new(log),
             snapshots: Arc::new(snapshots.with_state(state.clone())),
             state: Arc::new(state),
@@ -342,7 +345,7 @@ fn restrict_to_owner(path: &Path) -> Result<()> {
     let files_of_runs = WORKER_FILES.map(|name| path.join(WORKER).join(name));
     sched_ownership::restrict_to_owner(path, &files_of_runs).map_err(|e| match e {
         AccessError::Io { path, action, source } => StorageError::io(&path, action, source),
-        AccessError::Foreign { path, problem } => StorageError::misuse(&path, problem),
+        AccessError::Foreign { path, problem } => StorageError::precondition_violated(&path, problem),
     })
 }
 
@@ -394,7 +397,7 @@ fn create_identity(dir: &Path) -> Result<Identity> {
         if !ALLOWED_FILES.contains(&name.as_str()) {
             let problem =
                 format!("not a data folder: it contains {name:?}; specify an empty folder or one that does not exist");
-            return Err(StorageError::misuse(dir, problem));
+            return Err(StorageError::precondition_violated(dir, problem));
         }
     }
     let random = getrandom::u64().map_err(|e| StorageError::io(&path, "generate a random node id", e.into()))?;

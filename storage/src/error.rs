@@ -120,7 +120,7 @@ impl StorageError {
     }
 
     /// Returns an error for a violated precondition.
-    pub fn misuse(path: &Path, problem: impl Into<String>) -> Self {
+    pub fn precondition_violated(path: &Path, problem: impl Into<String>) -> Self {
         Self::Misuse {
             path: path.to_owned(),
             problem: problem.into(),

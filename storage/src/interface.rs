@@ -45,12 +45,12 @@ pub trait Storage: Send + Sync {
     /// # Errors
     /// A file is damaged (the error names it and a remedy), or the tables end before the log's first entry and no snapshot
     /// closes the gap.
-    fn group(&self, group: u32) -> Result<Group>;
+    fn open_raft_group(&self, group: u32) -> Result<RaftGroupStorage>;
 }
 
 /// One Raft group's log, tables and snapshots. Handles are cheap to clone.
 #[derive(Clone)]
-pub struct Group {
+pub struct RaftGroupStorage {
     /// The Raft log and vote.
     pub log: Arc<dyn LogStore>,
     /// The state tables.
@@ -100,7 +100,7 @@ pub trait LogStore: Send + Sync {
     fn vote(&self) -> Option<Bytes>;
 
     /// Returns the position of the last purged entry.
-    fn purged(&self) -> Option<LogPosition>;
+    fn last_purged_position(&self) -> Option<LogPosition>;
 
     /// Returns the last known committed position.
     fn committed(&self) -> Option<LogPosition>;
@@ -157,7 +157,7 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     /// The record is missing or damaged.
-    fn applied(&self) -> Result<AppliedState>;
+    fn applied_state(&self) -> Result<AppliedState>;
 
     /// Returns a consistent view of the current tables. It remains valid if the tables are replaced.
     ///

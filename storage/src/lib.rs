@@ -37,8 +37,8 @@ mod state;
 pub use dir::{DataDir, StorageOptions};
 pub use error::StorageError;
 pub use interface::{
-    Group, LogStats, LogStore, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StateStore, StateView,
-    Storage, WriteCallback, WriteFuture,
+    LogStats, LogStore, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StateStore,
+    StateView, Storage, WriteCallback, WriteFuture,
 };
 pub use offload::offload;
 pub use pace::RateLimiter;

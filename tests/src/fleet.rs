@@ -6,12 +6,12 @@ use futures::future::{BoxFuture, FutureExt as _, pending, ready};
 use parking_lot::Mutex;
 use rand::Rng;
 use sched_client::worker::WorkerClock;
-use sched_client::worker::driver::{Host, drive, output_error_chunk};
+use sched_client::worker::driver::{WorkerHost, output_error_chunk, run_worker_loop};
 use sched_client::worker::link::{Connection, Dialer, GrpcDialer};
 use sched_client::worker::memory::MemoryJournal;
 use sched_core::AttemptToken;
 use sched_core::run::{RunResult, Verdict};
-use sched_engine::{Engine, Event, Identity, Order, Record, RecoveredState};
+use sched_engine::{Engine, EngineCommand, Event, Identity, Record, RecoveredState};
 use sched_proto::action::Action;
 use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,9 +149,14 @@ impl Machine {
             pause_factor: rand::rng().random_range(0.5..1.0),
         };
         let clock = self.clock.clone();
-        let mut engine = Engine::new(identity, self.journal.journal(), RecoveredState::empty(), clock.boot());
-        engine.handle(Event::Nodes(nodes), clock.boot());
-        drive(engine, &clock, &dialer, &mut self).await;
+        let mut engine = Engine::new(
+            identity,
+            self.journal.journal(),
+            RecoveredState::empty(),
+            clock.time_since_boot(),
+        );
+        engine.handle(Event::Nodes(nodes), clock.time_since_boot());
+        run_worker_loop(engine, &clock, &dialer, &mut self).await;
     }
 
     fn start(&mut self, token: AttemptToken, run: &pb::Run) {
@@ -167,18 +172,18 @@ impl Machine {
     }
 }
 
-impl Host for Machine {
-    fn execute_order(&mut self, order: Order) {
+impl WorkerHost for Machine {
+    fn execute_command(&mut self, order: EngineCommand) {
         match order {
-            Order::Write(record) => {
+            EngineCommand::Write(record) => {
                 self.seen.lock().recorded += usize::from(matches!(record, Record::Recorded { .. }));
                 self.journal.write(&record);
             }
-            Order::Renew => self.journal.renew(),
-            Order::Start(token, run) => self.start(token, &run),
+            EngineCommand::Renew => self.journal.reset_with_new_identity(),
+            EngineCommand::Start(token, run) => self.start(token, &run),
             // They end soon enough.
-            Order::Stop(..) => {}
-            Order::Dial(_) | Order::Hello(_) | Order::HangUp | Order::Opened => {}
+            EngineCommand::Stop(..) => {}
+            EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp | EngineCommand::Opened => {}
         }
     }
 
@@ -188,7 +193,7 @@ impl Host for Machine {
         }
         match self.samples.join_next().await {
             Some(Ok(token)) => {
-                let now = self.clock.wall();
+                let now = self.clock.wall_clock_time();
                 Event::Ended(token, RunResult::new(Verdict::Success, now, now))
             }
             _ => pending().await,
@@ -208,7 +213,7 @@ impl Host for Machine {
         }
         let contact = engine.lease().map(|(sent, _)| sent);
         if let Some(sent) = contact.filter(|_| contact != self.contact) {
-            let now = self.clock.boot();
+            let now = self.clock.time_since_boot();
             let mut seen = self.seen.lock();
             seen.round_trips.push(now.saturating_sub(sent));
             let last = self.contact.unwrap_or(sent);

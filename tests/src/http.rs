@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
-use sched_trust::{CLUSTER_NAME, Fingerprint, Token, TrustAnchor};
+use sched_trust::{CLUSTER_TLS_SERVER_NAME, Fingerprint, Token, TrustAnchor};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub async fn get(address: &str, path: &str) -> Result<(u16, String)> {
 /// No connection, or the server does not belong to the cluster.
 pub async fn connect(address: &str, cluster: Fingerprint) -> std::io::Result<TlsStream<TcpStream>> {
     let config = config(cluster).map_err(std::io::Error::other)?;
-    let name = ServerName::try_from(CLUSTER_NAME).map_err(std::io::Error::other)?;
+    let name = ServerName::try_from(CLUSTER_TLS_SERVER_NAME).map_err(std::io::Error::other)?;
     let stream = TcpStream::connect(address).await?;
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
@@ -132,7 +132,7 @@ pub async fn call(
 pub fn request(token: Option<&Token>, (method, path): (&str, &str), headers: &[&str], body: &str) -> String {
     let mut text = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n", body.len());
     if !headers.iter().any(|header| header.starts_with("host:")) {
-        text.push_str(&format!("Host: {CLUSTER_NAME}\r\n"));
+        text.push_str(&format!("Host: {CLUSTER_TLS_SERVER_NAME}\r\n"));
     }
     if let Some(token) = token {
         text.push_str(&format!("Authorization: Bearer {}\r\n", *token.to_text()));

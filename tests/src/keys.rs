@@ -158,5 +158,5 @@ fn key_file(home: &Path) -> Result<PathBuf> {
         let (_, folder) = XDG_FOLDERS.into_iter().find(|(variable, _)| *variable == wanted)?;
         Some(OsString::from(home.join(folder)))
     };
-    paths::user_key(&environment).with_context(|| format!("{} is not an absolute path", home.display()))
+    paths::user_cluster_key_path(&environment).with_context(|| format!("{} is not an absolute path", home.display()))
 }

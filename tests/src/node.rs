@@ -284,11 +284,11 @@ impl Node {
     /// # Errors
     /// The node has no keys yet.
     pub fn certificate(&self) -> Result<NodeCertificate> {
-        let cluster = ClusterKey::read(&paths::cluster_key(&self.data))?;
+        let cluster = ClusterKey::read(&paths::cluster_key_path(&self.data))?;
         let cluster = cluster.with_context(|| format!("{} has no cluster key", self.name))?;
         let id = self.id()?;
-        let key = NodeKey::read_or_create(&paths::node_key(&self.data))?;
-        Ok(cluster.certify(&key, id)?)
+        let key = NodeKey::read_or_create(&paths::node_key_path(&self.data))?;
+        Ok(cluster.issue_node_certificate(&key, id)?)
     }
 
     /// Returns the node's number, which it prints when it starts.

@@ -60,7 +60,7 @@ impl ClusterKey {
         let certificate = ca_certificate_params(&key).signed_by(&key, &self.issuer)?;
         let chain = std::iter::once(certificate.into()).chain(self.chain.iter().cloned());
         let successor = Self::new(key, chain.collect())?;
-        let node = successor.certify(&NodeKey::generate()?, 0)?;
+        let node = successor.issue_node_certificate(&NodeKey::generate()?, 0)?;
         match node.verify(self.fingerprint) {
             Ok(()) => Ok(successor),
             Err(why) => Err(TrustError::Key(format!(
@@ -81,7 +81,7 @@ impl ClusterKey {
         check_chain(&chain, &key)?;
         let cluster = Self::new(key, chain)?;
         // An authority can have limits that no check above knows. Its first certificate shows them.
-        cluster.certify(&NodeKey::generate()?, 0)?;
+        cluster.issue_node_certificate(&NodeKey::generate()?, 0)?;
         Ok(cluster)
     }
 
@@ -169,7 +169,7 @@ impl ClusterKey {
     ///
     /// # Errors
     /// Clients would not accept certificates of this authority.
-    pub fn certify(&self, key: &NodeKey, node: u64) -> Result<NodeCertificate> {
+    pub fn issue_node_certificate(&self, key: &NodeKey, node: u64) -> Result<NodeCertificate> {
         let certificate = self.sign(&node_key::node_certificate_params(node)?, key)?;
         match certificate.verify(self.fingerprint) {
             Ok(()) => Ok(certificate),
@@ -198,7 +198,13 @@ impl ClusterKey {
     }
 
     /// Returns the key that encrypts one version of a secret. `salt` is random and stored with the ciphertext.
-    pub fn secret_key(&self, salt: &[u8], namespace: &str, name: &str, version: u64) -> Zeroizing<[u8; 32]> {
+    pub fn derive_secret_encryption_key(
+        &self,
+        salt: &[u8],
+        namespace: &str,
+        name: &str,
+        version: u64,
+    ) -> Zeroizing<[u8; 32]> {
         let parts = [salt, namespace.as_bytes(), name.as_bytes(), &version.to_be_bytes()];
         derive(&self.root, "secret", &parts)
     }
@@ -314,7 +320,7 @@ mod tests {
             keys.push(keys[keys.len() - 1].generate_successor().unwrap());
         }
         let newest = &keys[CERTIFICATES_MAX - 1];
-        let node = newest.certify(&NodeKey::generate().unwrap(), 7).unwrap();
+        let node = newest.issue_node_certificate(&NodeKey::generate().unwrap(), 7).unwrap();
         for key in &keys {
             node.verify(key.fingerprint()).unwrap();
         }

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 /// A cluster and the user's token for it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Context {
+pub struct ClusterLogin {
     /// Addresses of nodes.
     pub endpoints: Vec<String>,
     /// The user's token.
@@ -29,16 +29,16 @@ pub struct Context {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 // A release that does not know a field would drop it at the next change.
 #[serde(deny_unknown_fields)]
-pub struct Contexts {
+pub struct SavedClusterLogins {
     /// Name of the context to use by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     /// Contexts by name.
     #[serde(default)]
-    pub contexts: BTreeMap<String, Context>,
+    pub contexts: BTreeMap<String, ClusterLogin>,
 }
 
-impl Contexts {
+impl SavedClusterLogins {
     /// Reads the file. If it does not exist, there are no contexts.
     ///
     /// # Errors
@@ -85,11 +85,11 @@ mod tests {
     fn contexts_are_kept_in_a_private_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sched/contexts.toml");
-        assert!(Contexts::read(&path).unwrap().contexts.is_empty());
+        assert!(SavedClusterLogins::read(&path).unwrap().contexts.is_empty());
         let log_in = |name: &str, id| {
-            Contexts::update(&path, |contexts| {
+            SavedClusterLogins::update(&path, |contexts| {
                 let endpoints = vec!["node1:7400".to_owned()];
-                let context = Context {
+                let context = ClusterLogin {
                     endpoints,
                     token: token(id),
                 };
@@ -102,7 +102,7 @@ mod tests {
                 scope.spawn(move || log_in(&format!("c{id}"), id).unwrap());
             }
         });
-        let contexts = Contexts::read(&path).unwrap();
+        let contexts = SavedClusterLogins::read(&path).unwrap();
         assert_eq!(contexts.contexts.len(), 8, "no login is lost");
         assert_eq!(contexts.contexts["c3"].token.id, 3);
         let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&path).unwrap());
@@ -128,7 +128,7 @@ mod tests {
             ),
             (format!("\n[contexts.a]\nendpoints = []\ntoken = {good}"), "line 4: "),
         ] {
-            let error = Contexts::parse(&text).unwrap_err();
+            let error = SavedClusterLogins::parse(&text).unwrap_err();
             assert!(error.starts_with(expected) && !error.contains(&secret), "{error}");
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::error::TrustError;
 use crate::paths::{self, Environment};
-use crate::{ClusterKey, Contexts, Fingerprint, ParseFingerprintError, Token, TokenError, files};
+use crate::{ClusterKey, Fingerprint, ParseFingerprintError, SavedClusterLogins, Token, TokenError, files};
 use std::path::{Path, PathBuf};
 
 const TOKEN_ENV_VAR: &str = "SCHED_TOKEN";
@@ -101,7 +101,7 @@ impl Credentials {
                 return Ok(Self::new(Source::File(file.into())));
             }
         }
-        let contexts = paths::contexts(environment).map(|path| Contexts::read(&path));
+        let contexts = paths::contexts_file_path(environment).map(|path| SavedClusterLogins::read(&path));
         let mut contexts = contexts.transpose()?.unwrap_or_default();
         let name = context.map(str::to_owned).or(contexts.current);
         if let Some(name) = name {
@@ -114,8 +114,8 @@ impl Credentials {
                 ..context.token.into()
             });
         }
-        let data = environment(DATA_DIR_ENV_VAR).map(|data| paths::cluster_key(Path::new(&data)));
-        let keys = data.into_iter().chain(paths::user_key(environment));
+        let data = environment(DATA_DIR_ENV_VAR).map(|data| paths::cluster_key_path(Path::new(&data)));
+        let keys = data.into_iter().chain(paths::user_cluster_key_path(environment));
         let key = keys.into_iter().find(|path| files::exists(path));
         key.map(|path| Self::new(Source::Key(path)))
             .ok_or(CredentialsError::Missing)
@@ -127,7 +127,10 @@ impl Credentials {
     /// # Errors
     /// See [`find`](Self::find). The key cannot be created.
     pub fn find_or_create(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
-        match (Self::find(environment, context), paths::user_key(environment)) {
+        match (
+            Self::find(environment, context),
+            paths::user_cluster_key_path(environment),
+        ) {
             (Err(CredentialsError::Missing), Some(path)) => {
                 ClusterKey::read_or_create(&path)?;
                 Self::find(environment, context)
@@ -173,7 +176,7 @@ impl Credentials {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Context, Secret};
+    use crate::{ClusterLogin, Secret};
     use std::collections::BTreeMap;
     use std::ffi::OsString;
     use std::fs;
@@ -196,7 +199,7 @@ mod tests {
         assert!(matches!(find(&variables, None), Err(CredentialsError::Missing)));
         let environment = variables.clone();
         let environment: Environment<'_> = &|name| environment.get(name).cloned();
-        let own = ClusterKey::read_or_create(&paths::user_key(environment).unwrap()).unwrap();
+        let own = ClusterKey::read_or_create(&paths::user_cluster_key_path(environment).unwrap()).unwrap();
         let found = find(&variables, None).unwrap().token().unwrap();
         assert_eq!((found.id, found.cluster), (0, own.fingerprint()));
 
@@ -211,12 +214,12 @@ mod tests {
         let found = find(&variables, None).unwrap().token().unwrap();
         assert!(found.is_admin() && found.cluster == node.fingerprint());
 
-        Contexts::update(&paths::contexts(environment).unwrap(), |contexts| {
+        SavedClusterLogins::update(&paths::contexts_file_path(environment).unwrap(), |contexts| {
             for id in [1, 2] {
                 let endpoints = vec![format!("node{id}:7400")];
                 contexts.contexts.insert(
                     format!("c{id}"),
-                    Context {
+                    ClusterLogin {
                         endpoints,
                         token: token(id),
                     },

@@ -1,7 +1,7 @@
 //! Dialling a node.
 
 use crate::node_key::NodeCertificate;
-use crate::{CLUSTER_NAME, TrustAnchor};
+use crate::{CLUSTER_TLS_SERVER_NAME, TrustAnchor};
 use http::Uri;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub fn endpoint(
     connect_timeout: Duration,
 ) -> Result<Endpoint, Error> {
     let mut tls = ClientTlsConfig::new()
-        .domain_name(CLUSTER_NAME)
+        .domain_name(CLUSTER_TLS_SERVER_NAME)
         .timeout(connect_timeout);
     if let Some(certificate) = certificate {
         tls = tls.identity(certificate.to_identity());

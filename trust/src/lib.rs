@@ -10,7 +10,7 @@
 //! **Nothing that the cluster depends on expires.** Its certificates are valid from 1970 to 4096, and [`TrustAnchor`] checks them at a fixed
 //! time. The only other certificate is the [`WebCertificate`], for browsers and monitoring.
 //!
-//! **Addresses do not matter.** Every node's certificate has the name [`CLUSTER_NAME`], and clients expect it whatever address they dialled.
+//! **Addresses do not matter.** Every node's certificate has the name [`CLUSTER_TLS_SERVER_NAME`], and clients expect it whatever address they dialled.
 //!
 //! This crate knows no membership and no token records: its callers decide what a node or a token may do.
 #![forbid(unsafe_code)]
@@ -36,7 +36,7 @@ mod trusted;
 mod web;
 
 pub use cluster_key::ClusterKey;
-pub use contexts::{Context, Contexts};
+pub use contexts::{ClusterLogin, SavedClusterLogins};
 pub use credentials::{Credentials, CredentialsError};
 pub use endpoint::{endpoint, is_loopback};
 pub use error::TrustError;
@@ -49,7 +49,7 @@ pub use plain::PlaintextHandler;
 pub use server::ServerTls;
 pub use token::{Secret, SecretHash, Token, TokenError};
 pub use trusted::{TrustAnchor, UntrustedServerError};
-pub use web::{WebCertificate, WebFiles};
+pub use web::{WebCertificate, WebCertificateFiles};
 
 /// Name in the certificate of every node, and in every request to one.
-pub const CLUSTER_NAME: &str = "sched.internal";
+pub const CLUSTER_TLS_SERVER_NAME: &str = "sched.internal";

@@ -3,7 +3,7 @@
 use crate::error::{Result, TrustError};
 use crate::fingerprint::{Fingerprint, encode, sha256};
 use crate::trusted::{UntrustedServerError, verify_chain};
-use crate::{CLUSTER_NAME, files, pkcs8};
+use crate::{CLUSTER_TLS_SERVER_NAME, files, pkcs8};
 use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PublicKeyData, date_time_ymd,
 };
@@ -144,7 +144,7 @@ pub(crate) fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
 
 /// Returns the content of a node's certificate.
 pub(crate) fn node_certificate_params(node: u64) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new([CLUSTER_NAME.to_owned(), format!("{node}{NODE_SUFFIX}")])?;
+    let mut params = CertificateParams::new([CLUSTER_TLS_SERVER_NAME.to_owned(), format!("{node}{NODE_SUFFIX}")])?;
     params
         .distinguished_name
         .push(DnType::CommonName, format!("sched node {node}"));

@@ -9,23 +9,23 @@ use std::path::{Path, PathBuf};
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// Returns the file with the cluster key in a node's data folder.
-pub fn cluster_key(data: &Path) -> PathBuf {
+pub fn cluster_key_path(data: &Path) -> PathBuf {
     data.join("keys/cluster.key")
 }
 
 /// Returns the file with the node's own key in its data folder.
-pub fn node_key(data: &Path) -> PathBuf {
+pub fn node_key_path(data: &Path) -> PathBuf {
     data.join("keys/node.key")
 }
 
 /// Returns the file with the user's own cluster key, which all nodes and clients of this user on this machine share:
 /// `$XDG_STATE_HOME/sched/cluster.key`. Returns `None` without a home folder.
-pub fn user_key(environment: Environment<'_>) -> Option<PathBuf> {
+pub fn user_cluster_key_path(environment: Environment<'_>) -> Option<PathBuf> {
     Some(xdg_base_dir(environment, "XDG_STATE_HOME", ".local/state")?.join("sched/cluster.key"))
 }
 
 /// Returns the file with the user's contexts: `$XDG_CONFIG_HOME/sched/contexts.toml`. Returns `None` without a home folder.
-pub fn contexts(environment: Environment<'_>) -> Option<PathBuf> {
+pub fn contexts_file_path(environment: Environment<'_>) -> Option<PathBuf> {
     Some(xdg_base_dir(environment, "XDG_CONFIG_HOME", ".config")?.join("sched/contexts.toml"))
 }
 

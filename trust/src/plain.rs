@@ -46,7 +46,7 @@ impl PlaintextHandler {
     }
 
     /// Returns another certificate from now on, after the cluster has got a new key.
-    pub fn replace(&self, cluster: &ClusterKey) {
+    pub fn replace_certificate(&self, cluster: &ClusterKey) {
         self.certificates.store(Arc::new(cluster.certificates()));
     }
 

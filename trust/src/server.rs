@@ -2,7 +2,7 @@
 
 use crate::error::Result;
 use crate::node_key::NodeCertificate;
-use crate::{CLUSTER_NAME, WebCertificate};
+use crate::{CLUSTER_TLS_SERVER_NAME, WebCertificate};
 use arc_swap::ArcSwap;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
@@ -40,14 +40,14 @@ impl ServerTls {
     ///
     /// # Errors
     /// The certificate cannot be used. Then the old one stays.
-    pub fn replace(&self, certificate: &NodeCertificate) -> Result<()> {
+    pub fn replace_certificate(&self, certificate: &NodeCertificate) -> Result<()> {
         self.node.store(node_config(certificate)?);
         Ok(())
     }
 
     /// Gives clients that do not ask for the cluster's name another certificate: browsers, monitoring, load balancers.
     #[must_use]
-    pub fn with_web(self, web: Arc<WebCertificate>) -> Self {
+    pub fn with_web_certificate(self, web: Arc<WebCertificate>) -> Self {
         let web = Some(web);
         Self { web, ..self }
     }
@@ -71,7 +71,7 @@ fn node_config(certificate: &NodeCertificate) -> std::result::Result<Arc<ServerC
 }
 
 fn is_cluster_name(name: Option<&str>) -> bool {
-    let rest = name.and_then(|name| name.strip_suffix(CLUSTER_NAME));
+    let rest = name.and_then(|name| name.strip_suffix(CLUSTER_TLS_SERVER_NAME));
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 

@@ -2,7 +2,7 @@
 
 use crate::fingerprint::Fingerprint;
 use crate::node_key::KeyHash;
-use crate::{CLUSTER_NAME, server};
+use crate::{CLUSTER_TLS_SERVER_NAME, server};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
@@ -23,7 +23,7 @@ const VERIFICATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_se
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrustAnchor {
     /// All nodes of a cluster. The server must send the certificate with this fingerprint, and a certificate of its own that the
-    /// former certifies for [`CLUSTER_NAME`].
+    /// former certifies for [`CLUSTER_TLS_SERVER_NAME`].
     Cluster(Fingerprint),
     /// One node, by its key. For members, which know each other's keys.
     Node(KeyHash),
@@ -34,7 +34,7 @@ pub enum TrustAnchor {
 pub enum UntrustedServerError {
     /// The server's certificate does not have the name of nodes.
     #[error(
-        "the server is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP through \
+        "the server is not a node: its certificate is not for {CLUSTER_TLS_SERVER_NAME}; check the address, or make the proxy pass TCP through \
          instead of ending TLS"
     )]
     NotANode,
@@ -113,7 +113,8 @@ pub(crate) fn verify_chain(
     cluster: Fingerprint,
 ) -> Result<(), UntrustedServerError> {
     let parsed = ParsedCertificate::try_from(node)?;
-    let name = ServerName::try_from(CLUSTER_NAME).map_err(|e| UntrustedServerError::Invalid(e.to_string()))?;
+    let name =
+        ServerName::try_from(CLUSTER_TLS_SERVER_NAME).map_err(|e| UntrustedServerError::Invalid(e.to_string()))?;
     verify_server_name(&parsed, &name).map_err(|_| UntrustedServerError::NotANode)?;
     let Some(anchor) = above.iter().find(|der| Fingerprint::from_certificate(der) == cluster) else {
         let found = Fingerprint::from_certificate(above.last().unwrap_or(node));

@@ -28,7 +28,7 @@ const TIME_S_MAX: u64 = 2000 * 365 * DAY_S;
 
 /// The operator's own certificate: two files in PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WebFiles {
+pub struct WebCertificateFiles {
     /// The certificate, then those of the authorities between it and a root.
     pub certificate: PathBuf,
     /// Its private key.
@@ -41,7 +41,7 @@ pub struct WebFiles {
 pub struct WebCertificate {
     cluster: Arc<ClusterKey>,
     names: Vec<String>,
-    files: Option<WebFiles>,
+    files: Option<WebCertificateFiles>,
     config: ArcSwap<ServerConfig>,
     served: Mutex<ActiveCertificate>,
 }
@@ -58,7 +58,12 @@ impl WebCertificate {
     ///
     /// # Errors
     /// A name is not valid in a certificate.
-    pub fn new(cluster: Arc<ClusterKey>, names: Vec<String>, files: Option<WebFiles>, now_unix_s: u64) -> Result<Self> {
+    pub fn new(
+        cluster: Arc<ClusterKey>,
+        names: Vec<String>,
+        files: Option<WebCertificateFiles>,
+        now_unix_s: u64,
+    ) -> Result<Self> {
         let config = generate(&cluster, &names, now_unix_s)?;
         Ok(Self {
             cluster,
@@ -90,7 +95,7 @@ impl WebCertificate {
         loaded
     }
 
-    fn load(&self, files: &WebFiles, served: &mut ActiveCertificate, now_unix_s: u64) -> Result<()> {
+    fn load(&self, files: &WebCertificateFiles, served: &mut ActiveCertificate, now_unix_s: u64) -> Result<()> {
         let (certificate, key) = (read(&files.certificate)?, read(&files.key)?);
         let hash = hash(&certificate, &key);
         let known = match *served {
@@ -130,7 +135,7 @@ impl fmt::Debug for WebCertificate {
     }
 }
 
-impl WebFiles {
+impl WebCertificateFiles {
     /// Returns the configuration and the end of the certificate's validity.
     fn parse(&self, certificate: &str, key: &str) -> Result<(Arc<ServerConfig>, i64)> {
         let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<std::result::Result<Vec<_>, _>>();

@@ -34,16 +34,16 @@ pub trait Backend: Send + Sync {
     async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status>;
 
     /// Waits until a caller's token has ended.
-    async fn revoked(&self, caller: Principal);
+    async fn wait_for_token_end(&self, caller: Principal);
 
     /// Waits until the node begins to stop.
-    async fn stopping(&self);
+    async fn wait_for_shutdown(&self);
 
     /// Brings the node's tables up to date. Returns whether a quorum has confirmed them.
-    async fn confirm(&self) -> bool;
+    async fn sync_with_quorum(&self) -> bool;
 
     /// Returns an item for each change of the state or of the leader.
-    fn changes(&self) -> BoxStream<'static, ()>;
+    fn subscribe_to_changes(&self) -> BoxStream<'static, ()>;
 
     /// Does blocking work on another thread, when the caller has its turn. It fails if the work panics.
     async fn run_blocking(&self, caller: Principal, work: Box<dyn FnOnce() + Send>) -> Result<(), Status>;
@@ -55,7 +55,7 @@ pub trait Backend: Send + Sync {
     fn now(&self) -> Timestamp;
 
     /// Returns its time zone data.
-    fn zones(&self) -> Arc<dyn Zones + Send + Sync>;
+    fn time_zones(&self) -> Arc<dyn Zones + Send + Sync>;
 
     /// Returns the fingerprint of the cluster key, for new tokens.
     fn fingerprint(&self) -> Fingerprint;

@@ -5,8 +5,8 @@ use crate::problem::Problem;
 use sched_core::access::Principal;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, ScheduleError, explain};
 use sched_core::task::{TaskSpec, compile_schedule};
-use sched_core::{Reject, Timestamp, hash};
-use sched_document::{Explained, next_occurrences};
+use sched_core::{Rejection, Timestamp, hash};
+use sched_document::{ScheduleExplanation, next_occurrences};
 use sched_proto::convert::from_wire;
 use sched_proto::rpc::Stub;
 use sched_proto::v1::GetCalendarRequest;
@@ -19,7 +19,7 @@ pub(crate) async fn explain_schedule(
     mut spec: TaskSpec,
     after: Timestamp,
     count: u32,
-) -> Result<Explained, Problem> {
+) -> Result<ScheduleExplanation, Problem> {
     // The jitter of a task without a name is known only to the cluster.
     spec.bounds.jitter = spec.bounds.jitter.zip(spec.name.as_ref()).map(|(mut jitter, name)| {
         jitter.seed = hash::stable_hash(name.as_bytes());
@@ -34,19 +34,25 @@ pub(crate) async fn explain_schedule(
         let reply = Stub::new(transport.clone()).unary(tonic::Request::new(request)).await?;
         named.push((name.clone(), from_wire::calendar(reply.into_inner().calendar)?));
     }
-    let zones = node.zones();
+    let zones = node.time_zones();
     let search = move || {
-        let invalid = |error: ScheduleError| Reject::invalid("schedule", error.to_string());
+        let invalid = |error: ScheduleError| Rejection::invalid("schedule", error.to_string());
         let closed = named.into_iter().map(|(name, calendar)| {
             let closed = ClosedTimes::compile(&calendar, &*zones).map_err(invalid)?;
-            Ok::<_, Reject>((name, Arc::new(closed)))
+            Ok::<_, Rejection>((name, Arc::new(closed)))
         });
         let calendars = Calendars::new(closed.collect::<Result<_, _>>()?, 0);
         let recurrence = compile_schedule(&spec, &*zones)?;
         let (times, _) = next_occurrences(&Occurrences::new(&recurrence, &calendars), after, count);
         let name = spec.name.clone().unwrap_or_else(|| spec.schedule.to_string());
         let meaning = explain(&spec.schedule, &name, &*zones).map_err(invalid)?;
-        Ok::<_, Reject>(Explained::new(&spec.schedule, &recurrence, after, meaning, times))
+        Ok::<_, Rejection>(ScheduleExplanation::new(
+            &spec.schedule,
+            &recurrence,
+            after,
+            meaning,
+            times,
+        ))
     };
     Ok(compute(node, caller, search).await??)
 }

@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_proto::convert::{self, failure_from_status, http_status};
 use sched_proto::v1::{Failure, FailureKind};
 use schemars::JsonSchema;
@@ -111,8 +111,8 @@ impl From<Failure> for Problem {
     }
 }
 
-impl From<Reject> for Problem {
-    fn from(reject: Reject) -> Self {
+impl From<Rejection> for Problem {
+    fn from(reject: Rejection) -> Self {
         convert::failure_from_reject(&reject).into()
     }
 }

@@ -4,15 +4,15 @@ use super::WorkerClock;
 use super::config::OwnerRules;
 use super::detached::{DetachedAttempts, StartTime};
 use super::executors::{Executors, Outcome};
-use super::output::{Mask, OutputStore, OutputWriter};
-use super::stop::{StopCause, StopSignal, Stopper, Urgency};
+use super::output::{OutputStore, OutputWriter, SecretRedactor};
+use super::stop::{StopCause, StopRequester, StopSignal, StopUrgency};
 use super::traces::{KeyValue, Span, SpanKind, Tracer};
 use super::wire::Job;
 use futures::FutureExt;
 use sched_core::AttemptToken;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::trace::TraceContext;
-use sched_proto::action::{Action, secret_names, with_activity};
+use sched_proto::action::{Action, secret_names, with_action_summary};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(crate) struct Runner {
 
 impl Runner {
     /// Runs an attempt to its end. Returns `None` if it was detached. Dropping the future kills it, unless it is [outside](DetachedAttempts).
-    pub(crate) async fn run(&self, job: &Job, stopper: &Stopper) -> Option<RunResult> {
+    pub(crate) async fn run(&self, job: &Job, stopper: &StopRequester) -> Option<RunResult> {
         log_step(job, "run started");
         let started = StartTime::now(&self.clock);
         match job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled()) {
@@ -48,7 +48,7 @@ impl Runner {
         started: StartTime,
         job: &Job,
         parent: TraceContext,
-        stopper: &Stopper,
+        stopper: &StopRequester,
     ) -> Option<RunResult> {
         let context = parent.child(job.token.to_string().as_bytes());
         let job = Job {
@@ -65,7 +65,7 @@ impl Runner {
         &self,
         started: StartTime,
         job: &Job,
-        stopper: &Stopper,
+        stopper: &StopRequester,
     ) -> Option<RunResult> {
         let started_at = started.wall;
         let run = AssertUnwindSafe(self.execute(job, stopper, started)).catch_unwind();
@@ -75,7 +75,7 @@ impl Runner {
             Some(RunResult::new(
                 Verdict::Failure { reason },
                 started_at,
-                self.clock.wall(),
+                self.clock.wall_clock_time(),
             ))
         });
         match &result {
@@ -99,12 +99,12 @@ impl Runner {
         let _ = tokio::task::spawn_blocking(move || outside.delete_file(token)).await;
     }
 
-    async fn execute(&self, job: &Job, stopper: &Stopper, started: StartTime) -> Option<RunResult> {
+    async fn execute(&self, job: &Job, stopper: &StopRequester, started: StartTime) -> Option<RunResult> {
         let started_at = started.wall;
         let mut output = OutputWriter::new(&self.output, job.run, job.attempt_number);
         let has_secrets = !secret_names(&job.action).is_empty();
         if has_secrets {
-            output.set_mask(Mask::new(job.secrets.values()));
+            output.set_mask(SecretRedactor::new(job.secrets.values()));
         }
         // An adopted attempt has started under the rules of its time.
         let is_adopted = self.outside.file(job.token).is_some();
@@ -119,7 +119,7 @@ impl Runner {
         // Reasons can quote what others have answered.
         if has_secrets && let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict
         {
-            *reason = Mask::new(job.secrets.values()).redact_text(reason);
+            *reason = SecretRedactor::new(job.secrets.values()).redact_text(reason);
         }
         let verdict = outcome
             .verdict
@@ -134,7 +134,7 @@ impl Runner {
             ..RunResult::new(
                 verdict,
                 started_at,
-                outcome.ended_at.unwrap_or_else(|| self.clock.wall()),
+                outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()),
             )
         };
         // An executor's reason may quote others at any length.
@@ -144,13 +144,13 @@ impl Runner {
     /// Checks an action again at its start, because the rules may be newer than the task.
     fn check(&self, job: &Job) -> Result<(), String> {
         self.rules.check(&job.action)?;
-        with_activity(&job.action, |activity| job.rules.check(activity)).map_err(|e| e.to_string())
+        with_action_summary(&job.action, |activity| job.rules.check(activity)).map_err(|e| e.to_string())
     }
 
     async fn execute_with_time_limit(
         &self,
         job: &Job,
-        stopper: &Stopper,
+        stopper: &StopRequester,
         output: &mut OutputWriter,
         started: StartTime,
     ) -> Outcome {
@@ -159,7 +159,7 @@ impl Runner {
         let execution = executor.execute(job, &mut signal, output);
         // Kubernetes counts from the start of the pod, which may have to wait for a node.
         let limit = job.time_limit.filter(|_| !matches!(job.action, Action::Kubernetes(_)));
-        let passed = self.clock.boot().saturating_sub(started.boot);
+        let passed = self.clock.time_since_boot().saturating_sub(started.boot);
         let limits = enforce_time_limit(stopper, stopper.signal(), (limit, passed), self.grace);
         tokio::select! {
             // First: an attempt that is over is not asked to end.
@@ -226,7 +226,7 @@ fn span(job: &Job, context: TraceContext, parent: TraceContext, result: &RunResu
 
 /// Asks the attempt to end when its time is over. Kills an attempt that was asked to end, for any reason, when the grace is over.
 async fn enforce_time_limit<T>(
-    stopper: &Stopper,
+    stopper: &StopRequester,
     mut signal: StopSignal,
     (limit, passed): (Option<Duration>, Duration),
     grace: Duration,
@@ -234,19 +234,19 @@ async fn enforce_time_limit<T>(
     if let Some(limit) = limit {
         if tokio::time::timeout(
             limit.saturating_sub(passed),
-            signal.wait_for_urgency(Urgency::Terminate),
+            signal.wait_for_urgency(StopUrgency::Terminate),
         )
         .await
         .is_err()
         {
-            stopper.escalate(Urgency::Terminate, StopCause::TimeLimit(limit));
+            stopper.escalate(StopUrgency::Terminate, StopCause::TimeLimit(limit));
         }
     } else {
-        signal.wait_for_urgency(Urgency::Terminate).await;
+        signal.wait_for_urgency(StopUrgency::Terminate).await;
     }
     tokio::time::sleep(grace).await;
     if let Some(cause) = stopper.cause() {
-        stopper.escalate(Urgency::Kill, cause);
+        stopper.escalate(StopUrgency::Kill, cause);
     }
     std::future::pending().await
 }

@@ -11,7 +11,7 @@ pub use common::CommonSettings;
 pub use mail::MailConfig;
 pub use owner::{EngineChoice, OwnerRules};
 
-use crate::supervisor::Containment;
+use crate::supervisor::ProcessContainment;
 use clap::Args as _;
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_trust::is_loopback;
@@ -73,7 +73,7 @@ impl WorkerSettings {
     }
 
     /// Returns these settings, completed by those of a source with lower precedence.
-    pub fn or(self, less: Self) -> Self {
+    pub fn with_fallback(self, less: Self) -> Self {
         Self {
             data_dir: self.data_dir.or(less.data_dir),
             join: self.join.or(less.join),
@@ -81,7 +81,7 @@ impl WorkerSettings {
             token_file: self.token_file.or(less.token_file),
             slots: self.slots.or(less.slots),
             labels: self.labels.or(less.labels),
-            common: self.common.or(less.common),
+            common: self.common.with_fallback(less.common),
         }
     }
 }
@@ -101,10 +101,10 @@ pub struct WorkerConfig {
     /// See [`WorkerSettings::slots`].
     pub slots: u32,
     /// See [`WorkerSettings::labels`].
-    #[serde(serialize_with = "print::labels")]
+    #[serde(serialize_with = "print::serialize_labels")]
     pub labels: BTreeMap<String, String>,
     /// See [`CommonSettings::containment`].
-    pub containment: Containment,
+    pub containment: ProcessContainment,
     /// See [`CommonSettings::task_user`] and what follows it.
     #[serde(flatten)]
     pub owner: OwnerRules,

@@ -25,7 +25,7 @@ use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_supervisor::pre_exec::Credentials;
-use sched_supervisor::{Confinement as Kept, LandlockMode, MountView, Ruleset, Spec, probe_confinement};
+use sched_supervisor::{Confinement as Kept, LandlockMode, MountView, ProcessSpec, Ruleset, probe_confinement};
 use sched_trust::paths;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
@@ -217,14 +217,14 @@ impl Confinement {
     /// Has a supervisor set up a command, but not start it.
     fn probe_method(&self, supervisor: &Path) -> Result<(), String> {
         let place = self.process_context(DEFAULT_NAMESPACE, None, None)?;
-        let spec = Spec {
+        let spec = ProcessSpec {
             argv: vec!["trial".to_owned()],
             dirs: place.dirs,
             user: place.credentials,
             umask: place.umask,
             confinement: place.confinement,
             is_trial: true,
-            ..Spec::default()
+            ..ProcessSpec::default()
         };
         let tried = probe_confinement(supervisor, &spec, place.rules.as_deref());
         tried.map_err(|e| format!("{} {e}", self.method.requirement()))
@@ -422,8 +422,8 @@ fn same_user_methods(options: TaskOptions) -> Result<Vec<Method>, String> {
     // This user's own keys and tokens, wherever its programs look for them.
     let environment = |name: &str| std::env::var_os(name);
     let own = [
-        paths::user_key(&environment),
-        paths::contexts(&environment),
+        paths::user_cluster_key_path(&environment),
+        paths::contexts_file_path(&environment),
         environment("SCHED_TOKEN_FILE").map(PathBuf::from),
     ];
     let files = options.secret_files.into_iter().chain(own.into_iter().flatten());

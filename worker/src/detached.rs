@@ -40,8 +40,8 @@ pub(crate) struct StartTime {
 impl StartTime {
     pub(crate) fn now(clock: &WorkerClock) -> Self {
         Self {
-            wall: clock.wall(),
-            boot: clock.boot(),
+            wall: clock.wall_clock_time(),
+            boot: clock.time_since_boot(),
         }
     }
 
@@ -168,7 +168,7 @@ impl DetachedAttempts {
         let file = entry.file.clone();
         // Also after an error, so that the file is deleted with the attempt.
         self.files().used.insert(job.token, entry);
-        file.begin(&bytes)?;
+        file.initialize_with_record(&bytes)?;
         file.sync()?;
         File::open(&self.dir)?.sync_all()
     }
@@ -327,7 +327,9 @@ mod tests {
         }
         for (number, damaged) in ["", "x", "a b c d\n", "a b 1 1\n\u{1}"].into_iter().enumerate() {
             let file = File::create_new(outside.dir.join(number.to_string())).unwrap();
-            AttemptFile::from(file).begin(damaged.as_bytes()).unwrap();
+            AttemptFile::from(file)
+                .initialize_with_record(damaged.as_bytes())
+                .unwrap();
         }
         let again = DetachedAttempts::open_in_boot(dir.path(), "another").unwrap();
         assert_eq!((again.tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));

@@ -6,15 +6,15 @@ use crate::detached::AttemptRecord as Outsider;
 use crate::executors::PodWaitReasons;
 use crate::journal::Journal;
 use crate::output::{OutputStore, ReadError};
-use crate::stop::Stopper;
+use crate::stop::StopRequester;
 use crate::supervisor::{Lease, Supervision};
 use crate::wire::{job_from_wire, run_id_from_wire};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending};
-use sched_client::worker::driver::{Host, output_error_chunk};
+use sched_client::worker::driver::{WorkerHost, output_error_chunk};
 use sched_core::AttemptToken;
 use sched_core::run::{RunResult, Verdict};
-use sched_engine::{Engine, Event, Order, Record};
+use sched_engine::{Engine, EngineCommand, Event, Record};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker as pb;
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ pub(crate) struct MachineHost {
     status: watch::Sender<WorkerStatus>,
     /// Each ends with its result, or without one if it is detached.
     runs: JoinSet<(AttemptToken, Option<RunResult>)>,
-    stoppers: BTreeMap<AttemptToken, Stopper>,
+    stoppers: BTreeMap<AttemptToken, StopRequester>,
     started: u64,
     waits: watch::Receiver<PodWaitReasons>,
     /// Whether the leader has not heard the newest of `waits`.
@@ -83,14 +83,14 @@ impl MachineHost {
     /// Runs an attempt. One that this version does not understand fails, visibly, instead of going from worker to worker.
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
         self.started += 1;
-        let (runner, stopper) = (self.runner.clone(), Stopper::new());
+        let (runner, stopper) = (self.runner.clone(), StopRequester::new());
         self.stoppers.insert(token, stopper.clone());
         self.runs.spawn(async move {
             let result = match job_from_wire(run) {
                 Ok(job) => runner.run(&job, &stopper).await,
                 Err(e) => {
                     let reason = format!("this worker's version does not understand the run: {e}");
-                    let now = runner.clock.wall();
+                    let now = runner.clock.wall_clock_time();
                     Some(RunResult::new(Verdict::Failure { reason }, now, now))
                 }
             };
@@ -102,7 +102,7 @@ impl MachineHost {
     pub(crate) fn adopt_attempts(&mut self, attempts: Vec<Outsider>) {
         for Outsider { job, started, .. } in attempts {
             log_step(&job, "run adopted");
-            let (runner, stopper) = (self.runner.clone(), Stopper::new());
+            let (runner, stopper) = (self.runner.clone(), StopRequester::new());
             self.stoppers.insert(job.token, stopper.clone());
             self.runs
                 .spawn(async move { (job.token, runner.run_with_start_time(started, &job, &stopper).await) });
@@ -134,33 +134,33 @@ impl Drop for MachineHost {
     }
 }
 
-impl Host for MachineHost {
-    fn execute_order(&mut self, order: Order) {
+impl WorkerHost for MachineHost {
+    fn execute_command(&mut self, order: EngineCommand) {
         match order {
-            Order::Write(record @ Record::Ended { token, .. })
+            EngineCommand::Write(record @ Record::Ended { token, .. })
                 if self.supervision.as_ref().is_some_and(Supervision::is_saturated)
                     && self.runner.outside.file(token).is_some() =>
             {
                 self.journal.write_within(record, RESULT_BATCH_DELAY);
             }
-            Order::Write(record) => {
+            EngineCommand::Write(record) => {
                 if let Record::Recorded { token } = record {
                     self.clean_up_attempt(token);
                 }
                 self.journal.write(record);
             }
-            Order::Opened => {
+            EngineCommand::Opened => {
                 self.is_progress_due = true;
                 self.journal.on_session_opened();
             }
-            Order::Renew => self.journal.renew(),
-            Order::Start(token, run) => self.start(token, *run),
-            Order::Stop(token, urgency, cause) => {
+            EngineCommand::Renew => self.journal.renew(),
+            EngineCommand::Start(token, run) => self.start(token, *run),
+            EngineCommand::Stop(token, urgency, cause) => {
                 if let Some(stopper) = self.stoppers.get(&token) {
                     stopper.escalate(urgency, cause);
                 }
             }
-            Order::Dial(_) | Order::Hello(_) | Order::HangUp => {}
+            EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }
     }
 
@@ -211,7 +211,7 @@ impl Host for MachineHost {
         reports.collect()
     }
 
-    fn cluster(&self) -> String {
+    fn cluster_id(&self) -> String {
         (self.cluster)()
     }
 
@@ -272,7 +272,7 @@ async fn read(output: Arc<OutputStore>, request: pb::OutputRequest) -> pb::Outpu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::supervisor::Containment;
+    use crate::supervisor::ProcessContainment;
     use crate::tests::{RunnerHarness, inline_journal_options, token};
     use sched_core::Timestamp;
     use tokio::time::Instant;
@@ -285,7 +285,7 @@ mod tests {
             "/no/such/program".into(),
             dir.path(),
             Duration::ZERO,
-            Containment::Subreaper,
+            ProcessContainment::Subreaper,
         );
         let supervision = supervision.unwrap();
         let mut starting = Vec::new();
@@ -304,7 +304,7 @@ mod tests {
         );
         let begin = Instant::now();
         // An empty run fails without waiting for anything.
-        machine.execute_order(Order::Start(token(1), Box::default()));
+        machine.execute_command(EngineCommand::Start(token(1), Box::default()));
         while !matches!(machine.next_event().await, Event::Ended(..)) {}
         assert_eq!(begin.elapsed(), Duration::ZERO);
     }

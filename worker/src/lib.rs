@@ -51,17 +51,17 @@ use confinement::{Confinement, TaskOptions, WorkFolders};
 use detached::DetachedAttempts;
 use executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
-    MailOptions, NodeTasks, SampleExecutor,
+    MailOptions, NodeQueueExecutor, SampleExecutor,
 };
 use host::MachineHost;
 use journal::{Journal, JournalError, JournalOptions};
 use orphans::OrphanReaper;
 use output::{OutputLimits, OutputStore};
-use sched_client::worker::driver::drive;
+use sched_client::worker::driver::run_worker_loop;
 use sched_client::worker::link::{Dialer, GrpcDialer};
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::session::NODE_QUEUE;
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, NodeId};
 use sched_engine::{Engine, Identity, Record, RecoveredState, Status};
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use supervisor::{Containment, ContainmentError, Supervision};
+use supervisor::{ContainmentError, ProcessContainment, Supervision};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use traces::Tracer;
@@ -103,7 +103,7 @@ pub struct WorkerOptions {
     /// commands.
     pub supervisor: Option<PathBuf>,
     /// How supervisors hold the processes of a run.
-    pub containment: Containment,
+    pub containment: ProcessContainment,
     /// Options of mails.
     pub mail: MailOptions,
     /// What tasks may do.
@@ -111,7 +111,7 @@ pub struct WorkerOptions {
     /// Gets a span for each attempt.
     pub tracer: Tracer,
     /// Executes the work of the cluster itself. Only for the worker of a node.
-    pub node_tasks: Option<NodeTasks>,
+    pub node_tasks: Option<NodeQueueExecutor>,
 }
 
 /// Why a worker could not be started.
@@ -181,7 +181,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     };
     let folders = WorkFolders::create(&dir).map_err(dir_error)?;
     // Before its other files, because it finds out whether another process uses the folder.
-    let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall())?;
+    let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall_clock_time())?;
     let outside = Arc::new(DetachedAttempts::open(&dir).map_err(dir_error)?);
     let (followed, forgotten) = find_detached_attempts(&outside, &mut recovered);
     let output_dir = dir.join("output");
@@ -243,7 +243,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         prefetch: 0,
         pause_factor: rand::random_range(0.5..1.0),
     };
-    let engine = Engine::new(identity, journal.state().clone(), recovered, clock.boot());
+    let engine = Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
     let (leave, left) = mpsc::channel(4);
     let (status, watched) = watch::channel(WorkerStatus::default());
     let mut machine = MachineHost::new(
@@ -265,7 +265,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         }
         machine.adopt_attempts(followed);
         forgotten.into_iter().for_each(|token| machine.clean_up_attempt(token));
-        drive(engine, &clock, &*dial, &mut machine).await;
+        run_worker_loop(engine, &clock, &*dial, &mut machine).await;
         machine.shut_down().await;
     });
     Ok(WorkerHandle {
@@ -294,7 +294,7 @@ fn find_detached_attempts(
                 if let Some(record) = outside.adoptable_record(token) {
                     recovered.followed.insert(
                         token,
-                        (record.job.delivery == Delivery::AtLeastOnce).then_some(record.job.lease),
+                        (record.job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(record.job.lease),
                     );
                     followed.push(record);
                 }

@@ -43,7 +43,9 @@ fn main() -> ExitCode {
 fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
     let usage = |e: config::ConfigError| (EXIT_USAGE, e.to_string());
     let settings = match &cli.file {
-        Some(path) => cli.settings.or(WorkerSettings::read_file(path).map_err(usage)?),
+        Some(path) => cli
+            .settings
+            .with_fallback(WorkerSettings::read_file(path).map_err(usage)?),
         None => cli.settings,
     };
     let config = WorkerConfig::resolve(settings).map_err(usage)?;

@@ -5,7 +5,7 @@
 //! row, far enough apart, is an orphan.
 
 use rustix::process::{Pid, WaitOptions, getpid, waitpid};
-use sched_supervisor::{Stat, processes};
+use sched_supervisor::{ProcessStat, processes};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
@@ -75,7 +75,7 @@ async fn reap_orphans(mut child_ended: Signal) {
 
 /// Returns the children of `parent` that have ended and were not asked for their status.
 fn zombie_children(proc: &Path, parent: Pid) -> io::Result<BTreeSet<i32>> {
-    let ended = |stat: &Stat| stat.ended && stat.parent == parent.as_raw_pid();
+    let ended = |stat: &ProcessStat| stat.ended && stat.parent == parent.as_raw_pid();
     Ok(processes(proc)?.filter(ended).map(|stat| stat.pid).collect())
 }
 

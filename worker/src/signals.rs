@@ -4,9 +4,9 @@ use std::io::{self, IsTerminal};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Name of the signal that tells of a closed terminal.
-pub const HANG_UP: &str = "HUP";
+pub const SIGHUP_NAME: &str = "HUP";
 /// Name of the signal of Ctrl-C.
-pub const INTERRUPT: &str = "INT";
+pub const SIGINT_NAME: &str = "INT";
 
 /// Receivers for this process's signals.
 #[derive(Debug)]
@@ -54,13 +54,13 @@ impl Signals {
             let ([terminate, interrupt, quit], [usr1, usr2]) = (&mut self.stop, &mut self.others);
             let name = tokio::select! {
                 _ = terminate.recv() => return "TERM",
-                _ = interrupt.recv() => return INTERRUPT,
+                _ = interrupt.recv() => return SIGINT_NAME,
                 _ = quit.recv() => return "QUIT",
                 _ = self.hang_up.recv() => {
                     if self.hang_up_stops {
-                        return HANG_UP;
+                        return SIGHUP_NAME;
                     }
-                    HANG_UP
+                    SIGHUP_NAME
                 }
                 _ = usr1.recv() => "USR1",
                 _ = usr2.recv() => "USR2",
@@ -83,7 +83,7 @@ mod tests {
         };
         let send = |signal| kill_process(getpid(), signal).unwrap();
         send(Signal::HUP);
-        assert_eq!(signals.wait_for_stop().await, HANG_UP);
+        assert_eq!(signals.wait_for_stop().await, SIGHUP_NAME);
         // Of two signals that have arrived, either may be taken first.
         for _ in 0..20 {
             send(Signal::HUP);

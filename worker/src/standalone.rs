@@ -266,7 +266,7 @@ impl StandaloneWorker {
             clock: WorkerClock::system(),
             output: OutputLimits::default(),
             grace: GRACE_DEFAULT,
-            supervisor: Some(supervisor::program()),
+            supervisor: Some(supervisor::supervisor_program_path()),
             containment: config.containment,
             tasks: TaskOptions {
                 rules: config.owner.clone(),

@@ -83,11 +83,11 @@ pub(crate) struct Cancel {
                   before its lease ends, if you know that the machine is dead.\n\n\
                   Example:\n  schedcli resolve 42:3 --as failed"
 )]
-pub(crate) struct Resolve {
+pub(crate) struct ResolveLostRun {
     #[command(flatten)]
     pub(crate) runs: Runs,
     #[command(flatten)]
-    pub(crate) request: request::Resolve,
+    pub(crate) request: request::ResolveLostRun,
 }
 
 #[derive(Args, Debug)]

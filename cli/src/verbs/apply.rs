@@ -13,8 +13,8 @@ use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::{Schedule, format_approx_duration};
 use sched_core::task::TaskSpec;
-use sched_core::text::decode_bom;
-use sched_document::view::{Applied, Handle, TaskView};
+use sched_core::text::decode_text_with_bom;
+use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -84,7 +84,7 @@ pub(super) async fn apply_text(
     }
     let ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();
     let removed = if args.dry_run { "would be removed" } else { "removed" };
-    applied.extend(pruned.into_iter().map(|task| Applied::new(task, removed)));
+    applied.extend(pruned.into_iter().map(|task| AppliedTaskView::new(task, removed)));
     cluster.print(&applied, |applied| view::format_apply_results(applied))?;
     if args.dry_run {
         return refusals.outcome();
@@ -103,7 +103,7 @@ async fn submit(
     cluster: &Cluster,
     submissions: &[Submission],
     refusals: &mut Refusals,
-) -> Result<Vec<Applied>, CliError> {
+) -> Result<Vec<AppliedTaskView>, CliError> {
     let progress = progress_bar(submissions.len());
     // Where tasks follow others, each batch and each `Apply` waits for the one before.
     let is_chained = |submission: &Submission| matches!(submission.spec.schedule, Schedule::After { .. });
@@ -118,7 +118,7 @@ async fn submit(
         .map(|(reply, submission)| apply_if_refused(cluster, submission, reply))
         .buffered(concurrent);
     let mut replies = std::pin::pin!(replies);
-    let mut accepted: Vec<(&Submission, Applied)> = Vec::with_capacity(submissions.len());
+    let mut accepted: Vec<(&Submission, AppliedTaskView)> = Vec::with_capacity(submissions.len());
     for (index, submission) in submissions.iter().enumerate() {
         let Some(reply) = replies.next().await else {
             break;
@@ -153,7 +153,7 @@ async fn find_tasks_to_prune(
     cluster: &Cluster,
     prune: &Prune,
     submissions: &[Submission],
-) -> Result<Vec<Handle>, ClientError> {
+) -> Result<Vec<ChangedTaskView>, ClientError> {
     let mut kept: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for TaskSpec { namespace, name, .. } in submissions.iter().map(|submission| &submission.spec) {
         kept.entry(namespace).or_default().extend(name.as_deref());
@@ -170,7 +170,7 @@ async fn find_tasks_to_prune_in_namespace(
     namespace: &str,
     prune: &Prune,
     kept: &BTreeSet<&str>,
-) -> Result<Vec<Handle>, ClientError> {
+) -> Result<Vec<ChangedTaskView>, ClientError> {
     let request = v1::ListTasksRequest {
         namespace: Some(namespace.to_owned()),
         labels: match prune {
@@ -194,7 +194,7 @@ fn read_file(file: &Path) -> Result<(String, String), CliError> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(problem(format!("is larger than {FILE_BYTES_MAX} bytes; split it")));
     }
-    let text = String::from_utf8(decode_bom(&bytes).into_owned())
+    let text = String::from_utf8(decode_text_with_bom(&bytes).into_owned())
         .map_err(|error| problem(format!("is not UTF-8: {error}")))?;
     Ok((name, text))
 }
@@ -266,11 +266,11 @@ async fn apply_if_refused(
     cluster: &Cluster,
     submission: &Submission,
     reply: Result<v1::SubmitReply, ClientError>,
-) -> Result<Applied, ClientError> {
+) -> Result<AppliedTaskView, ClientError> {
     let may_exist = [Some(v1::FailureKind::NameTaken), Some(v1::FailureKind::Invalid)];
     match reply {
         Err(error) if submission.spec.name.is_some() && may_exist.contains(&error.refusal()) => Ok(
-            Applied::from_reply(cluster.client.call(submission.to_apply()).await?, false),
+            AppliedTaskView::from_reply(cluster.client.call(submission.to_apply_request()).await?, false),
         ),
         reply => Ok(created_result(reply?, submission)),
     }
@@ -281,13 +281,13 @@ async fn dry_run(
     cluster: &Cluster,
     submissions: &[Submission],
     refusals: &mut Refusals,
-) -> Result<Vec<Applied>, ClientError> {
+) -> Result<Vec<AppliedTaskView>, ClientError> {
     let (mut applied, mut changed, mut created) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (index, submission) in submissions.iter().enumerate() {
         let spec = &submission.spec;
         let mut request = v1::ApplyRequest {
             dry_run: true,
-            ..submission.to_apply()
+            ..submission.to_apply_request()
         };
         if let Schedule::After { parents, .. } = &spec.schedule {
             let created_name = |parent: &TaskRef| match parent {
@@ -313,10 +313,10 @@ async fn dry_run(
 }
 
 /// Shows the reply to a dry run, with a note if the task would run at once.
-pub(super) fn predicted(reply: v1::ApplyReply, spec: &TaskSpec) -> Applied {
+pub(super) fn predicted(reply: v1::ApplyReply, spec: &TaskSpec) -> AppliedTaskView {
     let is_scheduled =
         reply.result() == v1::ApplyResult::Created || reply.changed.iter().any(|part| part == "schedule");
-    let mut applied = Applied::from_reply(reply, true);
+    let mut applied = AppliedTaskView::from_reply(reply, true);
     let late_ms = spec.schedule.instant().map(|at| now().millis_since(at));
     let note = match late_ms.and_then(|ms| u64::try_from(ms).ok()) {
         Some(ms) => Some(format!("runs at once, {} late", format_approx_duration(ms))),
@@ -328,20 +328,20 @@ pub(super) fn predicted(reply: v1::ApplyReply, spec: &TaskSpec) -> Applied {
     applied
 }
 
-fn created_result(accepted: v1::SubmitReply, submission: &Submission) -> Applied {
+fn created_result(accepted: v1::SubmitReply, submission: &Submission) -> AppliedTaskView {
     let runs_once = matches!(submission.spec.schedule, Schedule::After { each: false, .. });
-    let handle = Handle {
+    let handle = ChangedTaskView {
         time_zone: submission.spec.time_zone().unwrap_or_default().to_owned(),
-        ..Handle::from(accepted)
+        ..ChangedTaskView::from(accepted)
     };
-    Applied {
+    AppliedTaskView {
         note: runs_once.then(|| "runs once; with after_each, after every run".to_owned()),
-        ..Applied::new(handle, "created")
+        ..AppliedTaskView::new(handle, "created")
     }
 }
 
-fn to_handle(task: v1::Task) -> Handle {
-    Handle::from(TaskView::new(task))
+fn to_handle(task: v1::Task) -> ChangedTaskView {
+    ChangedTaskView::from(TaskView::new(task))
 }
 
 /// Prints refusals as they arrive, up to a limit.

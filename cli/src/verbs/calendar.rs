@@ -12,9 +12,9 @@ use sched_client::zones::SystemZones;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::Interval;
 use sched_core::validate;
-use sched_document::view::{CalendarHandle, CalendarSummary, CalendarView};
+use sched_document::view::{CalendarSummary, CalendarView, ChangedCalendarView};
 use sched_document::{parse_day_range, parse_instant, parse_interval};
-use sched_import::calendar::{self, Effect, SkippedEntry};
+use sched_import::calendar::{self, EventEffect, SkippedEntry};
 
 /// Maximum number of entries that are named when a file is not read completely.
 const SKIPPED_ENTRIES_PRINTED_MAX: usize = 20;
@@ -75,12 +75,16 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
         until,
         only: &args.only,
         except: &args.except,
-        steps: calendar::STEPS_MAX,
+        steps: calendar::RECURRENCE_STEPS_MAX,
     };
     let in_file = |problem: String| CliError::Usage(format!("{file}, {problem}"));
     let events = calendar::read(&bytes, &options).map_err(in_file)?;
     report_skipped_entries(&file, &events.left_out, args.strict)?;
-    let effect = if args.invert { Effect::Open } else { Effect::Close };
+    let effect = if args.invert {
+        EventEffect::Open
+    } else {
+        EventEffect::Close
+    };
     let open = parse_open_times(&args.open, &events.zone, &zones)?;
     let spec = events
         .to_calendar(effect, &open, &zones)
@@ -118,7 +122,7 @@ async fn import_from_url(cluster: &Cluster, args: &Import) -> Result<(), CliErro
         strict: args.strict,
     };
     // The fields have the names of the flags.
-    validate::calendar_source(&source).map_err(|reject| CliError::Usage(format!("--{reject}")))?;
+    validate::validate_calendar_source(&source).map_err(|reject| CliError::Usage(format!("--{reject}")))?;
     let spec = CalendarSpec {
         source: Some(Box::new(source)),
         ..CalendarSpec::new(
@@ -170,14 +174,14 @@ async fn save_calendar(
     spec: &CalendarSpec,
     change: &ChangeOptions,
 ) -> Result<(), CliError> {
-    validate::name("name", name).map_err(CliError::usage)?;
-    validate::calendar(spec).map_err(CliError::usage)?;
+    validate::validate_name("name", name).map_err(CliError::usage)?;
+    validate::validate_calendar(spec).map_err(CliError::usage)?;
     let namespace = cluster.global.namespace();
     let reply = cluster
         .client
         .set_calendar(namespace, name, spec, change.generation)
         .await?;
-    let handle = CalendarHandle::new(name, reply);
+    let handle = ChangedCalendarView::new(name, reply);
     for warning in &handle.warnings {
         output::print_message(&format!("schedcli: warning: {warning}"));
     }

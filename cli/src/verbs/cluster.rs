@@ -6,7 +6,7 @@ use crate::error::{CliError, REFUSED};
 use crate::{output, view};
 use sched_client::v1;
 use sched_document::view::{
-    CheckView, Cleared, ClockView, NodeView, SchedulerState, SpoolView, StatusView, format_instant,
+    ClearedSpoolView, ClockView, ClusterCheckView, NodeView, SchedulerState, SpoolView, StatusView, format_instant,
 };
 
 pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
@@ -46,7 +46,7 @@ pub(super) async fn clear_spool(cluster: &Cluster, args: &ClearSpool) -> Result<
         output::print_message("schedcli: nothing was removed");
         return Err(CliError::Said(REFUSED));
     }
-    let cleared = Cleared {
+    let cleared = ClearedSpoolView {
         removed: cluster.client.call(v1::ClearSpoolRequest::default()).await?.removed,
     };
     cluster.print(&cleared, |cleared| format!("{} operations removed\n", cleared.removed))
@@ -78,7 +78,7 @@ pub(super) async fn reset_clock(cluster: &Cluster) -> Result<(), CliError> {
 }
 
 pub(super) async fn check(cluster: &Cluster) -> Result<(), CliError> {
-    let check = CheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
+    let check = ClusterCheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
     cluster.print(&check, view::format_check_result)?;
     if check.ok { Ok(()) } else { Err(CliError::Said(REFUSED)) }
 }

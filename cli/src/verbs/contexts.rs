@@ -7,7 +7,7 @@ use crate::error::CliError;
 use crate::output;
 use crate::view::access::{self as view, ContextView};
 use sched_client::ClientError;
-use sched_trust::{Context, Contexts, Fingerprint, TrustError, paths};
+use sched_trust::{ClusterLogin, Fingerprint, SavedClusterLogins, TrustError, paths};
 use std::path::{Path, PathBuf};
 
 pub(super) fn context(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), CliError> {
@@ -34,8 +34,8 @@ pub(super) fn context(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), 
 
 /// Prints all contexts.
 pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), CliError> {
-    let Contexts { current, contexts } = read(file)?;
-    let view = |(name, context): (String, Context)| ContextView {
+    let SavedClusterLogins { current, contexts } = read(file)?;
+    let view = |(name, context): (String, ClusterLogin)| ContextView {
         current: current.as_ref() == Some(&name),
         name,
         endpoints: context.endpoints,
@@ -48,13 +48,13 @@ pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), 
 
 /// Returns the file with the user's contexts.
 pub(super) fn contexts_path() -> Result<PathBuf, CliError> {
-    let file = paths::contexts(&env_var);
+    let file = paths::contexts_file_path(&env_var);
     file.ok_or_else(|| {
         CliError::Usage("there is no home folder for the contexts; set HOME or XDG_CONFIG_HOME".to_owned())
     })
 }
 
-fn find_context(file: &Path, name: &str) -> Result<Context, CliError> {
+fn find_context(file: &Path, name: &str) -> Result<ClusterLogin, CliError> {
     let mut contexts = read(file)?.contexts;
     contexts.remove(name).ok_or_else(|| {
         let known: Vec<String> = contexts.into_keys().collect();
@@ -76,13 +76,13 @@ pub(super) fn check_can_store_login(file: &Path, name: &str, cluster: Fingerprin
     }
 }
 
-fn read(file: &Path) -> Result<Contexts, CliError> {
-    Contexts::read(file).map_err(to_cli_error)
+fn read(file: &Path) -> Result<SavedClusterLogins, CliError> {
+    SavedClusterLogins::read(file).map_err(to_cli_error)
 }
 
 /// Changes the contexts.
-pub(super) fn update(file: &Path, change: impl FnOnce(&mut Contexts)) -> Result<(), CliError> {
-    Contexts::update(file, change).map_err(to_cli_error)
+pub(super) fn update(file: &Path, change: impl FnOnce(&mut SavedClusterLogins)) -> Result<(), CliError> {
+    SavedClusterLogins::update(file, change).map_err(to_cli_error)
 }
 
 fn to_cli_error(error: TrustError) -> CliError {

@@ -11,7 +11,7 @@ use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
-use sched_document::view::{Handle, Instant, State};
+use sched_document::view::{ChangedTaskView, Instant, State};
 use sched_document::{Document, name};
 
 pub(super) async fn enqueue(cluster: &Cluster, args: Enqueue) -> Result<(), CliError> {
@@ -29,7 +29,7 @@ async fn enqueue_from_flags(cluster: &Cluster, args: &Enqueue) -> Result<(), Cli
     let spec = submission.spec.clone();
     let submitted = cluster.client.submit(submission).await;
     let handle = match submitted {
-        Ok(reply) => Handle::from(reply),
+        Ok(reply) => ChangedTaskView::from(reply),
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
     let id = handle.id;
@@ -49,7 +49,7 @@ async fn dry_run(cluster: &Cluster, submission: &Submission) -> Result<(), CliEr
     let request = v1::ApplyRequest {
         dry_run: true,
         generation: Some(0),
-        ..submission.to_apply()
+        ..submission.to_apply_request()
     };
     let applied = match cluster.client.call(request).await {
         Ok(reply) => apply::predicted(reply, &submission.spec),
@@ -64,7 +64,7 @@ async fn dry_run(cluster: &Cluster, submission: &Submission) -> Result<(), CliEr
 }
 
 /// Prints when a task is due, so that a wrong date or zone is seen at once.
-fn report_due_time(spec: &TaskSpec, document: &Document, handle: &Handle) {
+fn report_due_time(spec: &TaskSpec, document: &Document, handle: &ChangedTaskView) {
     match handle.next_run {
         Some(Instant(due)) => {
             let wait = due.millis_since(now());

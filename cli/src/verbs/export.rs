@@ -9,7 +9,7 @@ use sched_client::{ClientError, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::task::{TaskSpec, TaskState};
-use sched_core::{Reject, TaskId};
+use sched_core::{Rejection, TaskId};
 use sched_document::view::decode_task_spec;
 use sched_document::{Document, name};
 use sched_proto::convert::to_wire;
@@ -106,7 +106,7 @@ async fn replace_parent_ids_with_names(
         };
         let named = task.as_ref().and_then(decode_task_spec);
         let named = named.and_then(|spec| Some((spec.namespace, spec.name?)));
-        let invalid = |problem: String| Reject::invalid(name::SCHEDULE_AFTER, problem);
+        let invalid = |problem: String| Rejection::invalid(name::SCHEDULE_AFTER, problem);
         let (namespace, name) = named.ok_or_else(|| {
             let advice = format!("schedcli update {id} --name NAME");
             invalid(format!("task {id} has no name; give it one: {advice}"))

@@ -9,7 +9,7 @@ use crate::{input, output};
 use sched_client::{Client, ClientError, v1};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::validate;
-use sched_trust::{Context, Credentials, CredentialsError, Token};
+use sched_trust::{ClusterLogin, Credentials, CredentialsError, Token};
 use std::path::Path;
 
 /// Longer than any token.
@@ -24,7 +24,7 @@ pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), C
         .context
         .clone()
         .unwrap_or_else(|| default_context_name(&hosts[0]));
-    validate::name("--context", &name).map_err(CliError::usage)?;
+    validate::validate_name("--context", &name).map_err(CliError::usage)?;
     let admin = match &args.data_dir {
         Some(_) => Some(admin_name(args)?),
         None => None,
@@ -45,7 +45,7 @@ pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), C
         None => exchange_token(&client, given).await?,
     };
     contexts::update(&file, |contexts| {
-        let context = Context {
+        let context = ClusterLogin {
             endpoints: hosts,
             token,
         };
@@ -110,7 +110,7 @@ fn admin_name(args: &Login) -> Result<String, CliError> {
         Some(name) => name.clone(),
         None => first_nonempty_name(known.into_iter().flatten())?,
     };
-    validate::name("--name", &name).map_err(CliError::usage)?;
+    validate::validate_name("--name", &name).map_err(CliError::usage)?;
     Ok(name)
 }
 

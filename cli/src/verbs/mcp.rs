@@ -35,7 +35,10 @@ const INSTRUCTIONS: &str = "Tasks and runs of a scheduler cluster. A task has an
 
 /// Serves until the model's side closes standard input.
 pub(super) async fn mcp(cluster: &Cluster, args: &Mcp) -> Result<(), CliError> {
-    let description = cluster.client.http("/v1/openapi.json", None, Duration::ZERO).await?;
+    let description = cluster
+        .client
+        .send_http_request("/v1/openapi.json", None, Duration::ZERO)
+        .await?;
     let description = serde_json::from_slice(&description)
         .map_err(|error| CliError::Usage(format!("the description of the HTTP API: {error}")))?;
     let server = Server {
@@ -98,7 +101,9 @@ impl Server {
     /// Returns the answer of the cluster, or the reason why it gave none.
     async fn call(&self, operation: &Operation, arguments: JsonObject) -> Result<String, String> {
         let request = operation.build_request(arguments, self.namespace.as_deref())?;
-        let answer = self.client.http(&request.path, request.body.as_ref(), request.wait);
+        let answer = self
+            .client
+            .send_http_request(&request.path, request.body.as_ref(), request.wait);
         let answer = answer.await.map_err(|error: ClientError| error.to_string())?;
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }

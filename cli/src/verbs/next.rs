@@ -10,7 +10,7 @@ use sched_client::zones::SystemZones;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
 use sched_core::validate;
 use sched_document::view::Instant;
-use sched_document::{Explained, name, next_occurrences};
+use sched_document::{ScheduleExplanation, name, next_occurrences};
 use sched_proto::convert::from_wire;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub(super) async fn next_with_cluster_calendars(cluster: &Cluster, args: &Next) 
     let zones = SystemZones::open();
     let mut named = Vec::new();
     for name in args.schedule.0.list(name::SCHEDULE_CALENDARS) {
-        validate::name("--calendar", name).map_err(CliError::usage)?;
+        validate::validate_name("--calendar", name).map_err(CliError::usage)?;
         let reply = cluster.client.calendar(cluster.global.namespace(), name).await?;
         let spec = from_wire::calendar(reply.calendar).map_err(CliError::usage)?;
         let closed = ClosedTimes::compile(&spec, &zones).map_err(CliError::usage)?;
@@ -40,7 +40,7 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
     let recurrence = recurrence.map_err(CliError::usage)?;
     let bounds = input.bounds(&context).map_err(usage_error)?;
     let open = Occurrences::new(&recurrence.clone().with_bounds(&bounds), calendars);
-    if let Some(problem) = open.reason_cannot_move(context.now) {
+    if let Some(problem) = open.reason_cannot_move_to_open_day(context.now) {
         return Err(CliError::Usage(format!("--on-closed: {problem}")));
     }
     let after = match &args.after {
@@ -51,7 +51,7 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
     let zone = input.text(name::SCHEDULE_TZ).unwrap_or("UTC");
     if args.explain {
         let meaning = explain(&schedule, &args.name, &zones).map_err(CliError::usage)?;
-        let explained = Explained::new(&schedule, &recurrence, after, meaning, times.clone());
+        let explained = ScheduleExplanation::new(&schedule, &recurrence, after, meaning, times.clone());
         output::print_data(format, &explained, |explained| {
             format_explanation(explained, format, zone)
         })?;
@@ -84,7 +84,7 @@ pub(super) fn format_occurrences(times: &[Instant], format: Format, zone: &str) 
     times.iter().map(line).collect()
 }
 
-fn format_explanation(explained: &Explained, format: Format, zone: &str) -> String {
+fn format_explanation(explained: &ScheduleExplanation, format: Format, zone: &str) -> String {
     let note = match explained.clock {
         "absolute" => {
             "absolute time: runs in both passes of an hour that the clock repeats, and not in one it leaves out\n"

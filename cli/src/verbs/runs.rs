@@ -9,7 +9,9 @@ use crate::view::{self, time::localize_instants};
 use futures::StreamExt as _;
 use sched_client::{LogsQuery, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_document::view::{Deleted, RunHandle, RunView, State, TaskView, decode_task_spec, format_run_id};
+use sched_document::view::{
+    ChangedRunView, DeletedHistoryView, RunView, State, TaskView, decode_task_spec, format_run_id,
+};
 use sched_proto::convert::to_wire;
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError
         .trigger(&task, &args.param, args.request_id.as_deref())
         .await?;
     let run = reply.run;
-    let handle = RunHandle::from(reply);
+    let handle = ChangedRunView::from(reply);
     print_handles(cluster, std::slice::from_ref(&handle), true)?;
     if cluster.global.output.is_human_readable()
         && let Ok(reply) = cluster.client.task(&task).await
@@ -85,7 +87,7 @@ async fn cancel_all(cluster: &Cluster, tasks: &[String]) -> Result<(), CliError>
     };
     let (replies, outcome) = call_for_each(cluster.task_refs(tasks), cancel).await;
     let runs = replies.into_iter().flat_map(|reply| reply.runs);
-    let handles: Vec<RunHandle> = runs.map(RunHandle::from).collect();
+    let handles: Vec<ChangedRunView> = runs.map(ChangedRunView::from).collect();
     match handles.is_empty() && outcome.is_ok() {
         true => cluster.print(&handles, |_| String::new())?,
         false => print_handles(cluster, &handles, false)?,
@@ -97,7 +99,7 @@ pub(super) async fn backfill(cluster: &Cluster, args: &Backfill) -> Result<(), C
     let scope = cluster.scope(args.zone.tz.as_deref())?;
     let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
     let reply = cluster.client.call(request).await?;
-    let handles: Vec<RunHandle> = reply.runs.into_iter().map(RunHandle::from).collect();
+    let handles: Vec<ChangedRunView> = reply.runs.into_iter().map(ChangedRunView::from).collect();
     print_handles(cluster, &handles, false)
 }
 
@@ -118,14 +120,14 @@ where
     }
     let words: Vec<String> = runs.iter().map(RunId::to_string).collect();
     let (replies, outcome) = call_for_each(words.iter().map(String::as_str).zip(runs.iter().copied()), done).await;
-    let handles: Vec<RunHandle> = replies.into_iter().map(RunHandle::from).collect();
+    let handles: Vec<ChangedRunView> = replies.into_iter().map(ChangedRunView::from).collect();
     print_handles(cluster, &handles, false)?;
     outcome
 }
 
-fn print_handles(cluster: &Cluster, handles: &[RunHandle], is_single: bool) -> Result<(), CliError> {
-    let table = |handles: &[RunHandle]| {
-        let line = |handle: &RunHandle| format!("{}\n", handle.run.as_deref().unwrap_or("in the spool"));
+fn print_handles(cluster: &Cluster, handles: &[ChangedRunView], is_single: bool) -> Result<(), CliError> {
+    let table = |handles: &[ChangedRunView]| {
+        let line = |handle: &ChangedRunView| format!("{}\n", handle.run.as_deref().unwrap_or("in the spool"));
         handles.iter().map(line).collect::<String>()
     };
     match (handles, is_single) {
@@ -298,7 +300,7 @@ pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> R
         }
     }
     let reply = cluster.client.call(request).await?;
-    let deleted = Deleted {
+    let deleted = DeletedHistoryView {
         runs: reply.runs,
         ledger_lines: reply.ledger_lines,
     };

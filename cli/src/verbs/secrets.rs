@@ -7,7 +7,7 @@ use crate::view::access as view;
 use crate::{input, output};
 use sched_client::v1;
 use sched_core::limits::SECRET_BYTES_MAX;
-use sched_document::view::{SecretHandle, SecretView};
+use sched_document::view::{ChangedSecretView, SecretView};
 
 pub(super) async fn secret(cluster: &Cluster, verb: &SecretVerb) -> Result<(), CliError> {
     match verb {
@@ -40,7 +40,7 @@ async fn set(cluster: &Cluster, args: &SetSecret) -> Result<(), CliError> {
     let (name, namespace) = (&args.name, cluster.global.namespace());
     let hosts = (!args.hosts.is_empty()).then(|| args.hosts.clone());
     let version = cluster.client.set_secret(namespace, name, value, hosts).await?;
-    let changed = SecretHandle {
+    let changed = ChangedSecretView {
         name: name.clone(),
         namespace: namespace.to_owned(),
         version,

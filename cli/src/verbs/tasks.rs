@@ -12,18 +12,20 @@ use sched_client::v1::explain_request::Subject;
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskState;
-use sched_document::view::{Handle, RunDetails, RunView, State, TaskDetails, TaskView, decode_task_spec, occurrences};
+use sched_document::view::{
+    ChangedTaskView, RunDetails, RunView, State, TaskDetails, TaskView, decode_task_spec, list_occurrences_newest_first,
+};
 use sched_proto::convert::to_wire;
 
 /// A ledger that keeps changing while it is read is shown as it was read last.
 const LEDGER_READS_MAX: u32 = 10;
 
 fn print_replies(cluster: &Cluster, replies: Vec<v1::TaskReply>) -> Result<(), CliError> {
-    let handles: Vec<Handle> = replies.into_iter().map(Handle::from).collect();
+    let handles: Vec<ChangedTaskView> = replies.into_iter().map(ChangedTaskView::from).collect();
     print_handles(cluster, &handles)
 }
 
-fn print_handles(cluster: &Cluster, handles: &[Handle]) -> Result<(), CliError> {
+fn print_handles(cluster: &Cluster, handles: &[ChangedTaskView]) -> Result<(), CliError> {
     if handles.is_empty() {
         return Ok(());
     }
@@ -32,25 +34,25 @@ fn print_handles(cluster: &Cluster, handles: &[Handle]) -> Result<(), CliError> 
 
 /// Adds details that the answer to a change lacks: the zone of the task's times, whether it is paused, and which calendar closes its next
 /// run.
-pub(super) async fn fetch_detailed_handle(cluster: &Cluster, reply: v1::TaskReply) -> Handle {
-    let changed = Handle::from(reply);
+pub(super) async fn fetch_detailed_handle(cluster: &Cluster, reply: v1::TaskReply) -> ChangedTaskView {
+    let changed = ChangedTaskView::from(reply);
     match cluster.client.task(&TaskRef::Id(TaskId(changed.id))).await {
-        Ok(v1::GetTaskReply { task: Some(task), .. }) => Handle {
+        Ok(v1::GetTaskReply { task: Some(task), .. }) => ChangedTaskView {
             id: changed.id,
             name: changed.name,
             state: changed.state,
             next_run: changed.next_run,
-            ..Handle::from(TaskView::new(task))
+            ..ChangedTaskView::from(TaskView::new(task))
         },
         _ => changed,
     }
 }
 
 /// The same for several tasks, of which it is known whether they are paused.
-async fn fetch_detailed_handles(cluster: &Cluster, replies: Vec<v1::TaskReply>, paused: bool) -> Vec<Handle> {
+async fn fetch_detailed_handles(cluster: &Cluster, replies: Vec<v1::TaskReply>, paused: bool) -> Vec<ChangedTaskView> {
     let mut handles = Vec::with_capacity(replies.len());
     for reply in replies {
-        handles.push(Handle {
+        handles.push(ChangedTaskView {
             paused,
             ..fetch_detailed_handle(cluster, reply).await
         });
@@ -249,7 +251,7 @@ pub(super) async fn ledger(cluster: &Cluster, args: &Ledger) -> Result<(), CliEr
         }
         readings += 1;
     };
-    let mut list = occurrences(runs, lines);
+    let mut list = list_occurrences_newest_first(runs, lines);
     list.truncate(usize::try_from(args.limit).unwrap_or(usize::MAX));
     cluster.print(&list, |list| view::occurrence_table(list, zone.as_deref()))
 }

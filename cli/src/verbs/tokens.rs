@@ -10,7 +10,7 @@ use sched_client::{ClientError, Page, v1};
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_core::limits::DURATION_MS_MAX;
-use sched_document::view::{Handle, NewToken, TokenView};
+use sched_document::view::{ChangedTaskView, NewToken, TokenView};
 use sched_trust::is_loopback;
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -242,7 +242,7 @@ async fn fetch_token_names(cluster: &Cluster, ids: &[u64]) -> Result<BTreeSet<St
 }
 
 /// Pauses the tasks that these users have created.
-async fn pause_tasks(cluster: &Cluster, users: &BTreeSet<String>) -> Result<Vec<Handle>, ClientError> {
+async fn pause_tasks(cluster: &Cluster, users: &BTreeSet<String>) -> Result<Vec<ChangedTaskView>, ClientError> {
     let mut paused = Vec::new();
     let is_theirs =
         |task: &v1::Task| users.contains(&task.by) && task.ended_at_unix_ms.is_none() && task.pause.is_none();
@@ -253,9 +253,9 @@ async fn pause_tasks(cluster: &Cluster, users: &BTreeSet<String>) -> Result<Vec<
     for task in tasks {
         let note = format!("the token of {} was revoked", task.by);
         let changed = cluster.client.pause(&TaskRef::Id(TaskId(task.id)), None, &note).await?;
-        paused.push(Handle {
+        paused.push(ChangedTaskView {
             paused: true,
-            ..Handle::from(changed)
+            ..ChangedTaskView::from(changed)
         });
     }
     Ok(paused)

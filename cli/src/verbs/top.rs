@@ -16,7 +16,7 @@ use sched_client::{Client, ClientError, v1};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::text::is_safe_to_display;
 use sched_core::{TaskId, Timestamp};
-use sched_document::view::{format_run_id, is_too_long};
+use sched_document::view::{format_run_id, is_much_longer_than_usual};
 use sched_proto::v1::{Mark, RunState, TaskOrder};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -212,7 +212,7 @@ fn running_item(ran: u64, run: v1::Run) -> Item {
         .unwrap_or_default();
     let progress = run.progress.as_ref().and_then(|progress| progress.percent);
     let progress = progress.map(|percent| format!(", {percent} %")).unwrap_or_default();
-    let is_long = run.usual_ms.is_some_and(|usual| is_too_long(ran, usual));
+    let is_long = run.usual_ms.is_some_and(|usual| is_much_longer_than_usual(ran, usual));
     Item {
         kind: if is_long { "TOO LONG" } else { "RUNNING" },
         task: id.task,

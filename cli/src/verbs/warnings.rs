@@ -10,7 +10,7 @@ use sched_core::schedule::{Schedule, describe_skipped_months};
 use sched_core::session::{NODE_QUEUE, serves_queue};
 use sched_core::task::TaskSpec;
 use sched_core::{TaskId, Timestamp};
-use sched_document::view::{Applied, Handle, TaskView};
+use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
 use sched_document::{Document, name};
 use sched_proto::action::{CONTAINER_QUEUE, KUBERNETES_QUEUE};
 use std::collections::{BTreeMap, BTreeSet};
@@ -179,7 +179,10 @@ pub(super) async fn check_missing_workers<'a>(
 }
 
 /// Checks the tasks of a file that were just accepted. If a calendar closes a task's next run, adds the time at which it does run.
-pub(super) async fn check_file_tasks(cluster: &Cluster, accepted: &mut [(&Submission, Applied)]) -> Vec<String> {
+pub(super) async fn check_file_tasks(
+    cluster: &Cluster,
+    accepted: &mut [(&Submission, AppliedTaskView)],
+) -> Vec<String> {
     let with_calendars = accepted
         .iter_mut()
         .filter(|(submission, applied)| applied.result != "unchanged" && !submission.spec.bounds.calendars.is_empty());
@@ -187,7 +190,7 @@ pub(super) async fn check_file_tasks(cluster: &Cluster, accepted: &mut [(&Submis
         if let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(applied.task.id))).await
             && let Some(task) = reply.task
         {
-            applied.task = Handle::from(TaskView::new(task));
+            applied.task = ChangedTaskView::from(TaskView::new(task));
         }
     }
     let changed = accepted.iter().filter(|(_, applied)| applied.result != "unchanged");

@@ -5,7 +5,7 @@ use crate::args::{Workers, WorkersVerb};
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::v1;
-use sched_document::view::{Switched, WorkerView};
+use sched_document::view::{WorkerDrainView, WorkerView};
 use std::time::Duration;
 
 /// Pause between two looks at a worker that is being drained.
@@ -51,7 +51,7 @@ async fn wait_until_drained(cluster: &Cluster, name: &str) -> Result<(), CliErro
 
 fn print_drain_state(cluster: &Cluster, worker: &str, drained: bool) -> Result<(), CliError> {
     let worker = worker.to_owned();
-    cluster.print(&Switched { worker, drained }, |now| {
+    cluster.print(&WorkerDrainView { worker, drained }, |now| {
         let what = if now.drained { "drained" } else { "gets runs again" };
         format!("{} {what}\n", output::escape_controls(&now.worker))
     })

@@ -2,10 +2,10 @@
 
 use super::{format_key_values, time};
 use crate::table::Table;
-use sched_document::view::{CalendarHandle, CalendarSummary, CalendarView, Instant, SourceView};
+use sched_document::view::{CalendarSummary, CalendarView, ChangedCalendarView, Instant, SourceView};
 
 /// Shows a calendar after a change.
-pub(crate) fn format_handle(handle: &CalendarHandle) -> String {
+pub(crate) fn format_handle(handle: &ChangedCalendarView) -> String {
     let mut table = Table::new(&["NAME", "GENERATION", "DAYS", "INTERVALS"]);
     table.add_row([
         handle.name.clone(),

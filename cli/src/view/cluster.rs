@@ -2,7 +2,7 @@
 
 use super::{format_key_values, or_dash};
 use crate::table::Table;
-use sched_document::view::{CheckView, LatenessView, NodeView, SpoolView, StatusView};
+use sched_document::view::{ClusterCheckView, LatenessView, NodeView, SpoolView, StatusView};
 
 /// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.
 fn format_lateness(buckets: &[LatenessView]) -> Option<String> {
@@ -131,7 +131,7 @@ pub(crate) fn spool(ops: &[SpoolView]) -> String {
 }
 
 /// Shows the findings of a check.
-pub(crate) fn format_check_result(check: &CheckView) -> String {
+pub(crate) fn format_check_result(check: &ClusterCheckView) -> String {
     let incomplete = if check.complete {
         ""
     } else {

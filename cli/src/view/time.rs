@@ -12,7 +12,7 @@ static ZONES: LazyLock<SystemZones> = LazyLock::new(SystemZones::open);
 
 /// Returns this machine's time.
 pub(crate) fn now() -> Timestamp {
-    WorkerClock::system().wall()
+    WorkerClock::system().wall_clock_time()
 }
 
 /// Writes an instant on the clock of a zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`. Seconds are shown only if they

@@ -82,7 +82,7 @@ async fn the_admin_of_a_node_logs_in_with_its_key() {
     let other = ClusterKey::generate().expect("random numbers");
     let log_in = async |key: &ClusterKey| {
         let folder = tempfile::tempdir().expect("a folder");
-        key.save(&paths::cluster_key(folder.path())).expect("written");
+        key.save(&paths::cluster_key_path(folder.path())).expect("written");
         let folder = folder.path().to_str().expect("UTF-8");
         ann.run(&endpoint, &format!("login --data-dir '{folder}'"), "").await
     };
@@ -158,14 +158,20 @@ async fn token_limits_and_lifetime_depend_on_role() {
         ("n --role node", Some(1), Some(hour)),
     ] {
         create_token(&cluster, arguments).await;
-        let token = cluster.executed::<v1::CreateTokenRequest>().pop().expect("a token");
+        let token = cluster
+            .executed_requests::<v1::CreateTokenRequest>()
+            .pop()
+            .expect("a token");
         assert_eq!((token.uses, token.lifetime_ms), (uses, expires), "{arguments:?}");
         assert_eq!(token.namespaces, None);
     }
     // The namespace of all commands also limits tokens, except those that cannot be limited.
     for (role, namespaces) in [("viewer", Some("shop")), ("admin", None)] {
         create_token(&cluster, &format!("ann --role {role} --namespace shop")).await;
-        let token = cluster.executed::<v1::CreateTokenRequest>().pop().expect("a token");
+        let token = cluster
+            .executed_requests::<v1::CreateTokenRequest>()
+            .pop()
+            .expect("a token");
         let names = token.namespaces.as_ref().map(|list| list.names.join(","));
         assert_eq!(names.as_deref(), namespaces);
     }
@@ -218,18 +224,21 @@ async fn namespace_set_keeps_omitted_rules() {
 #[tokio::test]
 async fn namespace_set_reads_again_after_a_conflict() {
     let cluster = Fixture::start();
-    cluster.fault_at(
+    cluster.inject_call_fault(
         Call::SetNamespace,
         Fault::Refuse(failure(v1::FailureKind::Conflict, "it was changed")),
     );
     run_ok(&cluster, "namespace set shop --tasks-max 100").await;
-    assert_eq!(cluster.received(), [Call::ListNamespaces, Call::SetNamespace].repeat(2));
+    assert_eq!(
+        cluster.received_calls(),
+        [Call::ListNamespaces, Call::SetNamespace].repeat(2)
+    );
 }
 
 #[tokio::test]
 async fn secrets_come_from_files_or_standard_input() {
     let cluster = Fixture::start();
-    cluster.reply::<v1::SetSecretRequest>(v1::SetSecretReply { version: 1 });
+    cluster.set_fixed_reply::<v1::SetSecretRequest>(v1::SetSecretReply { version: 1 });
     let endpoint = cluster.endpoints().remove(0);
     let set = run_at(&endpoint, "secret set db", b"canary\n").await;
     assert_eq!(set.expect_success(), "db has version 1\n");
@@ -239,7 +248,7 @@ async fn secrets_come_from_files_or_standard_input() {
     let file = file.to_str().expect("UTF-8");
     let words = format!("--namespace shop secret set api --from-file '{file}' --hosts a.org,b.org");
     run_ok(&cluster, &words).await;
-    let [db, api] = &cluster.executed::<v1::SetSecretRequest>()[..] else {
+    let [db, api] = &cluster.executed_requests::<v1::SetSecretRequest>()[..] else {
         panic!("expected two secrets")
     };
     assert_eq!((db.namespace.as_str(), &db.value[..]), ("default", &b"canary"[..]));
@@ -311,7 +320,13 @@ async fn the_audit_log_is_read_in_order_and_followed() {
     let following = run(&cluster, &follow);
     let changing = async {
         // The first lines were read, and it waits.
-        while cluster.received().iter().filter(|call| **call == Call::Audit).count() < 20 {
+        while cluster
+            .received_calls()
+            .iter()
+            .filter(|call| **call == Call::Audit)
+            .count()
+            < 20
+        {
             tokio::task::yield_now().await;
         }
         let new = v1::AuditLine {
@@ -320,12 +335,12 @@ async fn the_audit_log_is_read_in_order_and_followed() {
             ..audit_lines()[1].clone()
         };
         cluster.set_audit([audit_lines(), vec![new]].concat());
-        let seen = cluster.received().len();
-        while cluster.received().len() < seen + 20 {
+        let seen = cluster.received_calls().len();
+        while cluster.received_calls().len() < seen + 20 {
             tokio::task::yield_now().await;
         }
         let gone = failure(v1::FailureKind::Denied, "\"ann\" cannot read the audit log");
-        cluster.fault_at(Call::Audit, Fault::Refuse(gone));
+        cluster.inject_call_fault(Call::Audit, Fault::Refuse(gone));
     };
     let (ran, ()) = tokio::join!(following, changing);
     assert_eq!(ran.code, 1, "{ran:?}");

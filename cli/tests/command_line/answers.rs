@@ -45,7 +45,7 @@ async fn lists_and_explanations_are_in_the_zone_of_the_task() {
 async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
     let cluster = full_cluster().await;
     assert!(run(&cluster, "status").await.stdout.contains("occurrences"));
-    cluster.reply::<v1::StatusRequest>(v1::StatusReply {
+    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply {
         counts_hidden: true,
         ..full_status()
     });
@@ -196,7 +196,7 @@ async fn two_tasks_of_a_file_with_one_name_are_refused() {
     let text = "- {name: a, action: {sample: ok}}\n".repeat(2);
     let ran = run_at(&cluster.endpoints()[0], "enqueue -f -", text.as_bytes()).await;
     ran.expect_failure(2, &["tasks 1 and 2", "\"a\""]);
-    assert!(cluster.received().is_empty());
+    assert!(cluster.received_calls().is_empty());
 }
 
 #[tokio::test]

@@ -51,16 +51,16 @@ async fn import_from_url_sends_source_with_all_options() {
     let import = format!("calendar import holidays --url {url} --tz Europe/Zurich");
     let options = "--only holiday --except school --open 2027-12-24 --invert --strict";
     run_ok(&cluster, &format!("{import} {options}")).await;
-    let calendar = cluster.executed::<v1::SetCalendarRequest>().remove(0).calendar;
+    let calendar = cluster.executed_requests::<v1::SetCalendarRequest>().remove(0).calendar;
     let summary = v1::CalendarSummary {
         source: calendar.clone().and_then(|calendar| calendar.source),
         ..Default::default()
     };
-    cluster.reply::<v1::GetCalendarRequest>(v1::GetCalendarReply {
+    cluster.set_fixed_reply::<v1::GetCalendarRequest>(v1::GetCalendarReply {
         calendar,
         ..Default::default()
     });
-    cluster.reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
+    cluster.set_fixed_reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
         calendars: vec![summary],
     });
     let shown = run(&cluster, "calendar get holidays -o json").await.json();

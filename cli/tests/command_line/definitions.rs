@@ -104,13 +104,13 @@ async fn update_preserves_binary_stdin() {
 async fn update_conflict_is_retried_unless_generation_is_given() {
     let cluster = cluster_with_task("--manual --sample ok").await;
     let conflict = Fault::Refuse(failure(v1::FailureKind::Conflict, "task 1 is at generation 3"));
-    cluster.fault_at(Call::Update, conflict.clone());
+    cluster.inject_call_fault(Call::Update, conflict.clone());
     let named = "update x --generation 7 --tries 2";
     assert_fails(&cluster, named, 1, &["generation 3"]).await;
     run_ok(&cluster, named).await;
-    assert_eq!(cluster.executed::<v1::UpdateRequest>()[0].generation, 7);
+    assert_eq!(cluster.executed_requests::<v1::UpdateRequest>()[0].generation, 7);
     // It changes between the read and the write, once.
-    cluster.fault_at(Call::Update, conflict);
+    cluster.inject_call_fault(Call::Update, conflict);
     run_ok(&cluster, "update x --tries 4").await;
     assert_eq!(cluster.stored_spec(1).policy.get("tries"), Some("4"));
 }
@@ -130,7 +130,7 @@ async fn invalid_update_is_refused_before_sending() {
     ] {
         assert_fails(&cluster, &format!("update x {flags}"), 2, parts).await;
     }
-    assert!(!cluster.received().contains(&Call::Update));
+    assert!(!cluster.received_calls().contains(&Call::Update));
 }
 
 #[tokio::test]
@@ -179,7 +179,7 @@ async fn settings_are_listed_set_and_unset() {
 #[tokio::test]
 async fn delete_history_requires_confirmation() {
     let cluster = cluster_with_task("--manual --sample ok").await;
-    cluster.reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
+    cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
         runs: 3,
         ledger_lines: 0,
     });
@@ -190,7 +190,7 @@ async fn delete_history_requires_confirmation() {
     );
     let words = "delete-history x --before 2027-03-01 --tz Europe/Zurich --state failed -y";
     run_ok(&cluster, words).await;
-    let sent = cluster.executed::<v1::DeleteHistoryRequest>();
+    let sent = cluster.executed_requests::<v1::DeleteHistoryRequest>();
     let sent: Vec<_> = sent
         .iter()
         .map(|request| (request.before_unix_ms, request.state()))

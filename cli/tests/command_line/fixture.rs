@@ -125,7 +125,7 @@ impl Fixture {
 
     fn script<R: UnaryRpc>(&self, answer: impl Fn(&mut Records, R) -> R::Reply + Send + 'static) {
         let records = self.records.clone();
-        self.on(move |request| Ok(answer(&mut records.lock(), request)));
+        self.set_handler(move |request| Ok(answer(&mut records.lock(), request)));
     }
 
     /// Returns the records, to read or to change. Must not be held over an `.await`.
@@ -150,7 +150,7 @@ impl Fixture {
     }
 
     pub(crate) fn set_workers(&self, workers: Vec<v1::Worker>) {
-        self.reply::<v1::WorkersRequest>(v1::WorkersReply {
+        self.set_fixed_reply::<v1::WorkersRequest>(v1::WorkersReply {
             workers,
             cursor: String::new(),
         });
@@ -163,7 +163,7 @@ impl Fixture {
             text: "node 2 has 3 % left".into(),
             advice: "make room".into(),
         };
-        self.reply::<v1::CheckRequest>(v1::CheckReply {
+        self.set_fixed_reply::<v1::CheckRequest>(v1::CheckReply {
             findings: vec![finding],
             summary: "1 tasks".into(),
             complete: true,
@@ -172,7 +172,7 @@ impl Fixture {
 
     /// Answers `Audit` with these lines.
     pub(crate) fn set_audit(&self, all: Vec<v1::AuditLine>) {
-        self.on(move |request: v1::AuditRequest| {
+        self.set_handler(move |request: v1::AuditRequest| {
             let wanted = all
                 .iter()
                 .filter(|line| line.part == request.part && line.number >= request.from);
@@ -279,7 +279,7 @@ fn script_tasks_and_runs(cluster: &Fixture) {
         output_tail: OUTPUT.into(),
         ..Default::default()
     });
-    cluster.on_stream(|_: v1::LogsRequest| {
+    cluster.set_stream_handler(|_: v1::LogsRequest| {
         Ok(vec![Ok(v1::LogsChunk {
             data: OUTPUT.into(),
             attempt: 1,
@@ -293,12 +293,12 @@ fn script_tasks_and_runs(cluster: &Fixture) {
         task.next_run = next_run(1_801_440_000_000);
         task_reply(task)
     });
-    cluster.reply::<v1::RetryRequest>(run_reply(2));
-    cluster.reply::<v1::TriggerRequest>(run_reply(1));
-    cluster.reply::<v1::BackfillRequest>(v1::BackfillReply {
+    cluster.set_fixed_reply::<v1::RetryRequest>(run_reply(2));
+    cluster.set_fixed_reply::<v1::TriggerRequest>(run_reply(1));
+    cluster.set_fixed_reply::<v1::BackfillRequest>(v1::BackfillReply {
         runs: vec![run_id(1), run_id(2)],
     });
-    cluster.reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
+    cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
         runs: 3,
         ledger_lines: 1,
     });
@@ -306,14 +306,14 @@ fn script_tasks_and_runs(cluster: &Fixture) {
         "Task 1 is running, created at {}.",
         Timestamp::from_millis(NOW)
     )];
-    cluster.reply::<v1::ExplainRequest>(v1::ExplainReply { lines });
+    cluster.set_fixed_reply::<v1::ExplainRequest>(v1::ExplainReply { lines });
 }
 
 fn script_cluster(cluster: &Fixture) {
     cluster.set_workers(vec![full_worker(), gone_worker()]);
     cluster.set_finding(v1::Severity::Warning);
-    cluster.reply::<v1::StatusRequest>(full_status());
-    cluster.reply::<v1::NodesRequest>(v1::NodesReply {
+    cluster.set_fixed_reply::<v1::StatusRequest>(full_status());
+    cluster.set_fixed_reply::<v1::NodesRequest>(v1::NodesReply {
         nodes: full_status().nodes,
         confirmed: true,
     });
@@ -325,17 +325,17 @@ fn script_cluster(cluster: &Fixture) {
         accepted_at_unix_ms: BASE_TIME_MS,
         principal: "ann".into(),
     };
-    cluster.reply::<v1::ShowSpoolRequest>(v1::ShowSpoolReply {
+    cluster.set_fixed_reply::<v1::ShowSpoolRequest>(v1::ShowSpoolReply {
         ops: vec![op],
         cursor: String::new(),
     });
-    cluster.reply::<v1::ClearSpoolRequest>(v1::ClearSpoolReply { removed: 1 });
+    cluster.set_fixed_reply::<v1::ClearSpoolRequest>(v1::ClearSpoolReply { removed: 1 });
     let set = [v1::Param::new("tries", "3"), v1::Param::new("keep_for", "1d")];
     let config = to_wire::config(&from_wire::config_change(&set, &[]).expect("settings").0);
-    cluster.reply::<v1::GetConfigRequest>(config.clone());
-    cluster.reply::<v1::SetConfigRequest>(config);
+    cluster.set_fixed_reply::<v1::GetConfigRequest>(config.clone());
+    cluster.set_fixed_reply::<v1::SetConfigRequest>(config);
     let (zone, generation, changed_at_unix_ms) = ("Europe/Zurich".to_owned(), 11, NOW);
-    cluster.reply::<v1::SetCalendarRequest>(v1::SetCalendarReply {
+    cluster.set_fixed_reply::<v1::SetCalendarRequest>(v1::SetCalendarReply {
         generation,
         days: 2,
         ..Default::default()
@@ -345,7 +345,7 @@ fn script_cluster(cluster: &Fixture) {
         days: vec![20_819, 20_820],
         ..Default::default()
     });
-    cluster.reply::<v1::GetCalendarRequest>(v1::GetCalendarReply {
+    cluster.set_fixed_reply::<v1::GetCalendarRequest>(v1::GetCalendarReply {
         calendar,
         generation,
         changed_at_unix_ms,
@@ -359,22 +359,22 @@ fn script_cluster(cluster: &Fixture) {
         days: 2,
         ..Default::default()
     };
-    cluster.reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
+    cluster.set_fixed_reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
         calendars: vec![summary],
     });
 }
 
 fn script_access(cluster: &Fixture) {
-    cluster.reply::<v1::CreateTokenRequest>(v1::CreateTokenReply { id: 8 });
-    cluster.reply::<v1::ListTokensRequest>(v1::ListTokensReply {
+    cluster.set_fixed_reply::<v1::CreateTokenRequest>(v1::CreateTokenReply { id: 8 });
+    cluster.set_fixed_reply::<v1::ListTokensRequest>(v1::ListTokensReply {
         tokens: vec![full_token()],
         more: false,
     });
-    cluster.reply::<v1::ListSecretsRequest>(v1::ListSecretsReply {
+    cluster.set_fixed_reply::<v1::ListSecretsRequest>(v1::ListSecretsReply {
         secrets: vec![full_secret()],
     });
-    cluster.reply::<v1::GetTrustRequest>(full_trust());
-    cluster.reply::<v1::SetNamespaceRequest>(v1::SetNamespaceReply { generation: 1 });
+    cluster.set_fixed_reply::<v1::GetTrustRequest>(full_trust());
+    cluster.set_fixed_reply::<v1::SetNamespaceRequest>(v1::SetNamespaceReply { generation: 1 });
     let rules = Some(v1::NamespaceRules {
         actions: allow_list(&["http"]),
         users: allow_list(&[]),
@@ -386,7 +386,7 @@ fn script_access(cluster: &Fixture) {
         rules,
         generation: 1,
     }];
-    cluster.reply::<v1::ListNamespacesRequest>(v1::ListNamespacesReply { namespaces });
+    cluster.set_fixed_reply::<v1::ListNamespacesRequest>(v1::ListNamespacesReply { namespaces });
     cluster.set_audit(audit_lines());
 }
 
@@ -469,7 +469,7 @@ pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
 
 fn populate_task(task: &mut v1::Task) {
     let spec = from_wire::task_spec(task.spec.clone().unwrap_or_default(), Timestamp::EPOCH).expect("a task");
-    let policy = validate::task_spec(&spec, &Policy::default()).expect("valid");
+    let policy = validate::validate_task_spec(&spec, &Policy::default()).expect("valid");
     task.policy_defaults = to_wire::policy_defaults(&spec, &policy);
     task.state = v1::TaskState::Running.into();
     task.generation = 4;

@@ -17,11 +17,17 @@ async fn promote_reports_unknown_node_while_waiting_for_it_to_join() {
         name: name.to_owned(),
         ..v1::Node::default()
     };
-    let set_nodes = |nodes| cluster.reply::<v1::NodesRequest>(v1::NodesReply { nodes, confirmed: true });
+    let set_nodes = |nodes| cluster.set_fixed_reply::<v1::NodesRequest>(v1::NodesReply { nodes, confirmed: true });
     set_nodes(vec![node(1, "n1")]);
     let promoting = run(&cluster, "--deadline 60s cluster promote n2");
     let joining = async {
-        while cluster.received().iter().filter(|call| **call == Call::Nodes).count() < 2 {
+        while cluster
+            .received_calls()
+            .iter()
+            .filter(|call| **call == Call::Nodes)
+            .count()
+            < 2
+        {
             tokio::task::yield_now().await;
         }
         set_nodes(vec![node(1, "n1"), node(2, "n2")]);
@@ -169,7 +175,7 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
     ] {
         assert_fails(&cluster, arguments, 2, parts).await;
     }
-    assert!(cluster.received().is_empty());
+    assert!(cluster.received_calls().is_empty());
 }
 
 /// Returns the command line: verb, what is beside, flag and value, and a command, which comes last.
@@ -198,7 +204,7 @@ async fn invalid_value_error_names_flag_value_and_valid_example() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(cluster.received().is_empty());
+    assert!(cluster.received_calls().is_empty());
 }
 
 #[tokio::test]
@@ -244,7 +250,7 @@ async fn control_sequences_from_cluster_are_escaped() {
     let cluster = Fixture::start();
     let evil = "\x1b]0;owned\x07";
     let refusal = failure(v1::FailureKind::WrongState, format!("bad {evil}"));
-    cluster.fault(0, [Fault::Refuse(refusal)]);
+    cluster.inject_node_faults(0, [Fault::Refuse(refusal)]);
     assert_fails(&cluster, "resume x", 1, &["bad \\u{1b}]0;owned\\u{7}"]).await;
     run_ok(
         &cluster,

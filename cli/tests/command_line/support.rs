@@ -3,7 +3,7 @@
 use crate::fixture::Fixture;
 use sched_fake::{admin_token, cluster_key};
 use sched_tests::cluster::{Cluster, Plan};
-use sched_trust::{ClusterKey, Context, Contexts, paths};
+use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use tokio::io::AsyncWriteExt as _;
@@ -98,12 +98,12 @@ impl User {
     /// Adds a context for a cluster with this key, and makes it the current one.
     pub(crate) fn add_context(&self, name: &str, key: &ClusterKey) {
         let environment = |wanted: &str| (wanted == "XDG_CONFIG_HOME").then(|| self.home.path().as_os_str().to_owned());
-        let file = paths::contexts(&environment).expect("a path");
-        let context = Context {
+        let file = paths::contexts_file_path(&environment).expect("a path");
+        let context = ClusterLogin {
             endpoints: vec!["127.0.0.1:1".to_owned()],
             token: key.admin_token(),
         };
-        let known = Contexts::update(&file, |contexts| {
+        let known = SavedClusterLogins::update(&file, |contexts| {
             contexts.contexts.insert(name.to_owned(), context);
             contexts.current = Some(name.to_owned());
         });

@@ -268,7 +268,7 @@ async fn file_with_invalid_task_sends_nothing() {
     let text = b"- {action: {sample: ok}}\n- {name: late, schedule: {cron: nonsense}, action: {sample: ok}}\n";
     let ran = run_at(&cluster.endpoints()[0], "enqueue -f -", text).await;
     ran.expect_failure(2, &["standard input, task 2 (late): schedule.cron"]);
-    assert!(cluster.received().is_empty());
+    assert!(cluster.received_calls().is_empty());
 }
 
 #[tokio::test]
@@ -281,7 +281,11 @@ async fn large_file_is_submitted_in_batches() {
     assert_eq!(ran.stderr, "", "no bar without a terminal");
     let json: serde_json::Value = serde_json::from_str(&ran.stdout).expect("JSON");
     assert_eq!(json.as_array().expect("a list").len(), 2_500);
-    assert!(cluster.received().len() <= 4, "{:?}", cluster.received().len());
+    assert!(
+        cluster.received_calls().len() <= 4,
+        "{:?}",
+        cluster.received_calls().len()
+    );
 }
 
 #[tokio::test]
@@ -356,8 +360,8 @@ async fn the_scheduler_is_stopped_cleared_and_started() {
     assert_eq!(run_ok(&cluster, "shutdown --message moving").await, "SHUTDOWN\n");
     assert_eq!(run_ok(&cluster, "clear-spool --yes").await, "1 operations removed\n");
     assert_eq!(run_ok(&cluster, "start").await, "RUNNING\n");
-    assert_eq!(cluster.executed::<v1::ShutdownRequest>()[0].message, "moving");
-    assert!(cluster.received().contains(&Call::Start));
+    assert_eq!(cluster.executed_requests::<v1::ShutdownRequest>()[0].message, "moving");
+    assert!(cluster.received_calls().contains(&Call::Start));
     cluster.set_finding(v1::Severity::Error);
     assert_eq!(
         run(&cluster, "check").await.code,

@@ -11,7 +11,7 @@ const UNACKED_HEARTBEATS_MAX: usize = 64;
 
 /// What a worker may still do. The times are those of a lease of 10 s.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Phase {
+pub enum LeaderContactPhase {
     /// Everything.
     Good,
     /// After 4 s: no new starts.
@@ -25,25 +25,25 @@ pub enum Phase {
 }
 
 /// The tenths of the lease after which each phase begins.
-const PHASE_THRESHOLDS: [(u32, Phase); 4] = [
-    (4, Phase::NoStarts),
-    (6, Phase::Late),
-    (8, Phase::VeryLate),
-    (10, Phase::GivenUp),
+const PHASE_THRESHOLDS: [(u32, LeaderContactPhase); 4] = [
+    (4, LeaderContactPhase::NoStarts),
+    (6, LeaderContactPhase::Late),
+    (8, LeaderContactPhase::VeryLate),
+    (10, LeaderContactPhase::GivenUp),
 ];
 
 /// Longest time between the request to end and the kill, and between the kill and the end of the lease.
 const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the times without contact after which an attempt with this lease is asked to end, and is killed.
-pub fn stop_times(lease: Duration) -> (Duration, Duration) {
+pub fn stop_and_kill_timeouts(lease: Duration) -> (Duration, Duration) {
     let margin = (lease / 5).min(STOP_MARGIN_MAX);
     (lease - 2 * margin, lease - margin)
 }
 
 /// The contact with the leader.
 #[derive(Debug)]
-pub struct Contact {
+pub struct LeaderContact {
     lease: Duration,
     /// When the last acknowledged heartbeat was sent; absent before the first session.
     last: Option<Duration>,
@@ -53,13 +53,13 @@ pub struct Contact {
     next_seq: u64,
 }
 
-impl Default for Contact {
+impl Default for LeaderContact {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Contact {
+impl LeaderContact {
     /// Returns no contact.
     pub fn new() -> Self {
         Self {
@@ -115,16 +115,16 @@ impl Contact {
     }
 
     /// Returns what may still be done.
-    pub fn phase(&self, now: Duration) -> Phase {
+    pub fn phase(&self, now: Duration) -> LeaderContactPhase {
         let Some(last) = self.last.filter(|_| self.has_session) else {
-            return Phase::GivenUp;
+            return LeaderContactPhase::GivenUp;
         };
         let age = now.saturating_sub(last);
         let passed = PHASE_THRESHOLDS
             .iter()
             .rev()
             .find(|(tenths, _)| age >= self.lease_tenths(*tenths));
-        passed.map_or(Phase::Good, |(_, phase)| *phase)
+        passed.map_or(LeaderContactPhase::Good, |(_, phase)| *phase)
     }
 
     /// Returns how long until the phase changes by itself; nothing when it does not.
@@ -152,19 +152,19 @@ mod tests {
 
     #[test]
     fn phases_follow_the_age_of_the_last_contact() {
-        let mut contact = Contact::new();
-        assert_eq!(contact.phase(secs(100)), Phase::GivenUp);
+        let mut contact = LeaderContact::new();
+        assert_eq!(contact.phase(secs(100)), LeaderContactPhase::GivenUp);
         assert_eq!(contact.time_to_next_phase(secs(100)), None);
         contact.on_welcome(secs(100), secs(10));
         let table = [
-            (0, Phase::Good, Some(4)),
-            (3, Phase::Good, Some(1)),
-            (4, Phase::NoStarts, Some(2)),
-            (6, Phase::Late, Some(2)),
-            (8, Phase::VeryLate, Some(2)),
-            (9, Phase::VeryLate, Some(1)),
-            (10, Phase::GivenUp, None),
-            (1000, Phase::GivenUp, None),
+            (0, LeaderContactPhase::Good, Some(4)),
+            (3, LeaderContactPhase::Good, Some(1)),
+            (4, LeaderContactPhase::NoStarts, Some(2)),
+            (6, LeaderContactPhase::Late, Some(2)),
+            (8, LeaderContactPhase::VeryLate, Some(2)),
+            (9, LeaderContactPhase::VeryLate, Some(1)),
+            (10, LeaderContactPhase::GivenUp, None),
+            (1000, LeaderContactPhase::GivenUp, None),
         ];
         for (age, phase, change) in table {
             assert_eq!(
@@ -179,49 +179,49 @@ mod tests {
 
     #[test]
     fn ack_renews_lease_from_heartbeat_send_time() {
-        let mut contact = Contact::new();
+        let mut contact = LeaderContact::new();
         contact.on_welcome(secs(100), secs(10));
         let first = contact.on_heartbeat_sent(secs(102));
         let second = contact.on_heartbeat_sent(secs(104));
         contact.on_heartbeat_ack(first);
-        assert_eq!(contact.phase(secs(106)), Phase::NoStarts, "102 + 4");
+        assert_eq!(contact.phase(secs(106)), LeaderContactPhase::NoStarts, "102 + 4");
         contact.on_heartbeat_ack(second);
-        assert_eq!(contact.phase(secs(107)), Phase::Good);
+        assert_eq!(contact.phase(secs(107)), LeaderContactPhase::Good);
         contact.on_heartbeat_ack(first);
         assert_eq!(
             contact.phase(secs(108)),
-            Phase::NoStarts,
+            LeaderContactPhase::NoStarts,
             "a repeat takes nothing back and adds nothing"
         );
     }
 
     #[test]
     fn ack_of_unsent_or_stale_heartbeat_does_not_renew_lease() {
-        let mut contact = Contact::new();
+        let mut contact = LeaderContact::new();
         contact.on_welcome(secs(100), secs(10));
         contact.on_heartbeat_sent(secs(109));
         contact.on_heartbeat_ack(99);
-        assert_eq!(contact.phase(secs(109)), Phase::VeryLate);
+        assert_eq!(contact.phase(secs(109)), LeaderContactPhase::VeryLate);
         contact.on_welcome(secs(103), secs(10));
         contact.on_heartbeat_ack(1);
-        assert_eq!(contact.phase(secs(109)), Phase::Late);
+        assert_eq!(contact.phase(secs(109)), LeaderContactPhase::Late);
         contact.on_welcome(secs(101), secs(10));
         assert_eq!(
             contact.phase(secs(109)),
-            Phase::Late,
+            LeaderContactPhase::Late,
             "an older Hello takes nothing back"
         );
     }
 
     #[test]
     fn unacknowledged_heartbeats_are_bounded() {
-        let mut contact = Contact::new();
+        let mut contact = LeaderContact::new();
         contact.on_welcome(secs(0), secs(10));
         for i in 0..1000 {
             contact.on_heartbeat_sent(secs(i));
         }
         assert_eq!(contact.outstanding.len(), UNACKED_HEARTBEATS_MAX);
         contact.on_heartbeat_ack(1000);
-        assert_eq!(contact.phase(secs(1000)), Phase::Good);
+        assert_eq!(contact.phase(secs(1000)), LeaderContactPhase::Good);
     }
 }

@@ -9,13 +9,13 @@
 //! An attempt goes on only after its record is on disk: `S` before it starts or its start is requested, `X` and `R` before its end or its
 //! refusal is reported.
 
-use crate::contact::stop_times;
-use crate::record::{Record, RecoveredState, SyncMark};
+use crate::contact::stop_and_kill_timeouts;
+use crate::record::{AwaitedRecord, Record, RecoveredState};
 use crate::settled::CompletedTokens;
-use crate::stop::{StopCause, Urgency};
-use crate::{Order, outbox};
+use crate::stop::{StopCause, StopUrgency};
+use crate::{EngineCommand, outbox};
 use sched_core::lease::needs_grant;
-use sched_core::limits::HELD_TOKENS_MAX;
+use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};
 use sched_proto::convert::worker::{attempt_to_wire, lease_from_wire};
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 /// Refusals are remembered until they are recorded, also when the leader sends many more runs than it may. At this number, further messages
 /// are ignored; the leader repeats them after the next Welcome.
-const ENTRIES_MAX: usize = 10 * HELD_TOKENS_MAX;
+const ENTRIES_MAX: usize = 10 * SESSION_ATTEMPT_TOKENS_MAX;
 
 const NO_CONTACT_REASON: &str = "contact was lost before the start";
 
@@ -43,7 +43,10 @@ enum State {
     /// Not started.
     Coming { run: Box<pb::Run>, step: StartStep },
     /// Started. With a `lease`, it is stopped before that ends; `stopped` says how far this has come.
-    Running { lease: Option<Duration>, stopped: Urgency },
+    Running {
+        lease: Option<Duration>,
+        stopped: StopUrgency,
+    },
     /// Started, and left to the next start of the worker.
     Detached,
     /// Ended or refused. `written` says whether that is on disk.
@@ -91,7 +94,7 @@ pub(crate) struct HeldAttempts {
     /// Attempts about which the leader is to be told something. What it is, shows when it is sent.
     pub(crate) untold: BTreeSet<AttemptToken>,
     /// What the engine wants done.
-    pub(crate) orders: Vec<Order>,
+    pub(crate) orders: Vec<EngineCommand>,
 }
 
 impl HeldAttempts {
@@ -188,8 +191,8 @@ impl HeldAttempts {
         if self.settled.contains(token) {
             return;
         }
-        let is_full =
-            self.entries.len() >= HELD_TOKENS_MAX || self.busy + self.waiting.len() >= 2 * self.slots + self.prefetch;
+        let is_full = self.entries.len() >= SESSION_ATTEMPT_TOKENS_MAX
+            || self.busy + self.waiting.len() >= 2 * self.slots + self.prefetch;
         let refusal = if self.settled.may_have_forgotten(token) {
             "older than what this worker remembers"
         } else if self.journal_failed {
@@ -219,7 +222,7 @@ impl HeldAttempts {
         if self.journal_failed {
             self.untold.insert(token);
         } else {
-            self.orders.push(Order::Write(match report.clone() {
+            self.orders.push(EngineCommand::Write(match report.clone() {
                 Report::Ended(result) => Record::Ended { run, token, result },
                 Report::Refused(reason) => Record::Refused { run, token, reason },
             }));
@@ -238,7 +241,8 @@ impl HeldAttempts {
             {
                 *step = StartStep::Starting;
                 self.busy += 1;
-                self.orders.push(Order::Write(Record::Started { run: *id, token }));
+                self.orders
+                    .push(EngineCommand::Write(Record::Started { run: *id, token }));
             }
         }
     }
@@ -246,13 +250,13 @@ impl HeldAttempts {
     /// Takes the next step of an attempt whose record is on disk.
     ///
     /// Without good contact nothing starts. The attempt is refused instead, and the refusal is written after the start.
-    pub(crate) fn on_written(&mut self, mark: SyncMark, has_good_contact: bool) {
-        let (SyncMark::Started(token) | SyncMark::Over(token)) = mark;
+    pub(crate) fn on_written(&mut self, mark: AwaitedRecord, has_good_contact: bool) {
+        let (AwaitedRecord::Started(token) | AwaitedRecord::Over(token)) = mark;
         let Some(entry) = self.entries.get_mut(&token) else {
             return;
         };
         match (&mut entry.state, mark) {
-            (State::Coming { run, step }, SyncMark::Started(_)) if *step == StartStep::Starting => {
+            (State::Coming { run, step }, AwaitedRecord::Started(_)) if *step == StartStep::Starting => {
                 if !has_good_contact {
                     self.refuse(token, NO_CONTACT_REASON);
                 } else if needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms) {
@@ -262,7 +266,7 @@ impl HeldAttempts {
                     self.start(token);
                 }
             }
-            (State::Over { written, .. }, SyncMark::Over(_)) => {
+            (State::Over { written, .. }, AwaitedRecord::Over(_)) => {
                 *written = true;
                 self.untold.insert(token);
             }
@@ -299,16 +303,16 @@ impl HeldAttempts {
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Coming { run, .. } = std::mem::replace(&mut entry.state, running)
         {
-            self.orders.push(Order::Start(token, run));
+            self.orders.push(EngineCommand::Start(token, run));
         }
     }
 
     /// Counts an attempt as running, and returns its state.
     fn begin_running(&mut self, lease: Option<Duration>) -> State {
         self.running += 1;
-        let first_stop = lease.map(|lease| stop_times(lease).0);
+        let first_stop = lease.map(|lease| stop_and_kill_timeouts(lease).0);
         self.next_stop = self.next_stop.into_iter().chain(first_stop).min();
-        let stopped = Urgency::None;
+        let stopped = StopUrgency::None;
         State::Running { lease, stopped }
     }
 
@@ -364,7 +368,7 @@ impl HeldAttempts {
     fn stop_or_refuse(&mut self, token: AttemptToken) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Running { .. }) => {
-                let order = Order::Stop(token, Urgency::Terminate, StopCause::Cancelled);
+                let order = EngineCommand::Stop(token, StopUrgency::Terminate, StopCause::Cancelled);
                 self.orders.push(order);
             }
             _ => self.refuse(token, "killed before it started"),
@@ -377,7 +381,7 @@ impl HeldAttempts {
             Some(State::Over { .. }) => {
                 self.mark_completed(token);
                 if !self.journal_failed {
-                    self.orders.push(Order::Write(Record::Recorded { token }));
+                    self.orders.push(EngineCommand::Write(Record::Recorded { token }));
                 }
             }
             // Recorded while it is not over here: it no longer belongs to this worker.
@@ -405,14 +409,15 @@ impl HeldAttempts {
             else {
                 continue;
             };
-            let (terminate, kill) = stop_times(*lease);
-            for (after, urgency) in [(terminate, Urgency::Terminate), (kill, Urgency::Kill)] {
+            let (terminate, kill) = stop_and_kill_timeouts(*lease);
+            for (after, urgency) in [(terminate, StopUrgency::Terminate), (kill, StopUrgency::Kill)] {
                 if *stopped >= urgency {
                     continue;
                 }
                 if after <= silence {
                     *stopped = urgency;
-                    self.orders.push(Order::Stop(*token, urgency, StopCause::ContactLost));
+                    self.orders
+                        .push(EngineCommand::Stop(*token, urgency, StopCause::ContactLost));
                 } else {
                     self.next_stop = self.next_stop.into_iter().chain([after]).min();
                 }
@@ -427,13 +432,13 @@ impl HeldAttempts {
 
     /// Tells all attempts to end because the worker leaves.
     pub(crate) fn stop_all(&mut self) {
-        self.stop(Urgency::Terminate, StopCause::Leaving);
+        self.stop(StopUrgency::Terminate, StopCause::Leaving);
     }
 
-    fn stop(&mut self, urgency: Urgency, cause: StopCause) {
+    fn stop(&mut self, urgency: StopUrgency, cause: StopCause) {
         for (token, entry) in &self.entries {
             if let State::Running { .. } = entry.state {
-                self.orders.push(Order::Stop(*token, urgency, cause));
+                self.orders.push(EngineCommand::Stop(*token, urgency, cause));
             }
         }
     }
@@ -471,7 +476,7 @@ impl HeldAttempts {
     /// The attempts belong to another worker: what runs is killed, and nothing is reported.
     pub(crate) fn disown(&mut self) {
         self.disowned = true;
-        self.stop(Urgency::Kill, StopCause::Cancelled);
+        self.stop(StopUrgency::Kill, StopCause::Cancelled);
         let is_over =
             |(token, entry): (&AttemptToken, &Entry)| (!matches!(entry.state, State::Running { .. })).then_some(*token);
         let over: Vec<AttemptToken> = self.entries.iter().filter_map(is_over).collect();
@@ -495,7 +500,7 @@ impl HeldAttempts {
             matches!(report, Report::Refused(_))
         };
         let (refused, others): (Vec<_>, Vec<_>) = self.entries.iter().partition(|(_, entry)| is_refused(entry));
-        let all = others.into_iter().chain(refused).take(HELD_TOKENS_MAX);
+        let all = others.into_iter().chain(refused).take(SESSION_ATTEMPT_TOKENS_MAX);
         all.map(|(token, entry)| attempt_to_wire(entry.id, *token)).collect()
     }
 

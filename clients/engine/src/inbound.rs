@@ -1,8 +1,8 @@
 //! The leader's messages.
 
-use crate::{Engine, Order, Phase, RenewalStage, Stream};
+use crate::{Engine, EngineCommand, LeaderContactPhase, RenewalStage, Stream};
 use sched_core::{AttemptToken, RunId, SessionId};
-use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, journal_to_wire, position_to_wire};
+use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, journal_id_to_wire, journal_position_to_wire};
 use sched_proto::worker as pb;
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ impl Engine {
         };
         let (address, sent) = (address.clone(), self.now);
         self.stream = Stream::Opening { address, sent };
-        let (journal_high, journal_low) = journal_to_wire(self.journal.id);
+        let (journal_high, journal_low) = journal_id_to_wire(self.journal.id);
         let hello = pb::Hello {
             protocol_version: PROTOCOL_VERSION,
             worker: self.identity.name.clone(),
             journal_high,
             journal_low,
-            journal_position: self.journal.position.map(position_to_wire),
+            journal_position: self.journal.position.map(journal_position_to_wire),
             node: self.identity.node.map(|node| node.0),
             slots: self.identity.slots,
             prefetch: self.identity.prefetch,
@@ -38,7 +38,7 @@ impl Engine {
             openings: self.journal.openings.clone(),
             cluster: String::new(),
         };
-        self.push_order(Order::Hello(Box::new(hello)));
+        self.push_order(EngineCommand::Hello(Box::new(hello)));
     }
 
     pub(crate) fn on_message(&mut self, message: pb::ToWorker) {
@@ -106,7 +106,7 @@ impl Engine {
         }
         self.nodes.hint = Some(address.clone());
         self.stream = Stream::Open { address };
-        self.push_order(Order::Opened);
+        self.push_order(EngineCommand::Opened);
         self.held.requeue_unanswered(Duration::MAX);
         self.goodbye = self.held.is_draining();
     }
@@ -128,7 +128,7 @@ impl Engine {
             );
             self.held.disown();
             self.contact.abandon_session();
-            self.phase = Phase::GivenUp;
+            self.phase = LeaderContactPhase::GivenUp;
             self.session = None;
             self.renewing.get_or_insert(RenewalStage::Ending);
             return self.disconnect(reason, Some(Duration::ZERO));

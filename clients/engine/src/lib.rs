@@ -26,9 +26,9 @@ mod settled;
 mod stop;
 mod timers;
 
-pub use contact::{Contact, Phase, stop_times};
-pub use record::{Record, RecoveredState, SyncMark};
-pub use stop::{StopCause, Urgency};
+pub use contact::{LeaderContact, LeaderContactPhase, stop_and_kill_timeouts};
+pub use record::{AwaitedRecord, Record, RecoveredState};
+pub use stop::{StopCause, StopUrgency};
 
 use held::HeldAttempts;
 use sched_core::run::RunResult;
@@ -60,7 +60,7 @@ pub struct Identity {
 
 /// What the leader is told about the journal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Journal {
+pub struct JournalInfo {
     /// Its number: 128 random bits.
     pub id: u128,
     /// Where it ends on disk; nothing for a journal in memory.
@@ -76,18 +76,18 @@ pub enum Event {
     Tick,
     /// These nodes know where the leader is, or one of them is the leader.
     Nodes(Vec<String>),
-    /// The connection of [`Order::Dial`] is there.
+    /// The connection of [`EngineCommand::Dial`] is there.
     Connected,
     /// The leader has sent a message.
     Message(Box<pb::ToWorker>),
     /// The connection could not be made, or has ended.
     Disconnected(String),
     /// Records are on disk.
-    Written(Vec<SyncMark>, Journal),
+    Written(Vec<AwaitedRecord>, JournalInfo),
     /// The journal cannot be written any more.
     JournalFailed(String),
-    /// The new journal of [`Order::Renew`] is there.
-    Renewed(Journal),
+    /// The new journal of [`EngineCommand::Renew`] is there.
+    Renewed(JournalInfo),
     /// An attempt has ended.
     Ended(AttemptToken, RunResult),
     /// The worker is leaving, and has let go of a running attempt that survives it. Nothing is written or reported.
@@ -98,14 +98,14 @@ pub enum Event {
 
 /// Something to be done. Orders are carried out in order.
 #[derive(Debug)]
-pub enum Order {
+pub enum EngineCommand {
     /// Connects to a node, and answers [`Event::Connected`].
     Dial(String),
     /// Opens the stream with this message.
     Hello(Box<pb::Hello>),
     /// Ends the stream or the attempt to connect. Everything that belongs to it is of no use any more.
     HangUp,
-    /// Writes a record, and answers [`Event::Written`] if the record has a [`SyncMark`].
+    /// Writes a record, and answers [`Event::Written`] if the record has a [`AwaitedRecord`].
     Write(Record),
     /// The leader has opened a session under the journal's newest opening. The next one needs another.
     Opened,
@@ -114,7 +114,7 @@ pub enum Order {
     /// Starts an attempt, and answers [`Event::Ended`].
     Start(AttemptToken, Box<pb::Run>),
     /// Tells a started attempt to end. May be repeated, and raised from asking to killing.
-    Stop(AttemptToken, Urgency, StopCause),
+    Stop(AttemptToken, StopUrgency, StopCause),
 }
 
 /// The worker as seen from outside.
@@ -189,12 +189,12 @@ pub struct Engine {
     nodes: Nodes,
     session: Option<SessionId>,
     cluster: Option<String>,
-    journal: Journal,
+    journal: JournalInfo,
     renewing: Option<RenewalStage>,
     held: HeldAttempts,
-    contact: Contact,
+    contact: LeaderContact,
     /// The phase that was acted upon.
-    phase: Phase,
+    phase: LeaderContactPhase,
     timers: Timers,
     /// A heartbeat is due.
     heartbeat: bool,
@@ -229,7 +229,7 @@ impl Nodes {
 
 impl Engine {
     /// Returns the engine of a worker that starts at `now`, with what its journal says.
-    pub fn new(identity: Identity, journal: Journal, recovered: RecoveredState, now: Duration) -> Self {
+    pub fn new(identity: Identity, journal: JournalInfo, recovered: RecoveredState, now: Duration) -> Self {
         Self {
             held: HeldAttempts::recover(identity.slots, identity.prefetch, recovered),
             identity,
@@ -241,8 +241,8 @@ impl Engine {
             cluster: None,
             journal,
             renewing: None,
-            contact: Contact::new(),
-            phase: Phase::GivenUp,
+            contact: LeaderContact::new(),
+            phase: LeaderContactPhase::GivenUp,
             timers: Timers::new(now),
             heartbeat: false,
             goodbye: false,
@@ -278,7 +278,7 @@ impl Engine {
     }
 
     /// Returns what is to be done, and forgets it.
-    pub fn take_orders(&mut self) -> Vec<Order> {
+    pub fn take_commands(&mut self) -> Vec<EngineCommand> {
         std::mem::take(&mut self.held.orders)
     }
 
@@ -309,7 +309,7 @@ impl Engine {
         }
     }
 
-    fn push_order(&mut self, order: Order) {
+    fn push_order(&mut self, order: EngineCommand) {
         self.held.orders.push(order);
     }
 
@@ -319,6 +319,6 @@ impl Engine {
     }
 
     fn has_good_contact(&self) -> bool {
-        self.contact.phase(self.now) == Phase::Good
+        self.contact.phase(self.now) == LeaderContactPhase::Good
     }
 }

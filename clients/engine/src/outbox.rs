@@ -2,7 +2,7 @@
 
 use crate::Engine;
 use sched_core::run::RunResult;
-use sched_proto::convert::worker::{position_to_wire, result_to_wire};
+use sched_proto::convert::worker::{journal_position_to_wire, result_to_wire};
 use sched_proto::worker as pb;
 use std::time::Duration;
 
@@ -40,12 +40,12 @@ impl Engine {
             return None;
         }
         let position = self.journal.position.filter(|_| !self.held.has_journal_failed());
-        batch.journal_position = position.map(position_to_wire);
+        batch.journal_position = position.map(journal_position_to_wire);
         Some(batch)
     }
 
     /// Returns the last message of a worker that leaves and holds only detached attempts. The leader ends the stream after it.
-    pub fn final_goodbye(&self) -> Option<pb::FromWorker> {
+    pub fn final_shutdown_message(&self) -> Option<pb::FromWorker> {
         let goodbye = pb::Goodbye {
             empty: true,
             reason: String::new(),

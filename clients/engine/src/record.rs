@@ -54,7 +54,7 @@ pub enum Record {
 
 /// A record that the engine waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SyncMark {
+pub enum AwaitedRecord {
     /// [`Record::Started`].
     Started(AttemptToken),
     /// [`Record::Ended`] or [`Record::Refused`].
@@ -63,10 +63,10 @@ pub enum SyncMark {
 
 impl Record {
     /// Returns the mark to answer once the record is on disk. Records without one may be lost without harm.
-    pub fn mark(&self) -> Option<SyncMark> {
+    pub fn awaited_record(&self) -> Option<AwaitedRecord> {
         match self {
-            Record::Started { token, .. } => Some(SyncMark::Started(*token)),
-            Record::Ended { token, .. } | Record::Refused { token, .. } => Some(SyncMark::Over(*token)),
+            Record::Started { token, .. } => Some(AwaitedRecord::Started(*token)),
+            Record::Ended { token, .. } | Record::Refused { token, .. } => Some(AwaitedRecord::Over(*token)),
             Record::Recorded { .. } | Record::Opening { .. } | Record::Opened { .. } => None,
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// How urgently an attempt is to end.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub enum Urgency {
+pub enum StopUrgency {
     /// It continues.
     #[default]
     None,

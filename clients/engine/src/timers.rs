@@ -1,7 +1,7 @@
 //! What the passing of time causes: contact, dialling, heartbeats, repeats, leaving.
 
-use crate::contact::Phase;
-use crate::{Engine, Order, RenewalStage, Stream};
+use crate::contact::LeaderContactPhase;
+use crate::{Engine, EngineCommand, RenewalStage, Stream};
 use std::time::Duration;
 
 /// Time for the leader to answer Hello: the session must be committed, also on a busy cluster.
@@ -117,7 +117,7 @@ impl Engine {
         }
         if self.renewing == Some(RenewalStage::Ending) && self.held.running_count() == 0 {
             self.renewing = Some(RenewalStage::Ordered);
-            self.push_order(Order::Renew);
+            self.push_order(EngineCommand::Renew);
         }
     }
 
@@ -132,13 +132,14 @@ impl Engine {
         let silent = self.stream.address().map(str::to_owned);
         // The leader may have been cut off, or be frozen, while the stream is open. If there are other nodes to ask, they are asked while there
         // is still time for attempts to continue.
-        let is_useless = phase >= Phase::Late || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
+        let is_useless =
+            phase >= LeaderContactPhase::Late || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
         if phase > before && is_useless && self.is_stream_open() {
             self.nodes.silent = silent;
             self.nodes.hint = None;
             self.disconnect("no heartbeat was acknowledged", Some(Duration::ZERO));
         }
-        if phase == Phase::GivenUp {
+        if phase == LeaderContactPhase::GivenUp {
             self.contact.abandon_session();
             self.session = None;
             self.held.on_session_lost();
@@ -148,7 +149,7 @@ impl Engine {
     fn dial(&mut self) {
         self.stream = match self.nodes.pick() {
             Some(address) => {
-                self.push_order(Order::Dial(address.clone()));
+                self.push_order(EngineCommand::Dial(address.clone()));
                 Stream::Dialing { address }
             }
             // Until a node is known.
@@ -165,7 +166,7 @@ impl Engine {
         } else {
             tracing::debug!(worker, address, reason, "no session");
         }
-        let longest = if self.phase < Phase::GivenUp {
+        let longest = if self.phase < LeaderContactPhase::GivenUp {
             BACKOFF_DURING_LEASE_MAX
         } else {
             BACKOFF_RANGE.1
@@ -176,7 +177,7 @@ impl Engine {
         self.held.untold.clear();
         self.heartbeat = false;
         self.goodbye = false;
-        self.push_order(Order::HangUp);
+        self.push_order(EngineCommand::HangUp);
     }
 
     /// Other nodes are known, for example because another one leads.
@@ -228,7 +229,7 @@ impl Engine {
     }
 
     /// Whether the worker has left: nothing runs any more, and all results are recorded or given up.
-    pub fn has_left(&self) -> bool {
+    pub fn is_shutdown_complete(&self) -> bool {
         let Some(leaving) = &self.timers.leaving else {
             return false;
         };

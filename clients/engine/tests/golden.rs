@@ -28,7 +28,9 @@
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
-use sched_engine::{Engine, Event, Identity, Journal, Order, Record, RecoveredState, StopCause, SyncMark, Urgency};
+use sched_engine::{
+    AwaitedRecord, Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState, StopCause, StopUrgency,
+};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker as pb;
 use std::fmt::Write;
@@ -93,9 +95,9 @@ struct Worker {
     now: Duration,
     /// Whether the script says when records are on disk. Otherwise they are at once, and are not shown.
     has_journal: bool,
-    journal: Journal,
+    journal: JournalInfo,
     /// Written, not on disk.
-    pending: Vec<SyncMark>,
+    pending: Vec<AwaitedRecord>,
     acknowledges: bool,
 }
 
@@ -178,7 +180,7 @@ impl Worker {
             length: 0,
             head: [0; 16],
         };
-        let journal = Journal {
+        let journal = JournalInfo {
             id: 1,
             position: has_journal.then_some(position),
             openings: Vec::new(),
@@ -277,7 +279,7 @@ impl Worker {
             }
             "detached" => Event::Detached(token(argument(1))),
             "farewell" => {
-                let goodbye = self.engine.final_goodbye().and_then(|message| message.goodbye);
+                let goodbye = self.engine.final_shutdown_message().and_then(|message| message.goodbye);
                 let kept = goodbye.map(|goodbye| goodbye.kept.iter().map(attempt_label).collect::<Vec<_>>());
                 return kept
                     .iter()
@@ -292,7 +294,11 @@ impl Worker {
             "wait" => return self.wait(seconds(argument(1))),
             "status" => {
                 let status = self.engine.status();
-                let left = if self.engine.has_left() { "left" } else { "there" };
+                let left = if self.engine.is_shutdown_complete() {
+                    "left"
+                } else {
+                    "there"
+                };
                 return vec![format!(
                     "{left}, {} run, {} wait, {} not recorded",
                     status.running, status.waiting, status.unrecorded
@@ -308,7 +314,7 @@ impl Worker {
     fn wait(&mut self, duration: Duration) -> Vec<String> {
         let (begin, end) = (self.now, self.now + duration);
         let mut done = Vec::new();
-        while self.engine.wake_at() <= end && !self.engine.has_left() {
+        while self.engine.wake_at() <= end && !self.engine.is_shutdown_complete() {
             self.now = self.engine.wake_at().max(self.now);
             self.engine.handle(Event::Tick, self.now);
             let after = (self.now - begin).as_secs_f64();
@@ -323,19 +329,19 @@ impl Worker {
     fn execute_orders(&mut self) -> Vec<String> {
         let mut done = Vec::new();
         loop {
-            let orders = self.engine.take_orders();
+            let orders = self.engine.take_commands();
             let mut written = Vec::new();
             for order in &orders {
                 match order {
-                    Order::Write(record) if self.has_journal => {
+                    EngineCommand::Write(record) if self.has_journal => {
                         if let Some(position) = &mut self.journal.position {
                             position.length += 1;
                         }
-                        self.pending.extend(record.mark());
+                        self.pending.extend(record.awaited_record());
                         done.push(format_record(record));
                     }
-                    Order::Write(record) => written.extend(record.mark()),
-                    Order::Opened if !self.has_journal => {}
+                    EngineCommand::Write(record) => written.extend(record.awaited_record()),
+                    EngineCommand::Opened if !self.has_journal => {}
                     order => done.push(format_order(order)),
                 }
             }
@@ -398,10 +404,10 @@ fn format_record(record: &Record) -> String {
     }
 }
 
-fn format_order(order: &Order) -> String {
+fn format_order(order: &EngineCommand) -> String {
     match order {
-        Order::Dial(address) => format!("dial {address}"),
-        Order::Hello(hello) => {
+        EngineCommand::Dial(address) => format!("dial {address}"),
+        EngineCommand::Hello(hello) => {
             let held: Vec<String> = hello.held.iter().map(attempt_label).collect();
             let draining = if hello.draining { " draining" } else { "" };
             let held = if held.len() > 10 {
@@ -411,12 +417,16 @@ fn format_order(order: &Order) -> String {
             };
             format!("hello{draining} [{held}]")
         }
-        Order::HangUp => "hang up".to_owned(),
-        Order::Opened => "opened".to_owned(),
-        Order::Renew => "renew the journal".to_owned(),
-        Order::Start(token, _) => format!("start {}", token.index),
-        Order::Stop(token, urgency, cause) => {
-            let verb = if *urgency == Urgency::Kill { "kill" } else { "terminate" };
+        EngineCommand::HangUp => "hang up".to_owned(),
+        EngineCommand::Opened => "opened".to_owned(),
+        EngineCommand::Renew => "renew the journal".to_owned(),
+        EngineCommand::Start(token, _) => format!("start {}", token.index),
+        EngineCommand::Stop(token, urgency, cause) => {
+            let verb = if *urgency == StopUrgency::Kill {
+                "kill"
+            } else {
+                "terminate"
+            };
             let why = match cause {
                 StopCause::ContactLost => "contact lost",
                 StopCause::Leaving => "leaving",
@@ -424,7 +434,7 @@ fn format_order(order: &Order) -> String {
             };
             format!("{verb} {}: {why}", token.index)
         }
-        Order::Write(_) => unreachable!("shown as a record"),
+        EngineCommand::Write(_) => unreachable!("shown as a record"),
     }
 }
 

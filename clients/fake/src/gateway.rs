@@ -49,7 +49,7 @@ impl FakeLeader {
         let server = tokio::spawn(async move {
             tonic::transport::Server::builder()
                 .add_service(WorkerGatewayServer::new(Gateway { tx }))
-                .serve_with_incoming(super::incoming(listener))
+                .serve_with_incoming(super::accept_tls_connections(listener))
                 .await
                 .expect("the server ends only with its task");
         });
@@ -80,7 +80,7 @@ impl FakeLeader {
     /// # Panics
     ///
     /// When none does in time.
-    pub async fn welcome(&mut self, lease: Duration) -> WorkerStream {
+    pub async fn accept_and_welcome_worker(&mut self, lease: Duration) -> WorkerStream {
         let stream = self.accept().await;
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
         let welcome = pb::Welcome {
@@ -113,7 +113,7 @@ impl WorkerStream {
     }
 
     /// Sends runs.
-    pub async fn run(&self, runs: Vec<pb::Run>) {
+    pub async fn send_runs(&self, runs: Vec<pb::Run>) {
         self.send(ToWorker {
             runs,
             ..ToWorker::default()
@@ -122,7 +122,7 @@ impl WorkerStream {
     }
 
     /// Notifies the worker that the end of an attempt is recorded.
-    pub async fn record(&self, run: RunId, token: AttemptToken) {
+    pub async fn send_result_recorded(&self, run: RunId, token: AttemptToken) {
         self.send(ToWorker {
             recorded: vec![attempt_to_wire(run, token)],
             ..ToWorker::default()
@@ -144,7 +144,7 @@ impl WorkerStream {
     /// # Panics
     ///
     /// When none comes in time.
-    pub async fn next(&mut self) -> Option<FromWorker> {
+    pub async fn next_non_heartbeat_batch(&mut self) -> Option<FromWorker> {
         let next = async {
             loop {
                 let Ok(Some(mut batch)) = self.inbound.message().await else {
@@ -172,9 +172,9 @@ impl WorkerStream {
     /// # Panics
     ///
     /// When the worker ends the stream instead, or nothing comes in time.
-    pub async fn completed(&mut self) -> pb::Completed {
+    pub async fn wait_for_completion_report(&mut self) -> pb::Completed {
         loop {
-            let mut batch = self.next().await.expect("the stream goes on");
+            let mut batch = self.next_non_heartbeat_batch().await.expect("the stream goes on");
             if let Some(completed) = batch.completed.pop() {
                 return completed;
             }

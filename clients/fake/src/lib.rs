@@ -7,7 +7,7 @@ mod port;
 mod service;
 
 pub use gateway::{FakeLeader, WorkerStream};
-pub use port::{admin_token, cluster_key, credentials, incoming};
+pub use port::{accept_tls_connections, admin_token, cluster_key, credentials};
 pub use service::Fault;
 
 use bytes::Bytes;
@@ -59,31 +59,32 @@ impl FakeCluster {
             runtime.spawn(async move {
                 let listener = TcpListener::from_std(listener).expect("a listener of this runtime");
                 let service = tower::service_fn(move |request| node.clone().serve(request));
-                let served = tonic::transport::Server::builder().serve_with_incoming(service, incoming(listener));
+                let served =
+                    tonic::transport::Server::builder().serve_with_incoming(service, accept_tls_connections(listener));
                 served.await.expect("the server ends only with its runtime");
             });
             Some(runtime)
         };
         let servers = (0..nodes).map(start).collect();
         let cluster = Self { state, servers };
-        cluster.elect(Some(0));
-        cluster.accept_only(&admin_token());
+        cluster.set_leader(Some(0));
+        cluster.accept_only_token(&admin_token());
         cluster
     }
 
     /// Answers a call with a function from now on. A repeated request key gets the first reply. The items of `SubmitMany` and
     /// `SubmitStream` are calls of `Submit`.
-    pub fn on<R: UnaryRpc>(&self, mut answer: impl FnMut(R) -> Result<R::Reply, Failure> + Send + 'static) {
-        self.on_stream(move |request| Ok(vec![Ok(answer(request)?)]));
+    pub fn set_handler<R: UnaryRpc>(&self, mut answer: impl FnMut(R) -> Result<R::Reply, Failure> + Send + 'static) {
+        self.set_stream_handler(move |request| Ok(vec![Ok(answer(request)?)]));
     }
 
     /// Answers a call with this reply from now on.
-    pub fn reply<R: UnaryRpc>(&self, reply: R::Reply) {
-        self.on::<R>(move |_| Ok(reply.clone()));
+    pub fn set_fixed_reply<R: UnaryRpc>(&self, reply: R::Reply) {
+        self.set_handler::<R>(move |_| Ok(reply.clone()));
     }
 
     /// Answers a call with a stream of replies from now on. An error breaks the stream.
-    pub fn on_stream<R: Rpc>(
+    pub fn set_stream_handler<R: Rpc>(
         &self,
         mut answer: impl FnMut(R) -> Result<Vec<Result<R::Reply, Status>>, Failure> + Send + 'static,
     ) {
@@ -105,7 +106,7 @@ impl FakeCluster {
     }
 
     /// Returns the requests of a call that were answered without a refusal, in order. A repeated request key of a scripted call counts once.
-    pub fn executed<R: Rpc>(&self) -> Vec<R> {
+    pub fn executed_requests<R: Rpc>(&self) -> Vec<R> {
         let requests = self.state.lock().executed.get(&R::CALL).cloned().unwrap_or_default();
         requests
             .into_iter()
@@ -114,7 +115,7 @@ impl FakeCluster {
     }
 
     /// Returns all calls that have arrived with the right token, in order.
-    pub fn received(&self) -> Vec<Call> {
+    pub fn received_calls(&self) -> Vec<Call> {
         self.state.lock().received.clone()
     }
 
@@ -124,22 +125,22 @@ impl FakeCluster {
     }
 
     /// Refuses all tokens but this one from now on. At first, that is [`admin_token`].
-    pub fn accept_only(&self, token: &Token) {
+    pub fn accept_only_token(&self, token: &Token) {
         self.state.lock().authorization = Some(token.to_authorization());
     }
 
     /// Injects faults into the next calls to this node, in order.
-    pub fn fault(&self, node: usize, faults: impl IntoIterator<Item = Fault>) {
+    pub fn inject_node_faults(&self, node: usize, faults: impl IntoIterator<Item = Fault>) {
         self.state.lock().node_faults.entry(node).or_default().extend(faults);
     }
 
     /// Injects a fault into the next such call, at any node.
-    pub fn fault_at(&self, call: Call, fault: Fault) {
+    pub fn inject_call_fault(&self, call: Call, fault: Fault) {
         self.state.lock().call_faults.entry(call).or_default().push_back(fault);
     }
 
     /// Lets another node lead.
-    pub fn elect(&self, leader: Option<usize>) {
+    pub fn set_leader(&self, leader: Option<usize>) {
         self.state.lock().leader = leader;
     }
 

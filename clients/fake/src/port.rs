@@ -11,7 +11,9 @@ use tonic::transport::server::Connected;
 static KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().expect("random numbers"));
 static TLS: LazyLock<ServerTls> = LazyLock::new(|| {
     let node = NodeKey::generate().expect("random numbers");
-    let certificate = KEY.certify(&node, 1).expect("a certificate of the fake cluster");
+    let certificate = KEY
+        .issue_node_certificate(&node, 1)
+        .expect("a certificate of the fake cluster");
     ServerTls::new(&certificate).expect("a certificate for TLS")
 });
 
@@ -31,7 +33,7 @@ pub fn credentials() -> Credentials {
 }
 
 /// Accepts the connections of a port with TLS, as tonic's `serve_with_incoming` takes them. Needs a tokio runtime.
-pub fn incoming(
+pub fn accept_tls_connections(
     listener: TcpListener,
 ) -> impl Stream<Item = io::Result<impl AsyncRead + AsyncWrite + Connected + Send + Unpin + 'static>> + Send {
     let plain = PlaintextHandler::new(&KEY, || Ok("ready\n".to_owned()));

@@ -7,7 +7,7 @@ use crate::error::ClientError;
 use crate::logs::{LogStream, LogsQuery};
 use crate::pipeline::Pipeline;
 use crate::request::{Page, Submission, WaitOutcome, WaitSubject, caller_key, generate_request_key};
-use sched_core::call::{Call, Length};
+use sched_core::call::{Call, ExpectedCallDuration};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::{Timestamp, validate};
 use sched_proto::convert::to_wire;
@@ -77,7 +77,7 @@ impl Client {
         } = self.caller.options;
         CallLimits {
             deadline,
-            attempt_timeout: if call.length() == Length::Slow {
+            attempt_timeout: if call.length() == ExpectedCallDuration::Slow {
                 deadline
             } else {
                 attempt_timeout
@@ -104,7 +104,7 @@ impl Client {
     }
 
     async fn call_within<R: UnaryRpc>(&self, limits: CallLimits, request: R) -> Result<R::Reply, ClientError> {
-        let request = request.with_key(|| to_wire::request_key(&generate_request_key()));
+        let request = request.with_request_key(|| to_wire::request_key(&generate_request_key()));
         let send = |node: &Connection| node.stub().unary(tonic::Request::new(request.clone()));
         self.caller.call(limits, send).await
     }
@@ -188,7 +188,7 @@ impl Client {
         params: &[(String, String)],
         key: Option<&str>,
     ) -> Result<v1::RunReply, ClientError> {
-        validate::params(params)?;
+        validate::validate_trigger_params(params)?;
         let key = match key {
             Some(key) => caller_key("default", key)?,
             None => generate_request_key(),
@@ -196,7 +196,7 @@ impl Client {
         let request = v1::TriggerRequest {
             request: Some(to_wire::request_key(&key)),
             task: Some(to_wire::task_ref(task)),
-            params: to_wire::params(params),
+            params: to_wire::trigger_params(params),
         };
         self.call(request).await
     }
@@ -232,7 +232,7 @@ impl Client {
         until: Option<Timestamp>,
         note: &str,
     ) -> Result<v1::TaskReply, ClientError> {
-        validate::text("note", note)?;
+        validate::validate_text("note", note)?;
         let request = v1::PauseRequest {
             request: None,
             task: Some(to_wire::task_ref(task)),
@@ -321,7 +321,7 @@ impl Client {
     ///
     /// When it is shut down already, or no node responds.
     pub async fn shutdown(&self, message: &str) -> Result<(), ClientError> {
-        validate::text("message", message)?;
+        validate::validate_text("message", message)?;
         let message = message.to_owned();
         self.call(v1::ShutdownRequest { request: None, message }).await?;
         Ok(())

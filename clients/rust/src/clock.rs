@@ -15,7 +15,7 @@ pub struct WorkerClock {
 impl WorkerClock {
     /// Returns the clocks of this machine.
     pub fn system() -> Self {
-        Self::new(boot, wall_time)
+        Self::new(time_since_boot, wall_time)
     }
 
     /// Returns clocks that read the time since boot, suspension included, and the wall clock from these functions.
@@ -30,12 +30,12 @@ impl WorkerClock {
     }
 
     /// Returns the time since boot, which measures contact and deadlines.
-    pub fn boot(&self) -> Duration {
+    pub fn time_since_boot(&self) -> Duration {
         (self.boot)()
     }
 
     /// Returns the wall clock time, for people and files.
-    pub fn wall(&self) -> Timestamp {
+    pub fn wall_clock_time(&self) -> Timestamp {
         (self.wall)()
     }
 }
@@ -56,7 +56,7 @@ pub(crate) fn wall_time() -> Timestamp {
 
 /// Returns the time since boot, suspension included: a lease runs out while a machine sleeps, too.
 #[cfg(target_os = "linux")]
-fn boot() -> Duration {
+fn time_since_boot() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     // Since boot: never negative, and nanoseconds are below a second.
     Duration::new(
@@ -68,7 +68,7 @@ fn boot() -> Duration {
 /// Returns the time since the first call. Whether it counts suspension is the system's choice; where it does not, a machine that slept may
 /// continue, for up to one lease, runs that another worker has got meanwhile.
 #[cfg(not(target_os = "linux"))]
-fn boot() -> Duration {
+fn time_since_boot() -> Duration {
     static FIRST: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
     FIRST.get_or_init(std::time::Instant::now).elapsed()
 }

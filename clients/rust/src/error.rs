@@ -1,6 +1,6 @@
 //! Errors of calls.
 
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_proto::v1::{Failure, FailureKind};
 use sched_trust::{CredentialsError, TrustError, UntrustedServerError};
 use std::fmt;
@@ -22,7 +22,7 @@ pub enum ClientError {
     Credentials(String),
     /// Found before anything was sent.
     #[error(transparent)]
-    Invalid(#[from] Reject),
+    Invalid(#[from] Rejection),
     /// A server does not belong to the cluster. It got no token and no call.
     #[error("{endpoint}: {reason}")]
     Untrusted {

@@ -48,7 +48,7 @@ impl Submission {
 
     /// Checks it and makes the message, with its request key.
     pub(crate) fn to_wire(&self) -> Result<v1::SubmitRequest, ClientError> {
-        validate::task_spec(&self.spec, &Policy::default())?;
+        validate::validate_task_spec(&self.spec, &Policy::default())?;
         let request = match &self.key {
             Some(key) => caller_key(&self.spec.namespace, key)?,
             None => generate_request_key(),
@@ -62,7 +62,7 @@ impl Submission {
     }
 
     /// Returns the request that creates the task, or gives this definition to the task with its name. It does not use [`key`](Self::key).
-    pub fn to_apply(&self) -> v1::ApplyRequest {
+    pub fn to_apply_request(&self) -> v1::ApplyRequest {
         let spec = to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted);
         v1::ApplyRequest {
             definition: Some(v1::apply_request::Definition::Spec(spec)),
@@ -90,7 +90,7 @@ pub struct Update {
 impl Update {
     /// Checks it and makes the message, without a request key.
     pub(crate) fn to_wire(&self) -> Result<v1::UpdateRequest, ClientError> {
-        validate::task_spec(&self.spec, &Policy::default())?;
+        validate::validate_task_spec(&self.spec, &Policy::default())?;
         Ok(v1::UpdateRequest {
             request: None,
             task: Some(to_wire::task_ref(&self.task)),
@@ -147,7 +147,7 @@ pub(crate) fn generate_request_key() -> RequestKey {
 
 /// Returns the key that a caller gave, checked.
 pub(crate) fn caller_key(namespace: &str, key: &str) -> Result<RequestKey, ClientError> {
-    validate::name("request id", key)?;
+    validate::validate_name("request id", key)?;
     Ok(RequestKey::Caller {
         namespace: namespace.to_owned(),
         key: key.to_owned(),

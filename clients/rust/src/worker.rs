@@ -68,7 +68,7 @@ pub mod stop;
 pub use crate::clock::WorkerClock;
 #[doc(hidden)]
 pub use credentials::WorkerCredentials;
-pub use job::{Answer, IntoAnswer, Job};
+pub use job::{HandlerResult, IntoAnswer, Job};
 
 use crate::error::ClientError;
 use crate::{builder, endpoint};
@@ -77,7 +77,7 @@ use futures::FutureExt as _;
 use host::HandlerHost;
 use link::GrpcDialer;
 use sched_core::limits::{LABELS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
-use sched_core::{Reject, validate};
+use sched_core::{Rejection, validate};
 use sched_engine::{Engine, Event, Identity, RecoveredState};
 use sched_trust::Credentials;
 use std::collections::{BTreeMap, BTreeSet};
@@ -232,22 +232,27 @@ impl Worker {
         let credentials = builder::resolve_credentials(credentials)?;
         let addresses = endpoint::resolve_addresses(given.as_deref(), &credentials)?;
         let endpoints = addresses.into_iter().map(|address| address.authority).collect();
-        let handler: Handler = Arc::new(move |job| handler(job).map(IntoAnswer::into_answer).boxed());
+        let handler: Handler = Arc::new(move |job| handler(job).map(IntoAnswer::into_handler_result).boxed());
         let mut handlers = HandlerHost::new(handler, identity.queues.clone(), times, leave.boxed());
         let clock = WorkerClock::system();
-        let mut engine = Engine::new(identity, handlers.journal(), RecoveredState::empty(), clock.boot());
-        engine.handle(Event::Nodes(endpoints), clock.boot());
-        driver::drive(engine, &clock, &GrpcDialer::new(credentials), &mut handlers).await;
+        let mut engine = Engine::new(
+            identity,
+            handlers.journal(),
+            RecoveredState::empty(),
+            clock.time_since_boot(),
+        );
+        engine.handle(Event::Nodes(endpoints), clock.time_since_boot());
+        driver::run_worker_loop(engine, &clock, &GrpcDialer::new(credentials), &mut handlers).await;
         Ok(())
     }
 
     fn into_identity(self) -> Result<Identity, ClientError> {
-        let invalid = |field: &str, problem: String| Reject::Invalid {
+        let invalid = |field: &str, problem: String| Rejection::Invalid {
             field: field.to_owned(),
             problem,
         };
         for queue in &self.queues {
-            validate::name("queue", queue)?;
+            validate::validate_name("queue", queue)?;
         }
         if self.queues.len() > WORKER_QUEUES_MAX {
             let problem = format!("{} given, at most {WORKER_QUEUES_MAX}", self.queues.len());
@@ -266,8 +271,8 @@ impl Worker {
             return Err(invalid("labels", problem).into());
         }
         for (label, value) in &self.labels {
-            validate::name("labels", label)?;
-            validate::text("labels", value)?;
+            validate::validate_name("labels", label)?;
+            validate::validate_text("labels", value)?;
         }
         let first = self.queues.first().cloned().unwrap_or_default();
         let name = self.name.unwrap_or_else(|| {
@@ -275,7 +280,7 @@ impl Worker {
             // The longest name of a queue leaves room for it.
             format!("{}-{mark:016x}", first.chars().take(48).collect::<String>())
         });
-        validate::name("worker", &name)?;
+        validate::validate_name("worker", &name)?;
         Ok(Identity {
             name,
             node: None,

@@ -18,15 +18,15 @@ fn client(cluster: &FakeCluster, credentials: impl Into<Credentials>) -> Client 
 #[tokio::test]
 async fn a_call_whose_answer_was_lost_creates_one_token() {
     let cluster = FakeCluster::start(1);
-    cluster.fault_at(Call::CreateToken, Fault::AnswerBroken);
+    cluster.inject_call_fault(Call::CreateToken, Fault::AnswerBroken);
     let admin = client(&cluster, credentials());
-    cluster.reply::<v1::CreateTokenRequest>(v1::CreateTokenReply { id: 1 });
+    cluster.set_fixed_reply::<v1::CreateTokenRequest>(v1::CreateTokenReply { id: 1 });
     let request = v1::CreateTokenRequest {
         name: "ann".to_owned(),
         ..Default::default()
     };
     let token = admin.create_token(request).await.expect("created");
-    let [sent] = &cluster.executed::<v1::CreateTokenRequest>()[..] else {
+    let [sent] = &cluster.executed_requests::<v1::CreateTokenRequest>()[..] else {
         panic!("expected one token")
     };
     assert!(SecretHash(sent.secret_sha256[..].try_into().expect("a hash")).matches(&token));
@@ -44,7 +44,7 @@ async fn a_server_of_another_cluster_gets_no_call() {
     for part in [admin_token().cluster.to_string().as_str(), "SCHED_TRUST", "127.0.0.1:"] {
         assert!(text.contains(part), "{text}");
     }
-    assert!(cluster.received().is_empty());
+    assert!(cluster.received_calls().is_empty());
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn a_token_file_is_read_again_when_its_token_was_refused() {
     let issue = |id| {
         let token = Token::new(admin_token().cluster, id, Secret::generate().expect("random numbers"));
         std::fs::write(&file, token.to_text().as_bytes()).expect("written");
-        cluster.accept_only(&token);
+        cluster.accept_only_token(&token);
     };
     issue(1);
     let variable = |name: &str| (name == "SCHED_TOKEN_FILE").then(|| OsString::from(&file));
@@ -72,7 +72,7 @@ async fn permission_error_includes_advice() {
         v1::FailureKind::Denied,
         "\"ann\" has no access to namespace \"shop\", only to batch",
     );
-    cluster.fault(0, [Fault::Refuse(refusal)]);
+    cluster.inject_node_faults(0, [Fault::Refuse(refusal)]);
     let error = client(&cluster, credentials()).status().await.expect_err("refused");
     assert_eq!(
         error.to_string(),

@@ -34,7 +34,7 @@ fn client(cluster: &FakeCluster) -> Client {
 fn accepting_cluster(nodes: usize) -> FakeCluster {
     let cluster = FakeCluster::start(nodes);
     let (mut id, mut names) = (0, BTreeMap::new());
-    cluster.on(move |request: v1::SubmitRequest| {
+    cluster.set_handler(move |request: v1::SubmitRequest| {
         let name = request.task.and_then(|task| task.name);
         if let existing_task @ Some(_) = names.get(&name).copied().filter(|_| name.is_some()) {
             return Err(v1::Failure {
@@ -54,7 +54,7 @@ fn accepting_cluster(nodes: usize) -> FakeCluster {
 }
 
 fn accepted_count(cluster: &FakeCluster) -> usize {
-    cluster.executed::<v1::SubmitRequest>().len()
+    cluster.executed_requests::<v1::SubmitRequest>().len()
 }
 
 #[track_caller]
@@ -84,14 +84,14 @@ fn named_submission(name: &str) -> Submission {
 #[tokio::test]
 async fn client_learns_the_leader_and_calls_it_directly() {
     let cluster = accepting_cluster(3);
-    cluster.elect(Some(2));
+    cluster.set_leader(Some(2));
     let client = client(&cluster);
     client.submit(sample_submission()).await.expect("accepted");
     // The first node named the third: two calls, not three.
-    assert_eq!(cluster.received().len(), 2);
+    assert_eq!(cluster.received_calls().len(), 2);
     client.submit(sample_submission()).await.expect("accepted");
-    assert_eq!(cluster.received().len(), 3);
-    cluster.elect(Some(1));
+    assert_eq!(cluster.received_calls().len(), 3);
+    cluster.set_leader(Some(1));
     client.submit(sample_submission()).await.expect("accepted");
     assert_eq!(accepted_count(&cluster), 3);
 }
@@ -99,7 +99,7 @@ async fn client_learns_the_leader_and_calls_it_directly() {
 #[tokio::test]
 async fn leader_outside_the_endpoint_list_is_learned() {
     let cluster = accepting_cluster(3);
-    cluster.elect(Some(1));
+    cluster.set_leader(Some(1));
     let client = client_with(&cluster.endpoints()[..1], options());
     client.submit(sample_submission()).await.expect("accepted");
 }
@@ -111,7 +111,7 @@ async fn unreachable_leader_hint_does_not_fail_the_call() {
         leader: "127.0.0.1:1".to_owned(),
         ..failure(v1::FailureKind::NotLeader, "not me")
     };
-    cluster.fault(0, [Fault::Refuse(unreachable.clone()), Fault::Refuse(unreachable)]);
+    cluster.inject_node_faults(0, [Fault::Refuse(unreachable.clone()), Fault::Refuse(unreachable)]);
     submit_sample(&cluster).await.expect("accepted");
 }
 
@@ -119,11 +119,11 @@ async fn unreachable_leader_hint_does_not_fail_the_call() {
 async fn lost_reply_does_not_create_a_second_task() {
     for fault in [Fault::AnswerLost, Fault::AnswerBroken] {
         let cluster = accepting_cluster(3);
-        cluster.fault(0, [fault.clone(), fault]);
+        cluster.inject_node_faults(0, [fault.clone(), fault]);
         let reply = submit_sample(&cluster).await.expect("accepted");
         assert_eq!(reply.id, 1);
         assert_eq!(accepted_count(&cluster), 1);
-        assert!(cluster.received().len() >= 2);
+        assert!(cluster.received_calls().len() >= 2);
     }
 }
 
@@ -131,9 +131,9 @@ async fn lost_reply_does_not_create_a_second_task() {
 #[tokio::test]
 async fn batch_item_with_retryable_failure_is_retried_not_refused() {
     let cluster = accepting_cluster(3);
-    cluster.fault(0, [Fault::AnswerBroken]);
+    cluster.inject_node_faults(0, [Fault::AnswerBroken]);
     let deposed = Fault::RefuseItems(failure(v1::FailureKind::NotLeader, "not me"));
-    cluster.fault(0, [deposed.clone()]);
+    cluster.inject_node_faults(0, [deposed.clone()]);
     let results = client(&cluster)
         .submit_many(&[named_submission("a"), named_submission("b")])
         .await
@@ -144,8 +144,8 @@ async fn batch_item_with_retryable_failure_is_retried_not_refused() {
 
     // When time is up, it is not known what became of them, and that is said.
     let cluster = accepting_cluster(1);
-    cluster.fault(0, [Fault::AnswerBroken]);
-    cluster.fault(0, vec![deposed; 1000]);
+    cluster.inject_node_faults(0, [Fault::AnswerBroken]);
+    cluster.inject_node_faults(0, vec![deposed; 1000]);
     let error = client(&cluster)
         .submit_many(&[named_submission("a")])
         .await
@@ -173,13 +173,13 @@ async fn identical_calls_are_deduplicated_only_with_a_caller_key() {
 #[tokio::test]
 async fn call_during_an_election_waits_for_the_new_leader() {
     let cluster = accepting_cluster(3);
-    cluster.elect(None);
+    cluster.set_leader(None);
     let client = client(&cluster);
     let submitting = tokio::spawn(async move { client.submit(sample_submission()).await });
-    while cluster.received().len() < 3 {
+    while cluster.received_calls().len() < 3 {
         tokio::task::yield_now().await;
     }
-    cluster.elect(Some(1));
+    cluster.set_leader(Some(1));
     submitting.await.expect("no panic").expect("accepted");
     assert_eq!(accepted_count(&cluster), 1);
 }
@@ -189,8 +189,8 @@ async fn hanging_node_is_skipped() {
     let cluster = accepting_cluster(3);
     let client = client(&cluster);
     client.submit(sample_submission()).await.expect("accepted");
-    cluster.fault(0, [Fault::Hang]);
-    cluster.elect(Some(1));
+    cluster.inject_node_faults(0, [Fault::Hang]);
+    cluster.set_leader(Some(1));
     client.submit(sample_submission()).await.expect("accepted");
 }
 
@@ -202,7 +202,7 @@ async fn a_refusal_is_final_and_keeps_its_kind() {
     let error = client.submit(named_submission("backup")).await.expect_err("taken");
     assert_eq!(error.refusal(), Some(v1::FailureKind::NameTaken));
     assert!(matches!(&error, ClientError::Refused(failure) if failure.existing_task == Some(1)));
-    cluster.fault(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no task"))]);
+    cluster.inject_node_faults(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no task"))]);
     let missing = client.task(&TaskRef::Id(TaskId(9))).await.expect_err("missing");
     assert!(missing.is_not_found());
 }
@@ -214,14 +214,14 @@ async fn invalid_submission_is_rejected_before_sending() {
     submission.spec.name = Some("x".repeat(257));
     let error = client(&cluster).submit(submission).await.expect_err("too long");
     assert!(error.to_string().starts_with("name: "), "{error}");
-    assert!(cluster.received().is_empty());
+    assert!(cluster.received_calls().is_empty());
 }
 
 #[tokio::test]
 async fn unreachable_error_lists_the_error_of_each_node() {
     let mut cluster = accepting_cluster(3);
-    cluster.elect(None);
-    cluster.fault(1, vec![Fault::Hang; 50]);
+    cluster.set_leader(None);
+    cluster.inject_node_faults(1, vec![Fault::Hang; 50]);
     cluster.stop(2).await;
     let began = std::time::Instant::now();
     let error = submit_sample(&cluster).await.expect_err("nobody leads");
@@ -258,8 +258,8 @@ async fn unsent_call_does_not_report_an_unknown_outcome() {
 #[tokio::test]
 async fn no_attempt_starts_just_before_the_deadline() {
     let cluster = accepting_cluster(2);
-    cluster.elect(Some(1));
-    cluster.fault(0, [Fault::Hang]);
+    cluster.set_leader(Some(1));
+    cluster.inject_node_faults(0, [Fault::Hang]);
     let options = Options {
         attempt_timeout: options().deadline.mul_f64(0.91),
         ..options()
@@ -275,7 +275,7 @@ async fn no_attempt_starts_just_before_the_deadline() {
 #[tokio::test]
 async fn server_that_is_not_a_node_fails_the_call_at_once() {
     let cluster = accepting_cluster(1);
-    cluster.fault(0, [Fault::Foreign(tonic::Code::Unimplemented)]);
+    cluster.inject_node_faults(0, [Fault::Foreign(tonic::Code::Unimplemented)]);
     let began = std::time::Instant::now();
     let error = client(&cluster).status().await.expect_err("no scheduler");
     assert!(began.elapsed() < options().deadline / 2);
@@ -306,13 +306,13 @@ async fn overloaded_call_is_retried_unless_the_delay_exceeds_the_deadline() {
         retry_after_ms: 20,
         ..failure(v1::FailureKind::Overloaded, "too many requests")
     };
-    cluster.fault(0, [Fault::Refuse(full.clone()), Fault::Refuse(full.clone())]);
+    cluster.inject_node_faults(0, [Fault::Refuse(full.clone()), Fault::Refuse(full.clone())]);
     submit_sample(&cluster).await.expect("accepted at the third try");
     let patience = v1::Failure {
         retry_after_ms: 60_000,
         ..full
     };
-    cluster.fault(0, [Fault::Refuse(patience)]);
+    cluster.inject_node_faults(0, [Fault::Refuse(patience)]);
     let error = submit_sample(&cluster).await.expect_err("a minute is too long");
     assert_eq!(error.refusal(), Some(v1::FailureKind::Overloaded));
 }
@@ -320,7 +320,7 @@ async fn overloaded_call_is_retried_unless_the_delay_exceeds_the_deadline() {
 #[tokio::test]
 async fn a_batch_has_a_result_for_each_task_in_order() {
     let cluster = accepting_cluster(2);
-    cluster.fault(0, [Fault::AnswerLost]);
+    cluster.inject_node_faults(0, [Fault::AnswerLost]);
     let client = client(&cluster);
     let bad = named_submission("");
     let batch = [named_submission("a"), bad, named_submission("a"), named_submission("b")];
@@ -337,7 +337,7 @@ async fn a_batch_has_a_result_for_each_task_in_order() {
 #[tokio::test]
 async fn a_long_stream_of_tasks_is_submitted_in_order() {
     let cluster = accepting_cluster(2);
-    cluster.elect(Some(1));
+    cluster.set_leader(Some(1));
     let many = futures::stream::iter((0..2500).map(|n| named_submission(&format!("task-{n}"))));
     // With the normal limits, because a batch takes a while.
     let patient = client_with(cluster.endpoints(), Options::default());
@@ -352,12 +352,12 @@ async fn a_long_stream_of_tasks_is_submitted_in_order() {
 #[tokio::test]
 async fn pipeline_answers_every_submitter_despite_faults() {
     let cluster = accepting_cluster(3);
-    cluster.elect(Some(1));
+    cluster.set_leader(Some(1));
     let full = v1::Failure {
         retry_after_ms: 1,
         ..failure(v1::FailureKind::Overloaded, "full")
     };
-    cluster.fault(1, [Fault::AnswerBroken, Fault::Refuse(full), Fault::AnswerLost]);
+    cluster.inject_node_faults(1, [Fault::AnswerBroken, Fault::Refuse(full), Fault::AnswerLost]);
     let pipeline = client(&cluster).pipeline();
     let submitters = (0..200).map(|n| {
         let pipeline = pipeline.clone();
@@ -379,7 +379,7 @@ async fn pipeline_answers_every_submitter_despite_faults() {
 #[tokio::test]
 async fn pipeline_without_a_leader_fails_at_the_deadline() {
     let cluster = accepting_cluster(2);
-    cluster.elect(None);
+    cluster.set_leader(None);
     let pipeline = client(&cluster).pipeline();
     let began = std::time::Instant::now();
     let error = pipeline.submit(&sample_submission()).await.expect_err("nobody leads");
@@ -409,7 +409,7 @@ const RUN: RunId = RunId {
 async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
     let cluster = accepting_cluster(2);
     let text = b"0123456789abcdef";
-    cluster.on_stream(|v1::LogsRequest { offset, .. }| {
+    cluster.set_stream_handler(|v1::LogsRequest { offset, .. }| {
         let (data, end) = (text[offset as usize..][..8].into(), offset == 8);
         let chunk = Ok(v1::LogsChunk {
             offset,
@@ -435,13 +435,13 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
         read.extend_from_slice(&chunk.data);
     }
     assert_eq!(read, text);
-    assert_eq!(cluster.received(), [Call::Logs; 2]);
+    assert_eq!(cluster.received_calls(), [Call::Logs; 2]);
 }
 
 #[tokio::test]
 async fn output_of_an_unknown_run_is_refused_once() {
     let cluster = accepting_cluster(1);
-    cluster.fault(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no run"))]);
+    cluster.inject_node_faults(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no run"))]);
     let mut logs = client(&cluster).logs(LogsQuery::run(RUN));
     assert!(
         logs.next()
@@ -456,15 +456,15 @@ async fn output_of_an_unknown_run_is_refused_once() {
 #[tokio::test]
 async fn wait_returns_when_the_run_ends() {
     let cluster = accepting_cluster(1);
-    cluster.reply::<v1::WaitRequest>(wait_reply(v1::RunState::Running));
+    cluster.set_fixed_reply::<v1::WaitRequest>(wait_reply(v1::RunState::Running));
     let client = client(&cluster);
     let waited = client.wait_run(RUN, Some(Duration::ZERO)).await.expect("answered");
     assert!(!waited.ended);
     let waiting = tokio::spawn(async move { client.wait_run(RUN, None).await });
-    while cluster.received().len() < 3 {
+    while cluster.received_calls().len() < 3 {
         tokio::task::yield_now().await;
     }
-    cluster.reply::<v1::WaitRequest>(wait_reply(v1::RunState::Finished));
+    cluster.set_fixed_reply::<v1::WaitRequest>(wait_reply(v1::RunState::Finished));
     let waited = waiting.await.expect("no panic").expect("answered");
     assert!(waited.ended);
     assert_eq!(waited.run.expect("the run").state(), v1::RunState::Finished);
@@ -473,7 +473,7 @@ async fn wait_returns_when_the_run_ends() {
 #[tokio::test]
 async fn wait_fails_soon_when_the_cluster_is_unreachable() {
     let mut cluster = accepting_cluster(1);
-    cluster.reply::<v1::WaitRequest>(wait_reply(v1::RunState::Running));
+    cluster.set_fixed_reply::<v1::WaitRequest>(wait_reply(v1::RunState::Running));
     let client = client(&cluster);
     client.wait_run(RUN, Some(Duration::ZERO)).await.expect("answered");
     cluster.stop(0).await;

@@ -1,11 +1,11 @@
 //! A remote worker keeps its promises while its leader changes, falls silent, repeats itself or takes its time.
 
 use sched_client::worker::stop::StopCause;
-use sched_client::{Answer, ClientError, Job, Worker};
+use sched_client::{ClientError, HandlerResult, Job, Worker};
 use sched_core::Timestamp;
 use sched_core::access::NamespaceRules;
 use sched_core::ids::{AttemptToken, RunId, TaskId};
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_core::trace::TraceContext;
 use sched_fake::{FakeLeader, WorkerStream, credentials};
 use sched_proto::action::{Action, SampleAction, WorkerAction};
@@ -49,7 +49,7 @@ fn job(number: u64, payload: &str) -> wire::Job {
         }),
         time_limit: None,
         params: vec![("k".into(), "v".into())],
-        delivery: Delivery::AtLeastOnce,
+        delivery: DeliveryGuarantee::AtLeastOnce,
         lease: Duration::from_secs(10),
         only_follows: false,
         last_result: Vec::new(),
@@ -101,20 +101,20 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
                 (job.params()[0].0.as_str(), job.task_name(), job.deadline()),
                 ("k", Some("t"), None)
             );
-            let numbers: Vec<u32> = job.json()?;
-            Answer::json(&numbers.iter().sum::<u32>())
+            let numbers: Vec<u32> = job.payload_as_json()?;
+            HandlerResult::json(&numbers.iter().sum::<u32>())
         });
     let worker = tokio::spawn(worker);
-    let mut stream = leader.welcome(LONG_LEASE).await;
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let hello = &stream.hello;
     assert_eq!(
         (hello.worker.as_str(), hello.slots, &hello.queues[..]),
         ("w", 2, &["q".to_owned(), "r".into()][..])
     );
     assert_eq!(hello.labels["zone"], "a");
-    stream.run(vec![job_to_wire(&job(1, "[1, 2, 39]"))]).await;
+    stream.send_runs(vec![job_to_wire(&job(1, "[1, 2, 39]"))]).await;
     assert_eq!(
-        unpack_result(stream.completed().await),
+        unpack_result(stream.wait_for_completion_report().await),
         (Verdict::Success, String::new(), b"42".to_vec())
     );
     worker.abort();
@@ -127,12 +127,12 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
         match job.payload() {
             b"fail" => Err("no disk".to_owned()),
             b"panic" => panic!("a slip"),
-            b"later" => Ok(Answer::snooze(Duration::from_secs(90), "busy")),
-            b"huge" => Ok(Answer::Done(vec![0; 16 * 1024 + 1])),
-            _ => Ok(Answer::done()),
+            b"later" => Ok(HandlerResult::snooze(Duration::from_secs(90), "busy")),
+            b"huge" => Ok(HandlerResult::Done(vec![0; 16 * 1024 + 1])),
+            _ => Ok(HandlerResult::done()),
         }
     }));
-    let mut stream = leader.welcome(LONG_LEASE).await;
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     // payload -> verdict, reason
     let table = [
         ("fail", Verdict::Failure, "no disk"),
@@ -142,14 +142,14 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
         ("", Verdict::Success, ""),
     ];
     for (number, (payload, expected, why)) in (1..).zip(table) {
-        stream.run(vec![job_to_wire(&job(number, payload))]).await;
-        let completed = stream.completed().await;
+        stream.send_runs(vec![job_to_wire(&job(number, payload))]).await;
+        let completed = stream.wait_for_completion_report().await;
         let delay_ms = completed.result.as_ref().expect("a result").delay_ms;
         assert_eq!(delay_ms, if payload == "later" { 90_000 } else { 0 });
         let (verdict, reason, _) = unpack_result(completed);
         assert_eq!(verdict, expected, "{payload}");
         assert!(reason.contains(why), "{payload}: {reason}");
-        stream.record(run_id(number), token(number)).await;
+        stream.send_result_recorded(run_id(number), token(number)).await;
     }
     // Of another queue, or no work for a remote worker: it fails visibly.
     let mut other = job(8, "");
@@ -160,8 +160,8 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
     let mut sample = job(9, "");
     sample.action = Action::Sample(SampleAction::default());
     for (wrong, why) in [(other, "queue z"), (sample, "sample")] {
-        stream.run(vec![job_to_wire(&wrong)]).await;
-        let (verdict, reason, _) = unpack_result(stream.completed().await);
+        stream.send_runs(vec![job_to_wire(&wrong)]).await;
+        let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
         assert!(verdict == Verdict::Failure && reason.contains(why), "{reason}");
     }
     worker.abort();
@@ -176,24 +176,24 @@ async fn attempt_starts_once_and_its_result_is_resent_until_recorded() {
         count.fetch_add(1, Ordering::SeqCst);
         async {}
     }));
-    let mut first = leader.welcome(LONG_LEASE).await;
+    let mut first = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let journal = (first.hello.journal_high, first.hello.journal_low);
-    first.run(vec![wire_run(1)]).await;
-    assert_eq!(verdict(&first.completed().await), Verdict::Success);
+    first.send_runs(vec![wire_run(1)]).await;
+    assert_eq!(verdict(&first.wait_for_completion_report().await), Verdict::Success);
     // Not recorded: the stream breaks, and it is told again, by the same worker.
     drop(first);
-    let mut second = leader.welcome(LONG_LEASE).await;
+    let mut second = leader.accept_and_welcome_worker(LONG_LEASE).await;
     assert_eq!((second.hello.journal_high, second.hello.journal_low), journal);
     assert_eq!(second.hello.held.len(), 1);
-    second.run(vec![wire_run(1), wire_run(1)]).await;
-    assert_eq!(verdict(&second.completed().await), Verdict::Success);
-    second.record(run_id(1), token(1)).await;
+    second.send_runs(vec![wire_run(1), wire_run(1)]).await;
+    assert_eq!(verdict(&second.wait_for_completion_report().await), Verdict::Success);
+    second.send_result_recorded(run_id(1), token(1)).await;
     drop(second);
-    let mut third = leader.welcome(LONG_LEASE).await;
+    let mut third = leader.accept_and_welcome_worker(LONG_LEASE).await;
     assert!(third.hello.held.is_empty(), "recorded and forgotten");
-    third.run(vec![wire_run(1), wire_run(2)]).await;
+    third.send_runs(vec![wire_run(1), wire_run(2)]).await;
     assert_eq!(
-        third.completed().await.attempt,
+        third.wait_for_completion_report().await.attempt,
         Some(attempt_to_wire(run_id(2), token(2)))
     );
     assert_eq!(begun.load(Ordering::SeqCst), 2, "the first once, the second once");
@@ -208,16 +208,16 @@ async fn job_keeps_running_across_a_leader_change() {
     let worker = tokio::spawn(worker(&old).run(move |job: Job| {
         let gone_on = gone_on.clone();
         async move {
-            job.progress(40, "half");
+            job.report_progress(40, "half");
             let wait = gone_on.lock().await.take().expect("it is begun once");
             tokio::select! {
                 _ = wait => Ok(()),
-                why = job.stopped() => Err(why.describe()),
+                why = job.wait_for_stop_request() => Err(why.describe()),
             }
         }
     }));
-    let mut stream = old.welcome(LONG_LEASE).await;
-    stream.run(vec![wire_run(1)]).await;
+    let mut stream = old.accept_and_welcome_worker(LONG_LEASE).await;
+    stream.send_runs(vec![wire_run(1)]).await;
     let progress = next_progress(&mut stream).await;
     assert_eq!((progress.percent, progress.message.as_str()), (Some(40), "half"));
     stream
@@ -226,7 +226,7 @@ async fn job_keeps_running_across_a_leader_change() {
             ..ToWorker::default()
         })
         .await;
-    let mut stream = new.welcome(LONG_LEASE).await;
+    let mut stream = new.accept_and_welcome_worker(LONG_LEASE).await;
     assert_eq!(stream.hello.held.len(), 1);
     assert_eq!(
         self::next_progress(&mut stream).await.message,
@@ -234,12 +234,12 @@ async fn job_keeps_running_across_a_leader_change() {
         "the new leader hears it, too"
     );
     go_on.send(()).expect("the handler waits");
-    assert_eq!(verdict(&stream.completed().await), Verdict::Success);
+    assert_eq!(verdict(&stream.wait_for_completion_report().await), Verdict::Success);
     worker.abort();
 }
 
 async fn next_batch(stream: &mut WorkerStream) -> pb::FromWorker {
-    stream.next().await.expect("the stream goes on")
+    stream.next_non_heartbeat_batch().await.expect("the stream goes on")
 }
 
 async fn next_progress(stream: &mut WorkerStream) -> pb::Progress {
@@ -263,8 +263,8 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
             }
         }
     }));
-    let mut stream = leader.welcome(LONG_LEASE).await;
-    stream.run(vec![wire_run(1)]).await;
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
+    stream.send_runs(vec![wire_run(1)]).await;
     let ask = |request, offset| ToWorker {
         output_requests: vec![pb::OutputRequest {
             request,
@@ -309,25 +309,25 @@ async fn cancelled_handler_is_signalled_and_then_dropped() {
         let held = tx.clone();
         async move {
             let _held = held;
-            job.progress(None, "begun");
+            job.report_progress(None, "begun");
             if job.payload() == b"obeys" {
-                return Err(format!("tidied up: {:?}", job.stopped().await));
+                return Err(format!("tidied up: {:?}", job.wait_for_stop_request().await));
             }
             std::future::pending::<()>().await;
             Ok(())
         }
     }));
-    let mut stream = leader.welcome(LONG_LEASE).await;
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     for (number, payload, expected) in [(1, "obeys", Verdict::Failure), (2, "", Verdict::Cancelled)] {
-        stream.run(vec![job_to_wire(&job(number, payload))]).await;
+        stream.send_runs(vec![job_to_wire(&job(number, payload))]).await;
         next_progress(&mut stream).await;
         stream.kill(run_id(number), token(number)).await;
-        assert_eq!(verdict(&stream.completed().await), expected);
-        stream.record(run_id(number), token(number)).await;
+        assert_eq!(verdict(&stream.wait_for_completion_report().await), expected);
+        stream.send_result_recorded(run_id(number), token(number)).await;
     }
     // Killed before it came: it does not begin.
     stream.kill(run_id(3), token(3)).await;
-    stream.run(vec![wire_run(3)]).await;
+    stream.send_runs(vec![wire_run(3)]).await;
     let nack = loop {
         if let Some(nack) = next_batch(&mut stream).await.nacks.pop() {
             break nack;
@@ -346,13 +346,13 @@ async fn exceeded_time_limit_fails_the_attempt() {
         assert!(job.deadline().is_some());
         std::future::pending::<()>().await
     }));
-    let mut stream = leader.welcome(LONG_LEASE).await;
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let limited = wire::Job {
         time_limit: Some(Duration::from_millis(50)),
         ..job(1, "")
     };
-    stream.run(vec![job_to_wire(&limited)]).await;
-    let (verdict, reason, _) = unpack_result(stream.completed().await);
+    stream.send_runs(vec![job_to_wire(&limited)]).await;
+    let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert!(
         verdict == Verdict::Failure && reason.contains("time limit of 50ms"),
         "{reason}"
@@ -384,16 +384,16 @@ async fn handler_without_progress_fails_at_the_progress_timeout() {
                 // Together longer than the timeout.
                 for step in 0..4 {
                     tokio::time::sleep(SHORT_LEASE * 4 / 10).await;
-                    job.progress(step * 25, "on it");
+                    job.report_progress(step * 25, "on it");
                 }
                 return;
             }
-            job.progress(10, "begun");
+            job.report_progress(10, "begun");
             // What is logged is no progress.
             loop {
                 job.log("still here");
                 tokio::select! {
-                    why = job.stopped() => {
+                    why = job.wait_for_stop_request() => {
                         tx.send(why).expect("the test listens");
                         std::future::pending::<()>().await
                     }
@@ -402,13 +402,15 @@ async fn handler_without_progress_fails_at_the_progress_timeout() {
             }
         }
     }));
-    let mut stream = leader.welcome(LONG_LEASE).await;
-    stream.run(vec![run_with_progress_timeout(1, "diligent", 1000)]).await;
-    let (verdict, reason, _) = unpack_result(stream.completed().await);
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
+    stream
+        .send_runs(vec![run_with_progress_timeout(1, "diligent", 1000)])
+        .await;
+    let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert!(verdict == Verdict::Success, "{reason}");
-    stream.record(run_id(1), token(1)).await;
-    stream.run(vec![run_with_progress_timeout(2, "lazy", 50)]).await;
-    let (verdict, reason, _) = unpack_result(stream.completed().await);
+    stream.send_result_recorded(run_id(1), token(1)).await;
+    stream.send_runs(vec![run_with_progress_timeout(2, "lazy", 50)]).await;
+    let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert_eq!(
         told.recv().await,
         Some(StopCause::NoProgress(Duration::from_millis(50)))
@@ -445,22 +447,22 @@ async fn check_blocked_handler_is_abandoned() {
             }
         }
     }));
-    let mut stream = leader.welcome(LONG_LEASE).await;
-    stream.run(vec![run_with_progress_timeout(1, "stuck", 50)]).await;
-    let (verdict, reason, _) = unpack_result(stream.completed().await);
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
+    stream.send_runs(vec![run_with_progress_timeout(1, "stuck", 50)]).await;
+    let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert!(
         verdict == Verdict::Failure && reason.contains("no progress for 50ms") && reason.contains("left behind"),
         "{reason}"
     );
-    stream.record(run_id(1), token(1)).await;
-    stream.run(vec![run_with_progress_timeout(2, "", 1000)]).await;
+    stream.send_result_recorded(run_id(1), token(1)).await;
+    stream.send_runs(vec![run_with_progress_timeout(2, "", 1000)]).await;
     assert_eq!(next_verdict(&mut stream).await, Verdict::Success, "its slot is free");
     drop(tx);
     worker.abort();
 }
 
 async fn next_verdict(stream: &mut WorkerStream) -> Verdict {
-    verdict(&stream.completed().await)
+    verdict(&stream.wait_for_completion_report().await)
 }
 
 #[tokio::test]
@@ -470,7 +472,7 @@ async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
     let worker = tokio::spawn(worker(&leader).grace(LONG_LEASE).run(move |job: Job| {
         let tx = tx.clone();
         async move {
-            let why = job.stopped().await;
+            let why = job.wait_for_stop_request().await;
             // Gone with the handler.
             let (_held, dropped) = oneshot::channel::<()>();
             tx.send((why, Instant::now(), dropped)).await.expect("the test listens");
@@ -478,13 +480,13 @@ async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
         }
     }));
     let began = Instant::now();
-    let mut stream = leader.welcome(SHORT_LEASE).await;
+    let mut stream = leader.accept_and_welcome_worker(SHORT_LEASE).await;
     stream.acknowledges = false;
     let leased = wire::Job {
         lease: SHORT_LEASE,
         ..job(1, "")
     };
-    stream.run(vec![job_to_wire(&leased)]).await;
+    stream.send_runs(vec![job_to_wire(&leased)]).await;
     let (why, at, dropped) = told.recv().await.expect("the handler is told");
     assert_eq!(why, StopCause::ContactLost);
     let after = at.duration_since(began);
@@ -499,8 +501,8 @@ async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
         "dropped after {after:?} of a lease of {SHORT_LEASE:?}"
     );
     // It looks for another leader from the fourth tenth on, and has found this one again.
-    let mut stream = leader.welcome(LONG_LEASE).await;
-    let (verdict, reason, _) = unpack_result(stream.completed().await);
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
+    let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert_eq!(verdict, Verdict::Abandoned);
     assert!(reason.contains("lost contact"), "{reason}");
     worker.abort();
@@ -516,25 +518,25 @@ async fn leaving_worker_refuses_new_runs_and_reports_results_before_exit() {
     let worker = tokio::spawn(worker(&leader).run_until(leaving, move |job: Job| {
         let gone_on = gone_on.clone();
         async move {
-            job.progress(1, "begun");
+            job.report_progress(1, "begun");
             let wait = gone_on.lock().await.take().expect("only the first begins");
             drop(wait.await);
         }
     }));
-    let mut stream = leader.welcome(LONG_LEASE).await;
-    stream.run(vec![wire_run(1)]).await;
+    let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
+    stream.send_runs(vec![wire_run(1)]).await;
     next_progress(&mut stream).await;
     leave.send(()).expect("the worker listens");
     let goodbye = next_batch(&mut stream).await.goodbye.expect("it says that it leaves");
     assert!(!goodbye.empty);
-    stream.run(vec![wire_run(2)]).await;
+    stream.send_runs(vec![wire_run(2)]).await;
     let nack = next_batch(&mut stream).await.nacks.pop().expect("a refusal");
     assert_eq!(nack.reason, "the worker is leaving");
-    stream.record(run_id(2), token(2)).await;
+    stream.send_result_recorded(run_id(2), token(2)).await;
     go_on.send(()).expect("the handler waits");
-    assert_eq!(verdict(&stream.completed().await), Verdict::Success);
+    assert_eq!(verdict(&stream.wait_for_completion_report().await), Verdict::Success);
     assert!(!worker.is_finished(), "not before it is recorded");
-    stream.record(run_id(1), token(1)).await;
+    stream.send_result_recorded(run_id(1), token(1)).await;
     let goodbye = next_batch(&mut stream).await.goodbye.expect("its last word");
     assert!(goodbye.empty);
     drop(stream);

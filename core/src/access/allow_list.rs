@@ -1,6 +1,6 @@
 //! Allow lists.
 
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::{limits, validate};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -50,16 +50,16 @@ impl AllowList {
     }
 
     /// Checks the number of names and each name.
-    pub(crate) fn check(&self, field: &str) -> Result<(), Reject> {
+    pub(crate) fn check(&self, field: &str) -> Result<(), Rejection> {
         let most = limits::ALLOW_LIST_NAMES_MAX;
         let Some(names) = &self.0 else { return Ok(()) };
         if names.len() > most {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 field,
                 format!("{} names given, at most {most}", names.len()),
             ));
         }
-        names.iter().try_for_each(|name| validate::name(field, name))
+        names.iter().try_for_each(|name| validate::validate_name(field, name))
     }
 }
 

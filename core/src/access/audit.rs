@@ -8,17 +8,17 @@
 use super::{Principal, Role};
 use crate::call::Call;
 use crate::codec::Kind;
-use crate::error::Fault;
-use crate::tables::{AuditHead, AuditLog, Key, View, read_record};
+use crate::error::StorageFault;
+use crate::tables::{AuditLogPart, AuditLogPosition, Key, View, read_record};
 use crate::time::Timestamp;
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 
-impl AuditLog {
+impl AuditLogPart {
     /// Both parts.
-    pub const ALL: [AuditLog; 2] = [AuditLog::Cluster, AuditLog::Tasks];
+    pub const ALL: [AuditLogPart; 2] = [AuditLogPart::Cluster, AuditLogPart::Tasks];
 
     /// Returns the part for the accepted calls of a kind.
     pub(crate) fn for_call(call: Call) -> Self {
@@ -89,7 +89,7 @@ impl AuditLine {
 }
 
 /// Checks that lines follow each other unchanged and without gaps. `previous` is the hash before the first one: zeros, or the result of the
-/// last check. Returns the hash of the last line, which the cluster confirms: it is in the next line, or in [`AuditHead`].
+/// last check. Returns the hash of the last line, which the cluster confirms: it is in the next line, or in [`AuditLogPosition`].
 ///
 /// # Errors
 /// The position of the first line that does not fit.
@@ -108,7 +108,12 @@ pub fn verify_hash_chain(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8;
 ///
 /// # Errors
 /// When the tables cannot be read.
-pub fn first_line_since(view: &impl View, log: AuditLog, head: &AuditHead, at: Timestamp) -> Result<u64, Fault> {
+pub fn first_line_since(
+    view: &impl View,
+    log: AuditLogPart,
+    head: &AuditLogPosition,
+    at: Timestamp,
+) -> Result<u64, StorageFault> {
     let (mut low, mut high) = (head.first, head.next);
     while low < high {
         let middle = low + (high - low) / 2;

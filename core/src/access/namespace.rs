@@ -5,7 +5,7 @@
 use super::{AllowList, denied_error, image};
 use crate::codec::Kind;
 use crate::egress::EgressRule;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::DEFAULT_NAMESPACE;
 use crate::tables::{Key, View, read_record};
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ impl NamespaceRules {
     ///
     /// # Errors
     /// When the tables cannot be read.
-    pub fn read(view: &impl View, namespace: &str) -> Result<Self, Fault> {
+    pub fn read(view: &impl View, namespace: &str) -> Result<Self, StorageFault> {
         for name in [namespace, DEFAULT_NAMESPACE] {
             let found: Option<Namespace> = read_record(view, &Key::Namespace(name), Kind::Namespace)?;
             if let Some(found) = found {
@@ -125,7 +125,7 @@ impl NamespaceRules {
     ///
     /// # Errors
     /// Names the rule, and what it allows.
-    pub fn check(&self, activity: ActionSummary<'_>) -> Result<(), Reject> {
+    pub fn check(&self, activity: ActionSummary<'_>) -> Result<(), Rejection> {
         let refuse = |rule: &str, given: &str, allowed: &AllowList| {
             Err(denied_error(format!(
                 "the namespace does not allow the {rule} {given:?}, only {allowed}"
@@ -154,7 +154,7 @@ impl NamespaceRules {
         }
     }
 
-    fn check_images(&self, images: &[&str]) -> Result<(), Reject> {
+    fn check_images(&self, images: &[&str]) -> Result<(), Rejection> {
         match images.iter().find(|image| !image::is_allowed(&self.images, image)) {
             None => Ok(()),
             Some(image) => Err(denied_error(format!(
@@ -168,7 +168,7 @@ impl NamespaceRules {
     ///
     /// # Errors
     /// Names the rule that forbids the address.
-    pub fn check_host(&self, host: &str) -> Result<(), Reject> {
+    pub fn check_host(&self, host: &str) -> Result<(), Rejection> {
         self.egress_rule()
             .check_host(host)
             .map_err(|e| denied_error(e.to_string()))
@@ -178,7 +178,7 @@ impl NamespaceRules {
     ///
     /// # Errors
     /// Names the allowed domains.
-    pub fn check_recipient(&self, address: &str) -> Result<(), Reject> {
+    pub fn check_recipient(&self, address: &str) -> Result<(), Rejection> {
         let domain = address.rsplit_once('@').map_or(address, |(_, domain)| domain);
         if self.mail_domains.allows(&domain.to_ascii_lowercase()) {
             return Ok(());
@@ -203,7 +203,7 @@ impl NamespaceRules {
     }
 
     /// Checks new rules.
-    pub(crate) fn validate(&self) -> Result<(), Reject> {
+    pub(crate) fn validate(&self) -> Result<(), Rejection> {
         for (field, list) in [
             ("actions", &self.actions),
             ("users", &self.users),
@@ -215,7 +215,7 @@ impl NamespaceRules {
         }
         let mut actions = self.actions.names().into_iter().flatten();
         if let Some(unknown) = actions.find(|action| !ACTION_KINDS.contains(&action.as_str())) {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "actions",
                 format!(
                     "{unknown:?} is not an action; expected one of {}",
@@ -225,7 +225,7 @@ impl NamespaceRules {
         }
         let mut domains = self.mail_domains.names().into_iter().flatten();
         if let Some(domain) = domains.find(|domain| domain.contains('@') || domain.to_ascii_lowercase() != **domain) {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "mail_domains",
                 format!("{domain:?} is not a domain in lower case; expected for example example.org"),
             ));

@@ -1,7 +1,7 @@
 //! Roles and rights.
 
 use super::AllowList;
-use crate::error::Reject;
+use crate::error::Rejection;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -107,11 +107,11 @@ impl Rights {
     }
 
     /// Checks the rights of a new token.
-    pub(super) fn check(&self) -> Result<(), Reject> {
+    pub(super) fn check(&self) -> Result<(), Rejection> {
         let role = self.role;
         // An admin can create tokens, and so could not be kept to some namespaces.
         if matches!(role, Role::Admin | Role::Node) && !self.namespaces.is_any() {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "namespaces",
                 format!("the role {role} has access to all namespaces; choose another role, or no namespaces"),
             ));
@@ -122,7 +122,7 @@ impl Rights {
             ("labels", &self.labels),
         ] {
             if role != Role::Worker && !list.is_any() {
-                return Err(Reject::invalid(
+                return Err(Rejection::invalid(
                     field,
                     format!("only tokens with the role worker have {field}, and this one has the role {role}"),
                 ));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// An encrypted value.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SealedValue {
+pub struct EncryptedValue {
     /// Epoch of the cluster key from which the encryption key is derived, see [`super::ClusterKeyRecord`].
     pub epoch: u32,
     /// Random, so that no two values have the same encryption key.
@@ -23,7 +23,7 @@ pub struct Secret {
     /// Grows by one with each new value. It is part of the encryption key.
     pub version: u64,
     /// Value.
-    pub value: SealedValue,
+    pub value: EncryptedValue,
     /// Hosts to which http tasks may send it.
     pub hosts: AllowList,
     /// Time of the last change.

@@ -62,7 +62,7 @@ fn rules_of_a_namespace_limit_its_tasks() {
         (&default, command("/bin/sh", Some("www")), "user \"www\", only none"),
     ] {
         match rules.check(activity) {
-            Err(Reject::Denied { problem }) if problem.contains(part) => {}
+            Err(Rejection::Denied { problem }) if problem.contains(part) => {}
             found => panic!("{activity:?}: {found:?}, expected {part:?}"),
         }
     }

@@ -1,7 +1,7 @@
 //! Records of access tokens.
 
 use super::{ADMIN_NAME, LEADER_NAME, Rights, Role};
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::time::Timestamp;
 use crate::{limits, validate};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ pub struct NewToken {
     /// Rights.
     pub rights: Rights,
     /// For a token that only serves to get something else.
-    pub exchange: Option<ExchangeTerms>,
+    pub exchange: Option<TokenExchangeTerms>,
     /// Lifetime in milliseconds by the time of the state; without it, the token never expires.
     pub lifetime_ms: Option<u64>,
     /// Calls per second that the leader accepts.
@@ -25,7 +25,7 @@ pub struct NewToken {
 
 /// Terms of a token that only serves to get something else: another token (`Login`), or membership (`Enter`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ExchangeTerms {
+pub struct TokenExchangeTerms {
     /// How often it can still be used.
     pub uses_left: u32,
     /// Lifetime of the token that a user gets, in milliseconds; without it, that token never expires.
@@ -42,7 +42,7 @@ pub struct AccessToken {
     /// Rights.
     pub rights: Rights,
     /// For a token that only serves to get something else.
-    pub exchange: Option<ExchangeTerms>,
+    pub exchange: Option<TokenExchangeTerms>,
     /// Expiry, by the time of the state.
     pub expires_at: Option<Timestamp>,
     /// Calls per second that the leader accepts.
@@ -57,9 +57,9 @@ pub struct AccessToken {
 
 impl NewToken {
     /// Checks the token.
-    pub(crate) fn check(&self) -> Result<(), Reject> {
-        let invalid = |field: &str, problem: String| Err(Reject::invalid(field, problem));
-        validate::name("name", &self.name)?;
+    pub(crate) fn check(&self) -> Result<(), Rejection> {
+        let invalid = |field: &str, problem: String| Err(Rejection::invalid(field, problem));
+        validate::validate_name("name", &self.name)?;
         if [ADMIN_NAME, LEADER_NAME].contains(&self.name.as_str()) {
             return invalid("name", format!("{:?} is reserved; choose another name", self.name));
         }
@@ -73,7 +73,9 @@ impl NewToken {
                     "a worker uses its token for every connection; leave this out".to_owned(),
                 );
             }
-            Some(ExchangeTerms { uses_left: 0, .. }) => return invalid("uses", "is 0; expected at least 1".to_owned()),
+            Some(TokenExchangeTerms { uses_left: 0, .. }) => {
+                return invalid("uses", "is 0; expected at least 1".to_owned());
+            }
             _ => {}
         }
         for lifetime in [

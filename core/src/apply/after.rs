@@ -5,7 +5,7 @@
 //! steps.
 
 use super::ctx::{Ctx, HandlerError};
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{TaskId, TaskRef};
 use crate::limits;
 use crate::schedule::RequiredOutcome;
@@ -24,7 +24,7 @@ impl<V: View> Ctx<'_, V> {
             ScheduleKind::Chained => "schedule.after_each",
             _ => "schedule.after",
         };
-        let invalid = |problem: String| Reject::invalid(field, problem);
+        let invalid = |problem: String| Rejection::invalid(field, problem);
         let mut has_runs_to_follow = false;
         for parent in parents {
             let found = self.resolve_task_ref(parent).and_then(|id| Ok((id, self.status(id)?)));
@@ -37,7 +37,7 @@ impl<V: View> Ctx<'_, V> {
                         other => other.to_string(),
                     };
                     let (field, namespace) = (field.to_owned(), status.namespace.clone());
-                    return Err(Reject::UnknownParent { field, namespace, name }.into());
+                    return Err(Rejection::UnknownParent { field, namespace, name }.into());
                 }
                 Err(fault) => return Err(fault),
             };
@@ -67,7 +67,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Lists a task under its parents. The caller writes `status`.
-    pub(super) fn wait_for_parents(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), Fault> {
+    pub(super) fn wait_for_parents(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         for parent in std::mem::take(&mut status.waits_for) {
             let Some(old) = self.find_status(parent)? else {
                 status.fail_reason = Some(format!("task {parent} no longer exists"));
@@ -93,7 +93,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Makes a task due if it waits for nothing more, or its wait can no longer succeed.
-    fn make_due_if_done_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), Fault> {
+    fn make_due_if_done_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         if status.fail_reason.is_some() {
             self.stop_waiting(id, status)?;
         }
@@ -106,7 +106,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Removes a task from the lists of its parents. The caller writes `status`.
-    pub(super) fn stop_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), Fault> {
+    pub(super) fn stop_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         for parent in std::mem::take(&mut status.waits_for) {
             self.delete(&Key::Dependent(parent, id));
             if let Some(old) = self.find_status(parent)? {
@@ -119,15 +119,17 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Updates the tasks that wait for a task that has ended. The caller sets its `dependents` to 0.
-    pub(super) fn release_dependents(&mut self, parent: TaskId, ended: TaskState) -> Result<(), Fault> {
+    pub(super) fn release_dependents(&mut self, parent: TaskId, ended: TaskState) -> Result<(), StorageFault> {
         let (from, to) = Key::dependents_range(parent);
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
             let child = decode_trailing_task_id(&key)
-                .ok_or_else(|| Fault::Inconsistent("invalid key of a waiting task".into()))?;
+                .ok_or_else(|| StorageFault::Inconsistent("invalid key of a waiting task".into()))?;
             self.delete(&Key::Dependent(parent, child));
             let Some(old) = self.find_status(child)? else {
-                return Err(Fault::Inconsistent(format!("waiting task {child} has no record")));
+                return Err(StorageFault::Inconsistent(format!(
+                    "waiting task {child} has no record"
+                )));
             };
             let mut new = old.clone();
             new.waits_for.retain(|id| *id != parent);
@@ -146,15 +148,21 @@ impl<V: View> Ctx<'_, V> {
 
     /// Updates the tasks that wait for a recurring task, after one of its runs has ended. That run is all they wait for, or one of the runs
     /// they follow. Returns the number of tasks that keep waiting.
-    pub(super) fn update_dependents_after_run(&mut self, parent: TaskId, ended: TaskState) -> Result<u32, Fault> {
+    pub(super) fn update_dependents_after_run(
+        &mut self,
+        parent: TaskId,
+        ended: TaskState,
+    ) -> Result<u32, StorageFault> {
         let (from, to) = Key::dependents_range(parent);
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         let mut left = 0;
         for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
             let child = decode_trailing_task_id(&key)
-                .ok_or_else(|| Fault::Inconsistent("invalid key of a waiting task".into()))?;
+                .ok_or_else(|| StorageFault::Inconsistent("invalid key of a waiting task".into()))?;
             let Some(old) = self.find_status(child)? else {
-                return Err(Fault::Inconsistent(format!("waiting task {child} has no record")));
+                return Err(StorageFault::Inconsistent(format!(
+                    "waiting task {child} has no record"
+                )));
             };
             let mut new = old.clone();
             if old.kind == ScheduleKind::Chained {

@@ -4,13 +4,13 @@ use super::ctx::{Ctx, HandlerError};
 use super::runs::begin_attempt;
 use super::session::update_reporting_session;
 use crate::codec::Kind;
-use crate::command::{AssignItem, Effect, Reply};
-use crate::error::{Fault, Reject};
+use crate::command::{AssignItem, LeaderHint, Reply};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::run::RunState;
 use crate::session::{JournalPosition, Session, serves_queue};
 use crate::tables::{Key, View};
-use crate::task::Delivery;
+use crate::task::DeliveryGuarantee;
 use crate::{lease, limits};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -22,7 +22,7 @@ pub(super) fn assign<V: View>(ctx: &mut Ctx<'_, V>, items: &[AssignItem]) -> Res
     }
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
     let mut tokens = Vec::with_capacity(items.len());
-    for item in items.iter().take(limits::ROUND_ITEMS_MAX) {
+    for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_round_full() {
             tokens.push(None);
             continue;
@@ -57,7 +57,7 @@ pub(super) fn assign_submitted<V: View>(ctx: &mut Ctx<'_, V>, session: SessionId
 }
 
 /// Whether a worker may get new runs: it is not drained, and its token is valid.
-fn may_get_runs<V: View>(ctx: &mut Ctx<'_, V>, session: &Session) -> Result<bool, Fault> {
+fn may_get_runs<V: View>(ctx: &mut Ctx<'_, V>, session: &Session) -> Result<bool, StorageFault> {
     if super::worker::is_drained(ctx, &session.worker)? {
         return Ok(false);
     }
@@ -99,7 +99,7 @@ fn assign_one<V: View>(
     let (token, holder) = (ctx.new_token(), item.session);
     let mut new = old.clone();
     let lease_ms = status.lease_ms();
-    new.state = if lease::needs_grant(status.policy.delivery == Some(Delivery::AtMostOnce), lease_ms) {
+    new.state = if lease::needs_grant(status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce), lease_ms) {
         RunState::Assigned { token, session: holder }
     } else {
         RunState::Running { token, session: holder }
@@ -118,13 +118,13 @@ fn assign_one<V: View>(
         ctx.now(),
     );
     ctx.set_run(item.run, Some(&old), Some(&new))?;
-    ctx.emit_effect(Effect::StartAttempt {
+    ctx.emit_effect(LeaderHint::StartAttempt {
         run: item.run,
         token,
         session: holder,
     });
     if status.policy.heartbeat_url.is_some() && old.attempts_count == 0 {
-        ctx.emit_effect(Effect::Heartbeat {
+        ctx.emit_effect(LeaderHint::Heartbeat {
             run: item.run,
             ended: false,
         });
@@ -144,11 +144,11 @@ pub(super) fn grant<V: View>(
     position: Option<JournalPosition>,
 ) -> Result<Reply, HandlerError> {
     let old = ctx.run(id)?;
-    if old.state.holder() != Some((token, holder)) || old.stopping.is_some() {
-        return Err(Reject::StaleAttempt { run: id, token }.into());
+    if old.state.current_attempt_and_session() != Some((token, holder)) || old.stopping.is_some() {
+        return Err(Rejection::StaleAttempt { run: id, token }.into());
     }
     if update_reporting_session(ctx, holder, position)?.closing {
-        return Err(Reject::NoSession { session: holder }.into());
+        return Err(Rejection::NoSession { session: holder }.into());
     }
     let mut new = old.clone();
     new.state = RunState::Running { token, session: holder };

@@ -4,10 +4,10 @@ use super::ctx::Ctx;
 use crate::access::{AuditLine, AuditOutcome, Principal, Refusal};
 use crate::call::Call;
 use crate::codec::{Kind, encode};
-use crate::command::{Command, Item, Reply};
-use crate::error::Fault;
+use crate::command::{Command, CommandWithOrigin, Reply};
+use crate::error::StorageFault;
 use crate::limits;
-use crate::tables::{AuditHead, AuditLog, Key, View};
+use crate::tables::{AuditLogPart, AuditLogPosition, Key, View};
 use crate::time::Timestamp;
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ pub(super) struct PendingAuditLines(BTreeMap<AuditLineKey, PendingAuditLine>);
 /// Fields that the calls of one line have in common.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct AuditLineKey {
-    log: AuditLog,
+    log: AuditLogPart,
     principal: Option<Principal>,
     address: Option<IpAddr>,
     call: Call,
@@ -38,7 +38,7 @@ impl PendingAuditLines {
     /// Adds refused calls, which the leader has counted.
     pub(super) fn add_refused(&mut self, refusal: &Refusal, name: String) {
         let shared = AuditLineKey {
-            log: AuditLog::Tasks,
+            log: AuditLogPart::Tasks,
             principal: refusal.principal,
             address: refusal.address,
             call: refusal.call,
@@ -51,7 +51,7 @@ impl PendingAuditLines {
 }
 
 /// Notes an accepted command. Of the leader's own, only changes of access records count.
-pub(super) fn record_command<V: View>(ctx: &mut Ctx<'_, V>, item: &Item, reply: &Reply) {
+pub(super) fn record_command<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin, reply: &Reply) {
     if item.principal == Principal::Leader && !matches!(item.command, Command::Access(_)) {
         return;
     }
@@ -60,7 +60,7 @@ pub(super) fn record_command<V: View>(ctx: &mut Ctx<'_, V>, item: &Item, reply: 
     };
     let call = item.command.call();
     let shared = AuditLineKey {
-        log: AuditLog::for_call(call),
+        log: AuditLogPart::for_call(call),
         principal: Some(item.principal),
         address: item.address,
         call,
@@ -135,12 +135,12 @@ impl<V: View> Ctx<'_, V> {
     ///
     /// The first lines of a cluster have no time, because no majority has confirmed one yet. They are deleted together with the first line
     /// that has one.
-    pub(super) fn prune_audit_log(&mut self) -> Result<u64, Fault> {
+    pub(super) fn prune_audit_log(&mut self) -> Result<u64, StorageFault> {
         let mut count = 0;
-        for log in AuditLog::ALL {
-            let AuditHead { first, next, hash } = self.meta.audit[log as usize];
+        for log in AuditLogPart::ALL {
+            let AuditLogPosition { first, next, hash } = self.meta.audit[log as usize];
             let mut kept = first;
-            for number in first..next.min(first + limits::ROUND_ITEMS_MAX as u64) {
+            for number in first..next.min(first + limits::ITEMS_PER_COMMAND_MAX as u64) {
                 let line: Option<AuditLine> = self.get(&Key::Audit(log, number), Kind::AuditLine)?;
                 match line.map(|line| line.at) {
                     Some(Timestamp::EPOCH) => {}
@@ -152,7 +152,7 @@ impl<V: View> Ctx<'_, V> {
                 self.delete(&Key::Audit(log, number));
                 count += 1;
             }
-            self.meta.audit[log as usize] = AuditHead {
+            self.meta.audit[log as usize] = AuditLogPosition {
                 first: kept,
                 next,
                 hash,

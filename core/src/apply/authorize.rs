@@ -6,14 +6,14 @@
 use super::ctx::{Ctx, HandlerError};
 use crate::access::{Access, Principal};
 use crate::call::Call;
-use crate::command::{AccessChange, Command, Item};
-use crate::error::Reject;
+use crate::command::{AccessChange, Command, CommandWithOrigin};
+use crate::error::Rejection;
 use crate::session::NODE_QUEUE;
 use crate::tables::View;
 use std::rc::Rc;
 
 /// Rejects a command that its caller may not ask for, and makes the caller the current one.
-pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<(), HandlerError> {
+pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
     let access = ctx.load_access(item.principal)?;
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
@@ -87,7 +87,7 @@ fn changes_node_queue_task<V: View>(ctx: &Ctx<'_, V>, command: &Command) -> Resu
 }
 
 /// Returns the call whose permission a command needs. Revoking the caller's own token is a logout, which needs no admin.
-fn call_to_authorize(item: &Item) -> Call {
+fn call_to_authorize(item: &CommandWithOrigin) -> Call {
     match &item.command {
         Command::Access(change) => match **change {
             AccessChange::RevokeToken { id } if item.principal == Principal::Token(id) => Call::Logout,
@@ -97,8 +97,8 @@ fn call_to_authorize(item: &Item) -> Call {
     }
 }
 
-fn node_queue_error(problem: &str) -> Reject {
-    Reject::Denied {
+fn node_queue_error(problem: &str) -> Rejection {
+    Rejection::Denied {
         problem: format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}"),
     }
 }

@@ -3,8 +3,8 @@
 use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
 use super::runs::{InitialRunState, NewRun};
 use super::spool::shutdown_error;
-use crate::command::{Item, Reply};
-use crate::error::Reject;
+use crate::command::{CommandWithOrigin, Reply};
+use crate::error::Rejection;
 use crate::ids::TaskRef;
 use crate::limits;
 use crate::run::RunOrigin;
@@ -14,7 +14,7 @@ use crate::time::Timestamp;
 
 pub(super) fn backfill<V: View>(
     ctx: &mut Ctx<'_, V>,
-    item: &Item,
+    item: &CommandWithOrigin,
     task: &TaskRef,
     generation: u64,
     times: &[Timestamp],
@@ -37,7 +37,7 @@ pub(super) fn backfill<V: View>(
             alive + times.len(),
             limits::LIVE_RUNS_MAX
         );
-        return Err(Reject::overloaded(what, 1000).into());
+        return Err(Rejection::overloaded(what, 1000).into());
     }
     let mut status = old.clone();
     let mut created = Vec::with_capacity(times.len());

@@ -4,7 +4,7 @@ use super::ctx::{Ctx, HandlerError};
 use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
 use crate::codec::Kind;
 use crate::command::Reply;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::schedule::Bounds;
 use crate::tables::{Key, Table, View, decode_trailing_task_id};
@@ -45,7 +45,7 @@ pub(super) fn delete<V: View>(
     generation: Option<u64>,
 ) -> Result<Reply, HandlerError> {
     let Some(old) = ctx.calendar(namespace, name)? else {
-        return Err(Reject::not_found(format!("calendar {name:?} in namespace {namespace:?}")).into());
+        return Err(Rejection::not_found(format!("calendar {name:?} in namespace {namespace:?}")).into());
     };
     require_calendar_generation(name, Some(&old), generation)?;
     require_unused(ctx, namespace, name)?;
@@ -68,7 +68,7 @@ pub(super) fn record_source_read<V: View>(
     require_calendar_generation(name, ctx.calendar(namespace, name)?.as_ref(), Some(generation))?;
     let key = Key::SourceStatus(namespace, name);
     let Some(status) = ctx.get::<SourceStatus>(&key, Kind::SourceStatus)? else {
-        return Err(Reject::not_found(format!("the source of calendar {name:?} in namespace {namespace:?}")).into());
+        return Err(Rejection::not_found(format!("the source of calendar {name:?} in namespace {namespace:?}")).into());
     };
     let status = match problem {
         Some(problem) => status.after_failure(ctx.now(), problem),
@@ -84,10 +84,10 @@ fn next_generation<V: View>(ctx: &mut Ctx<'_, V>) -> u64 {
     ctx.meta.calendar_generation
 }
 
-fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> Result<(), Reject> {
+fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> Result<(), Rejection> {
     let actual = old.map_or(0, |old| old.generation);
     match expected {
-        Some(expected) if expected != actual => Err(Reject::Changed {
+        Some(expected) if expected != actual => Err(Rejection::Changed {
             what: format!("calendar {name:?}"),
             expected,
             actual,
@@ -108,9 +108,9 @@ fn require_unused<V: View>(ctx: &Ctx<'_, V>, namespace: &str, name: &str) -> Res
         .take(most)
         .map(|(key, _)| decode_trailing_task_id(key).map(|id| id.to_string()));
     let ids: Option<Vec<String>> = ids.collect();
-    let ids = ids.ok_or_else(|| Fault::Inconsistent("invalid key of a calendar user".into()))?;
+    let ids = ids.ok_or_else(|| StorageFault::Inconsistent("invalid key of a calendar user".into()))?;
     let others = if users.len() > most { " and others" } else { "" };
-    Err(Reject::wrong_state(
+    Err(Rejection::wrong_state(
         format!("calendar {name:?}"),
         format!("in use by task {}{others}", ids.join(", ")),
         "dequeue these tasks, or set the calendar without days and intervals",
@@ -123,7 +123,7 @@ fn update_calendar_count<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change:
     let key = Key::CalendarCount(namespace);
     let before: u64 = ctx.get(&key, Kind::CalendarCount)?.unwrap_or(0);
     if change > 0 && (before >= limits::CALENDARS_MAX || ctx.meta.calendars >= limits::CALENDARS_TOTAL_MAX) {
-        return Err(Reject::invalid("name", too_many_calendars_message(before >= limits::CALENDARS_MAX)).into());
+        return Err(Rejection::invalid("name", too_many_calendars_message(before >= limits::CALENDARS_MAX)).into());
     }
     let after = before.saturating_add_signed(change);
     ctx.meta.calendars = ctx.meta.calendars.saturating_add_signed(change);
@@ -136,7 +136,7 @@ fn update_calendar_count<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change:
 }
 
 impl<V: View> Ctx<'_, V> {
-    fn calendar(&self, namespace: &str, name: &str) -> Result<Option<Calendar>, Fault> {
+    fn calendar(&self, namespace: &str, name: &str) -> Result<Option<Calendar>, StorageFault> {
         self.get(&Key::Calendar(namespace, name), Kind::Calendar)
     }
 
@@ -148,7 +148,7 @@ impl<V: View> Ctx<'_, V> {
                     "there is no calendar {name:?} in namespace {namespace:?}; create it first, \
                      for example: schedcli calendar set {name} --day 2027-01-01"
                 );
-                return Err(Reject::invalid("schedule.calendars", problem).into());
+                return Err(Rejection::invalid("schedule.calendars", problem).into());
             }
         }
         Ok(())

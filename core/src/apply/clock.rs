@@ -2,7 +2,7 @@
 
 use super::ctx::{Ctx, HandlerError};
 use crate::command::Reply;
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::minute::start_of_minute;
 use crate::tables::{ClockReset, Key, Table, View};
 use crate::time::Timestamp;
@@ -10,7 +10,7 @@ use crate::time::Timestamp;
 pub(super) fn reset<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, to: Timestamp) -> Result<Reply, HandlerError> {
     let from = ctx.now();
     if to >= from {
-        return Err(Reject::wrong_state(
+        return Err(Rejection::wrong_state(
             "the time of the state",
             from.to_string(),
             format!("expected an earlier time, not {to}"),

@@ -4,14 +4,14 @@ use super::ctx::{Ctx, HandlerError};
 use super::runs::end_attempt;
 use super::session::update_reporting_session;
 use crate::command::Reply;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::limits;
-use crate::run::{Attempt, AttemptEnd, LedgerFact, Run, RunResult, RunState, Verdict, truncate_reason};
+use crate::run::{Attempt, AttemptEnd, LedgerLineContent, Run, RunResult, RunState, Verdict, truncate_reason};
 use crate::schedule::{format_approx_duration, format_duration};
 use crate::session::{JournalPosition, Session};
 use crate::tables::View;
-use crate::task::{Overlap, TaskState, TaskStatus};
+use crate::task::{OverlapPolicy, TaskState, TaskStatus};
 
 /// A worker's report about an attempt.
 pub(super) struct AttemptReport {
@@ -94,7 +94,9 @@ fn record_result(run: &mut Run, result: &RunResult) {
 fn is_current(run: &Run, token: AttemptToken) -> bool {
     match run.state {
         RunState::Lost { token: lost, .. } => lost == token,
-        state => state.holder().is_some_and(|(held, _)| held == token),
+        state => state
+            .current_attempt_and_session()
+            .is_some_and(|(held, _)| held == token),
     }
 }
 
@@ -121,7 +123,7 @@ fn mark_try_as_followed(run: &mut Run, token: AttemptToken) {
 
 /// Checks that the attempt was assigned to the worker that reports it. Attempts too old for the record are accepted: they only change a
 /// counter.
-fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Result<(), Reject> {
+fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Result<(), Rejection> {
     let forgotten = usize::try_from(run.attempts_count).unwrap_or(usize::MAX) > run.attempts.len();
     let older = run.attempts.first().is_none_or(|oldest| token < oldest.token);
     let given = match find_attempt(run, token) {
@@ -131,7 +133,7 @@ fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Resul
     if given && session.namespaces.allows(&run.namespace) {
         return Ok(());
     }
-    Err(Reject::NotYours {
+    Err(Rejection::NotYours {
         run: run.id,
         token,
         worker: session.worker.clone(),
@@ -146,7 +148,7 @@ fn record_stale_report<V: View>(
     token: AttemptToken,
     session: &Session,
     result: &RunResult,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     // Two workers that follow the same action are no overlap.
     if is_result_recorded(old, token) || can_be_followed(old, token) {
         return Ok(());
@@ -156,7 +158,7 @@ fn record_stale_report<V: View>(
     new.stale_reports = new.stale_reports.saturating_add(1);
     end_attempt(&mut new, token, AttemptEnd::ReportedLate);
     ctx.set_run(old.id, Some(old), Some(&new))?;
-    let fact = LedgerFact::StaleReport {
+    let fact = LedgerLineContent::StaleReport {
         run: old.id,
         token,
         worker: session.worker.clone(),
@@ -182,7 +184,7 @@ fn end_if_stopping<V: View>(
     status: &mut TaskStatus,
     old: &Run,
     new: &Run,
-) -> Result<bool, Fault> {
+) -> Result<bool, StorageFault> {
     let Some(end) = old.stopping else { return Ok(false) };
     ctx.end_run(status, old, new.clone(), end, old.reason.clone())?;
     Ok(true)
@@ -195,7 +197,7 @@ fn handle_failure<V: View>(
     mut new: Run,
     token: AttemptToken,
     reason: &str,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     end_attempt(&mut new, token, AttemptEnd::Failure);
     if end_if_stopping(ctx, status, old, &new)? {
         return Ok(());
@@ -217,7 +219,7 @@ fn snooze<V: View>(
     mut new: Run,
     token: AttemptToken,
     (delay_ms, reason): (u64, &str),
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     end_attempt(&mut new, token, AttemptEnd::Snoozed);
     mark_try_as_followed(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
@@ -251,7 +253,7 @@ fn requeue<V: View>(
     mut new: Run,
     delay_ms: u64,
     reason: String,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     if end_if_stopping(ctx, status, old, &new)? {
         return Ok(());
     }
@@ -266,7 +268,7 @@ fn requeue<V: View>(
     let others = status.live.iter().any(|live| *live != number);
     new.state = match (delay, old.state) {
         // The lost run no longer counts towards limits, and other runs have taken its place.
-        (0, RunState::Lost { .. }) if others && status.policy.overlap != Overlap::Allow => RunState::Deferred,
+        (0, RunState::Lost { .. }) if others && status.policy.overlap != OverlapPolicy::Allow => RunState::Deferred,
         // The run still uses the group capacity it got when it became ready.
         (0, state) if state.uses_capacity() && status.pause.is_none() => RunState::Ready,
         (0, _) => ctx.state_for_due_run(status, &new)?,
@@ -304,7 +306,7 @@ fn handle_abandoned_attempt<V: View>(
     token: AttemptToken,
     reason: &str,
     stopping: bool,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     if is_at_most_once(old, token) && !can_be_followed(old, token) {
         // It has started and must not start again.
         return handle_failure(ctx, status, old, new, token, reason);
@@ -326,7 +328,7 @@ pub(super) fn handle_worker_loss<V: View>(
     mut new: Run,
     token: AttemptToken,
     reason: &str,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     if !can_be_followed(old, token) || !matches!(old.state, RunState::Running { .. }) {
         return handle_unknown_outcome(ctx, status, old, new, token, reason);
     }
@@ -345,7 +347,7 @@ fn handle_unknown_outcome<V: View>(
     mut new: Run,
     token: AttemptToken,
     reason: &str,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     if matches!(old.state, RunState::Lost { .. }) {
         // The worker has returned but does not know the outcome either.
         new.reason = format!("{reason}; the outcome is unknown");
@@ -389,7 +391,7 @@ fn mark_run_lost<V: View>(
     mut new: Run,
     token: AttemptToken,
     reason: &str,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     new.state = RunState::Lost { token };
     new.reason = format!("{reason}; the start was granted, the outcome is unknown");
     ctx.set_run(new.id, Some(old), Some(&new))?;
@@ -435,7 +437,7 @@ pub(super) fn requeue_unstarted_run<V: View>(
     }
     let granted_at = find_attempt(&old, token).map_or(0, |attempt| attempt.journal_length);
     if session.position.map_or(0, |position| position.length) < granted_at {
-        return Err(Reject::OtherJournal {
+        return Err(Rejection::OtherJournal {
             worker: session.worker,
             problem: format!("is shorter than the {granted_at} records it had when the start was granted"),
         }

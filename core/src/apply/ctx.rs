@@ -3,14 +3,14 @@
 use super::audit::PendingAuditLines;
 use crate::access::{Access, Principal};
 use crate::codec::{Kind, encode};
-use crate::command::Effect;
-use crate::error::{Fault, Reject};
+use crate::command::LeaderHint;
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
-use crate::level::LEVEL;
+use crate::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use crate::limits;
 use crate::minute::{self, start_of_minute};
-use crate::run::{LedgerFact, LedgerLine, Run};
-use crate::tables::{Key, Meta, StagedView, Table, View, read_record};
+use crate::run::{LedgerLine, LedgerLineContent, Run};
+use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record};
 use crate::task::{OccurrenceOutcome, Task, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -21,7 +21,7 @@ use std::rc::Rc;
 
 /// Position of an entry in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Position {
+pub struct LogPosition {
     /// Log index.
     pub index: u64,
     /// Term in which the entry was committed.
@@ -30,29 +30,29 @@ pub struct Position {
 
 /// Why a handler stopped: a replicated reply, or a fault of this node.
 pub(super) enum HandlerError {
-    Reject(Reject),
-    Fault(Fault),
+    Reject(Rejection),
+    Fault(StorageFault),
 }
 
-impl From<Reject> for HandlerError {
-    fn from(reject: Reject) -> Self {
+impl From<Rejection> for HandlerError {
+    fn from(reject: Rejection) -> Self {
         HandlerError::Reject(reject)
     }
 }
 
-impl From<Fault> for HandlerError {
-    fn from(fault: Fault) -> Self {
+impl From<StorageFault> for HandlerError {
+    fn from(fault: StorageFault) -> Self {
         HandlerError::Fault(fault)
     }
 }
 
 pub(super) struct Ctx<'a, V> {
     pub(super) staged: &'a mut StagedView<V>,
-    pub(super) meta: Meta,
-    stored: Meta,
-    at: Position,
+    pub(super) meta: SchedulerMetadata,
+    stored: SchedulerMetadata,
+    at: LogPosition,
     next_position: u32,
-    effects: Vec<Effect>,
+    effects: Vec<LeaderHint>,
     /// Changes of this entry before the current command.
     changes_before: usize,
     /// The leader's clock was not confirmed, so the entry has no time and the time of the state stands still.
@@ -73,17 +73,17 @@ pub(super) struct Ctx<'a, V> {
 
 /// State that [`Ctx::rollback`] restores, besides the staged changes.
 pub(super) struct Savepoint {
-    meta: Meta,
+    meta: SchedulerMetadata,
     next_position: u32,
 }
 
 impl<'a, V: View> Ctx<'a, V> {
-    pub(super) fn begin(staged: &'a mut StagedView<V>, at: Position, now: Timestamp) -> Result<Self, Fault> {
-        let stored: Meta = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
-        if stored.level > LEVEL {
-            return Err(Fault::Release {
+    pub(super) fn begin(staged: &'a mut StagedView<V>, at: LogPosition, now: Timestamp) -> Result<Self, StorageFault> {
+        let stored: SchedulerMetadata = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+        if stored.level > SUPPORTED_FEATURE_LEVEL_MAX {
+            return Err(StorageFault::Release {
                 used: stored.level,
-                known: LEVEL,
+                known: SUPPORTED_FEATURE_LEVEL_MAX,
             });
         }
         staged.begin_entry();
@@ -110,7 +110,7 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 
     /// Writes the totals of a minute once it has passed, and deletes old ones: normally one, more after a time without a leader.
-    fn close_minute(&mut self) -> Result<(), Fault> {
+    fn close_minute(&mut self) -> Result<(), StorageFault> {
         let begins = start_of_minute(self.now());
         let began = std::mem::replace(&mut self.meta.minute_began, begins);
         if began == begins {
@@ -164,12 +164,12 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 
     /// Refuses the current command for now if those before it in the entry have changed very many records.
-    pub(super) fn require_entry_capacity(&self) -> Result<(), Reject> {
+    pub(super) fn require_entry_capacity(&self) -> Result<(), Rejection> {
         if self.staged.change_count() < limits::ENTRY_CHANGES_MAX {
             return Ok(());
         }
         let what = "the commands before this one change too many records at once";
-        Err(Reject::overloaded(what, 100))
+        Err(Rejection::overloaded(what, 100))
     }
 
     /// Returns the leader time, which never runs backwards.
@@ -197,18 +197,18 @@ impl<'a, V: View> Ctx<'a, V> {
         token
     }
 
-    pub(super) fn emit_effect(&mut self, effect: Effect) {
+    pub(super) fn emit_effect(&mut self, effect: LeaderHint) {
         // Several runs of one command may wake the same duty.
         if self.effects.last() != Some(&effect) {
             self.effects.push(effect);
         }
     }
 
-    pub(super) fn take_effects(&mut self) -> Vec<Effect> {
+    pub(super) fn take_effects(&mut self) -> Vec<LeaderHint> {
         std::mem::take(&mut self.effects)
     }
 
-    pub(super) fn get<T: DeserializeOwned>(&self, key: &Key<'_>, kind: Kind) -> Result<Option<T>, Fault> {
+    pub(super) fn get<T: DeserializeOwned>(&self, key: &Key<'_>, kind: Kind) -> Result<Option<T>, StorageFault> {
         read_record(&*self.staged, key, kind)
     }
 
@@ -231,7 +231,7 @@ impl<'a, V: View> Ctx<'a, V> {
             TaskRef::Name { namespace, name } => {
                 self.caller.check_namespace(namespace)?;
                 self.get(&Key::Name(namespace, name), Kind::NameEntry)?
-                    .ok_or_else(|| Reject::unknown_task(task).into())
+                    .ok_or_else(|| Rejection::unknown_task(task).into())
             }
         }
     }
@@ -240,7 +240,7 @@ impl<'a, V: View> Ctx<'a, V> {
         self.get(&Key::Task(id), Kind::Task)?.ok_or_else(|| task_not_found(id))
     }
 
-    pub(super) fn find_status(&self, id: TaskId) -> Result<Option<TaskStatus>, Fault> {
+    pub(super) fn find_status(&self, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
         self.get(&Key::Status(id), Kind::TaskStatus)
     }
 
@@ -251,7 +251,7 @@ impl<'a, V: View> Ctx<'a, V> {
         visible.ok_or_else(|| task_not_found(id))
     }
 
-    pub(super) fn find_run(&self, id: RunId) -> Result<Option<Run>, Fault> {
+    pub(super) fn find_run(&self, id: RunId) -> Result<Option<Run>, StorageFault> {
         self.get(&Key::Run(id), Kind::Run)
     }
 
@@ -260,32 +260,35 @@ impl<'a, V: View> Ctx<'a, V> {
         let visible = self
             .find_run(id)?
             .filter(|run| self.caller.can_access_namespace(&run.namespace));
-        visible.ok_or_else(|| Reject::not_found(format!("run {id}")).into())
+        visible.ok_or_else(|| Rejection::not_found(format!("run {id}")).into())
     }
 
     /// Appends a ledger line to a task and deletes the oldest one beyond the limit.
-    pub(super) fn append_ledger_line(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerFact) {
+    pub(super) fn append_ledger_line(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerLineContent) {
         match &fact {
-            LedgerFact::Missed { count, .. } => {
+            LedgerLineContent::Missed { count, .. } => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
                 self.meta.minute.missed = self.meta.minute.missed.saturating_add(*count);
                 status.recent.record_without_run(OccurrenceOutcome::Missed, *count);
             }
-            LedgerFact::Skipped { .. } => {
+            LedgerLineContent::Skipped { .. } => {
                 self.meta.skipped += 1;
                 self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(1);
                 status.recent.record_without_run(OccurrenceOutcome::Skipped, 1);
             }
             // `record_closed` counts closed occurrences, because only it knows how many are new.
-            LedgerFact::DrainFailed { .. }
-            | LedgerFact::Closed { .. }
-            | LedgerFact::StaleReport { .. }
-            | LedgerFact::Resolved { .. } => {}
+            LedgerLineContent::DrainFailed { .. }
+            | LedgerLineContent::Closed { .. }
+            | LedgerLineContent::StaleReport { .. }
+            | LedgerLineContent::Resolved { .. } => {}
         }
-        let missed = matches!(fact, LedgerFact::Missed { .. } | LedgerFact::Skipped { .. });
+        let missed = matches!(
+            fact,
+            LedgerLineContent::Missed { .. } | LedgerLineContent::Skipped { .. }
+        );
         if missed {
             let line = status.ledger_lines;
-            self.emit_effect(Effect::OccurrencesMissed { task, line });
+            self.emit_effect(LeaderHint::OccurrencesMissed { task, line });
             self.notify_of_missed_occurrences(task, status, &fact);
         }
         let line = LedgerLine { at: self.now(), fact };
@@ -298,24 +301,24 @@ impl<'a, V: View> Ctx<'a, V> {
 }
 
 fn task_not_found(id: TaskId) -> HandlerError {
-    Reject::not_found(format!("task {id}")).into()
+    Rejection::not_found(format!("task {id}")).into()
 }
 
 /// Returns the refusal of a command that the state of a task does not allow.
-pub(super) fn wrong_task_state(id: TaskId, status: &TaskStatus, expected: &str) -> Reject {
-    Reject::wrong_state(format!("task {id}"), status.state.as_str(), expected)
+pub(super) fn wrong_task_state(id: TaskId, status: &TaskStatus, expected: &str) -> Rejection {
+    Rejection::wrong_state(format!("task {id}"), status.state.as_str(), expected)
 }
 
 /// Returns the refusal of a command that the state of a run does not allow.
-pub(super) fn wrong_run_state(run: &Run, expected: &str) -> Reject {
-    Reject::wrong_state(format!("run {}", run.id), run.state.as_str(), expected)
+pub(super) fn wrong_run_state(run: &Run, expected: &str) -> Rejection {
+    Rejection::wrong_state(format!("run {}", run.id), run.state.as_str(), expected)
 }
 
 /// Refuses a command that was derived from another generation of a task.
-pub(super) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Reject> {
+pub(super) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Rejection> {
     match status.generation {
         actual if actual == expected => Ok(()),
-        actual => Err(Reject::Conflict {
+        actual => Err(Rejection::Conflict {
             task: id,
             expected,
             actual,

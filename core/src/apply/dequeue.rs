@@ -3,7 +3,7 @@
 use super::ctx::{Ctx, HandlerError, wrong_task_state};
 use super::submit::task_reply;
 use crate::command::{Reply, SpoolAction};
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::ids::{TaskId, TaskRef};
 use crate::run::RunState;
 use crate::tables::{Key, View};
@@ -51,7 +51,7 @@ pub(super) fn dequeue_now<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, kill: bool)
     }
     for number in status.live.clone() {
         let run = ctx.run(crate::ids::RunId { task: id, number })?;
-        if kill || run.state.holder().is_none() {
+        if kill || run.state.current_attempt_and_session().is_none() {
             ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
         }
     }
@@ -64,7 +64,7 @@ pub(super) fn dequeue_now<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, kill: bool)
     Ok(task_reply(id, task.spec.name, &status))
 }
 
-fn refuse_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Reject> {
+fn refuse_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
     if status.state == TaskState::Terminated {
         return Err(wrong_task_state(id, status, "it was already dequeued"));
     }

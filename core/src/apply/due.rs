@@ -32,7 +32,7 @@ fn deadline(run: &Run) -> Option<Timestamp> {
 
 pub(super) fn process_due_runs<V: View>(ctx: &mut Ctx<'_, V>, runs: &[RunId]) -> Result<Reply, HandlerError> {
     let (mut count, mut more) = (0, false);
-    for id in runs.iter().take(limits::ROUND_ITEMS_MAX) {
+    for id in runs.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_round_full() {
             more = true;
             break;

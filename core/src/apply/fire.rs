@@ -7,8 +7,8 @@ use crate::command::{FireItem, Reply};
 use crate::ids::RunId;
 use crate::limits;
 use crate::run::RunOrigin;
-use crate::tables::{Burst, Meta, View};
-use crate::task::{NextRun, Overlap, ScheduleKind, TaskState, TaskStatus};
+use crate::tables::{Burst, SchedulerMetadata, View};
+use crate::task::{NextRun, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 pub(super) fn fire<V: View>(
@@ -21,7 +21,7 @@ pub(super) fn fire<V: View>(
     }
     let (mut runs, mut refused, mut closed) = (Vec::new(), 0, 0u64);
     let missed_before = ctx.meta.missed;
-    for item in items.iter().take(limits::ROUND_ITEMS_MAX) {
+    for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_round_full() {
             refused += 1;
             continue;
@@ -46,13 +46,13 @@ pub(super) fn fire<V: View>(
 
 pub(super) fn update_burst<V: View>(ctx: &mut Ctx<'_, V>, has_more: bool) -> Reply {
     let last = ctx.now();
-    let since = ctx.meta.burst_start_or_now(last);
+    let since = ctx.meta.backlog_start_or_now(last);
     ctx.meta.burst = has_more.then_some(Burst { since, last });
     Reply::Done
 }
 
 /// Whether the item still matches the task: same generation, cursor and calendars, no future occurrence, and an advancing cursor.
-fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &Meta) -> bool {
+fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMetadata) -> bool {
     let now = meta.now;
     let calendars_fit = status.bounds.calendars.is_empty() || item.calendars == meta.calendar_generation;
     let fits = calendars_fit
@@ -111,7 +111,7 @@ fn fire_task<V: View>(
     let busy_before = !status.live.is_empty();
     for at in &item.runs {
         status.last_scheduled = Some(*at);
-        let late = ctx.meta.burst_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
+        let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
         let outage = *at < leader_since && !late;
         let occurrence = if late && status.kind == ScheduleKind::Periodic {
             RunOrigin::CatchUp
@@ -125,7 +125,7 @@ fn fire_task<V: View>(
                 continue;
             }
         };
-        if status.policy.overlap == Overlap::Replace && !status.live.is_empty() {
+        if status.policy.overlap == OverlapPolicy::Replace && !status.live.is_empty() {
             ctx.stop_all_runs(id, &mut status, "replaced by a later run")?;
         }
         let place = if status.live.is_empty() {
@@ -166,14 +166,16 @@ fn apply_overlap_policy(
         return Ok(InitialRunState::Ready);
     };
     match status.policy.overlap {
-        Overlap::Allow if occurrence.is_sequential() && !status.can_start_sequential_run() => {
+        OverlapPolicy::Allow if occurrence.is_sequential() && !status.can_start_sequential_run() => {
             Ok(InitialRunState::Deferred)
         }
-        Overlap::Allow => Ok(InitialRunState::Ready),
-        Overlap::Skip if may_drop => Err(format!("run {oldest} has not ended, and the overlap policy is skip")),
-        Overlap::QueueOne if may_drop && !status.deferred.is_empty() => {
+        OverlapPolicy::Allow => Ok(InitialRunState::Ready),
+        OverlapPolicy::Skip if may_drop => Err(format!("run {oldest} has not ended, and the overlap policy is skip")),
+        OverlapPolicy::QueueOne if may_drop && !status.deferred.is_empty() => {
             Err("one run is already waiting, and the overlap policy is queue-one".to_owned())
         }
-        Overlap::Skip | Overlap::QueueOne | Overlap::QueueAll | Overlap::Replace => Ok(InitialRunState::Deferred),
+        OverlapPolicy::Skip | OverlapPolicy::QueueOne | OverlapPolicy::QueueAll | OverlapPolicy::Replace => {
+            Ok(InitialRunState::Deferred)
+        }
     }
 }

@@ -4,7 +4,7 @@
 
 use super::ctx::Ctx;
 use crate::codec::Kind;
-use crate::error::Fault;
+use crate::error::StorageFault;
 use crate::limits;
 use crate::run::{Run, RunState};
 use crate::tables::{GroupCapacity, Key, Table, View, decode_run};
@@ -12,7 +12,7 @@ use crate::task::TaskStatus;
 
 impl<V: View> Ctx<'_, V> {
     /// Returns the new state of a run that is due and that no other run of its task holds up.
-    pub(super) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, Fault> {
+    pub(super) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         if status.pause.is_some() {
             return Ok(RunState::Paused);
         }
@@ -27,14 +27,14 @@ impl<V: View> Ctx<'_, V> {
         Ok(RunState::Ready)
     }
 
-    fn group_capacity(&self, namespace: &str, group: &str) -> Result<GroupCapacity, Fault> {
+    fn group_capacity(&self, namespace: &str, group: &str) -> Result<GroupCapacity, StorageFault> {
         Ok(self
             .get(&Key::Group(namespace, group), Kind::GroupCapacity)?
             .unwrap_or_default())
     }
 
     /// Updates the group's counters after a change of a run, and gives freed capacity to blocked runs.
-    pub(super) fn update_group(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), Fault> {
+    pub(super) fn update_group(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
         let Some((run, group)) = old.or(new).and_then(|run| Some((run, run.policy.group.as_ref()?))) else {
             return Ok(());
         };
@@ -64,15 +64,16 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Makes blocked runs ready, in order, while the group has capacity.
-    fn unblock_runs(&mut self, namespace: &str, group: &str) -> Result<(), Fault> {
+    fn unblock_runs(&mut self, namespace: &str, group: &str) -> Result<(), StorageFault> {
         let (from, to) = Key::blocked_runs_range(namespace, group);
         for _ in 0..limits::UNBLOCKED_RUNS_MAX {
             let Some((key, _)) = self.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
                 break;
             };
-            let id = decode_run(&key).ok_or_else(|| Fault::Inconsistent("invalid key of a blocked run".into()))?;
+            let id =
+                decode_run(&key).ok_or_else(|| StorageFault::Inconsistent("invalid key of a blocked run".into()))?;
             let Some(old) = self.find_run(id)? else {
-                return Err(Fault::Inconsistent(format!("blocked run {id} has no record")));
+                return Err(StorageFault::Inconsistent(format!("blocked run {id} has no record")));
             };
             let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
             if self.group_capacity(namespace, group)?.taken >= limit {

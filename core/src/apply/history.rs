@@ -20,7 +20,7 @@ pub(super) fn delete<V: View>(
     let old = ctx.status(id)?;
     let mut status = old.clone();
     let mut runs = 0;
-    for number in numbers.iter().take(limits::ROUND_ITEMS_MAX) {
+    for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let run = ctx.find_run(RunId::new(id, *number))?;
         // The run may have been retried since the caller read it.
         if let Some(run) = run.filter(|run| run.state.is_terminal()) {

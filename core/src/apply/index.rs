@@ -4,8 +4,8 @@ use super::ctx::Ctx;
 use super::due::due_at;
 use crate::calendar::calendars_in_use;
 use crate::codec::Kind;
-use crate::command::Effect;
-use crate::error::Fault;
+use crate::command::LeaderHint;
+use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, ReadyPosition, TaskList, View, WaitingEntry};
@@ -103,7 +103,7 @@ impl<V: View> Ctx<'_, V> {
         id: TaskId,
         old: Option<&TaskStatus>,
         new: Option<&TaskStatus>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StorageFault> {
         let before = old.and_then(|status| task_index_key(id, status));
         let after = new.and_then(|status| task_index_key(id, status));
         self.move_key(&before, &after);
@@ -112,7 +112,7 @@ impl<V: View> Ctx<'_, V> {
             && before == after
             && at <= self.now()
         {
-            self.emit_effect(Effect::Due { priority, at });
+            self.emit_effect(LeaderHint::Due { priority, at });
         }
         let expiry = |status: Option<&TaskStatus>| task_expiry_key(id, status?);
         self.move_key(&expiry(old), &expiry(new));
@@ -136,7 +136,7 @@ impl<V: View> Ctx<'_, V> {
         self.meta.ended_tasks = self.meta.ended_tasks + is_over(&after) - is_over(&before);
         self.meta.tasks = self.meta.tasks + u64::from(new.is_some()) - u64::from(old.is_some());
         if old.map(|s| (s.state, s.next)) != new.map(|s| (s.state, s.next)) {
-            self.emit_effect(Effect::TaskChanged { task: id });
+            self.emit_effect(LeaderHint::TaskChanged { task: id });
         }
         Ok(())
     }
@@ -157,8 +157,8 @@ impl<V: View> Ctx<'_, V> {
     fn put_index_key(&mut self, key: &Key<'_>) {
         self.put_key(key);
         match *key {
-            Key::Waiting(priority, at, _) => self.emit_effect(Effect::Due { priority, at }),
-            Key::Ready(place) => self.emit_effect(Effect::RunReady(place)),
+            Key::Waiting(priority, at, _) => self.emit_effect(LeaderHint::Due { priority, at }),
+            Key::Ready(place) => self.emit_effect(LeaderHint::RunReady(place)),
             _ => {}
         }
     }
@@ -211,7 +211,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Writes or deletes (`None`) a run and updates its index entries. Group capacity that it frees goes to the next blocked run.
-    pub(super) fn set_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) -> Result<(), Fault> {
+    pub(super) fn set_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
         let before = old.map(run_index_keys).unwrap_or_default();
         let after = new.map(run_index_keys).unwrap_or_default();
         for key in before
@@ -228,9 +228,9 @@ impl<V: View> Ctx<'_, V> {
         {
             self.put_index_key(key);
         }
-        let holder = |run: Option<&Run>| run?.state.holder();
+        let holder = |run: Option<&Run>| run?.state.current_attempt_and_session();
         if let Some((token, session)) = holder(old).filter(|_| holder(old) != holder(new)) {
-            self.emit_effect(Effect::AttemptEnded {
+            self.emit_effect(LeaderHint::AttemptEnded {
                 run: id,
                 token,
                 session,
@@ -247,7 +247,7 @@ impl<V: View> Ctx<'_, V> {
             *self.run_counter_mut(run.state) += 1;
         }
         if old.map(|run| run.state) != new.map(|run| run.state) {
-            self.emit_effect(Effect::RunChanged { run: id });
+            self.emit_effect(LeaderHint::RunChanged { run: id });
         }
         self.update_group(old, new)
     }

@@ -39,13 +39,13 @@ mod update;
 mod upgrade;
 mod worker;
 
-use crate::command::{Command, Entry, Item, Outcome, Reply};
-use crate::error::{Fault, Reject};
+use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
 use crate::session::JournalPosition;
 use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
-pub use ctx::Position;
+pub use ctx::LogPosition;
 use ctx::{Ctx, HandlerError};
 
 pub(crate) use index::{run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
@@ -54,9 +54,13 @@ pub(crate) use index::{run_index_keys, task_expiry_key, task_index_key, task_lis
 ///
 /// # Errors
 /// When this node's tables are damaged or cannot be read. The node must then stop without writing the staged changes.
-pub fn apply_entry<V: View>(staged: &mut StagedView<V>, at: Position, entry: &Entry) -> Result<Vec<Outcome>, Fault> {
+pub fn apply_entry<V: View>(
+    staged: &mut StagedView<V>,
+    at: LogPosition,
+    entry: &Entry,
+) -> Result<Vec<Outcome>, StorageFault> {
     if entry.term != at.term {
-        let reject = Reject::WrongTerm {
+        let reject = Rejection::WrongTerm {
             proposed: entry.term,
             committed: at.term,
         };
@@ -82,17 +86,22 @@ impl MemTables {
     ///
     /// # Errors
     /// As [`apply_entry`].
-    pub fn apply(&mut self, index: u64, now: Timestamp, items: Vec<Item>) -> Result<Vec<Outcome>, Fault> {
+    pub fn apply(
+        &mut self,
+        index: u64,
+        now: Timestamp,
+        items: Vec<CommandWithOrigin>,
+    ) -> Result<Vec<Outcome>, StorageFault> {
         let entry = Entry { term: 1, now, items };
         let mut staged = StagedView::new(&*self);
-        let outcomes = apply_entry(&mut staged, Position { index, term: 1 }, &entry)?;
+        let outcomes = apply_entry(&mut staged, LogPosition { index, term: 1 }, &entry)?;
         let changes = staged.into_changes();
         self.write(changes);
         Ok(outcomes)
     }
 }
 
-fn apply_item<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Outcome, Fault> {
+fn apply_item<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<Outcome, StorageFault> {
     let mark = ctx.savepoint();
     match authorize::authorize(ctx, item).and_then(|()| requests::apply_once(ctx, item, execute)) {
         Ok(reply) => Ok(Outcome {
@@ -110,13 +119,13 @@ fn apply_item<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Outcome, Fau
     }
 }
 
-fn execute<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, HandlerError> {
+fn execute<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     let reply = dispatch(ctx, item)?;
     audit::record_command(ctx, item, &reply);
     Ok(reply)
 }
 
-fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, HandlerError> {
+fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     let by = ctx.by.clone();
     match &item.command {
         Command::Submit { spec, policy, first } => submit::submit(ctx, &by, (spec, policy), *first),

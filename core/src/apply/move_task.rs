@@ -4,7 +4,7 @@ use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
 use super::submit::{queue_task, task_reply};
 use crate::codec::Kind;
 use crate::command::Reply;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{TaskId, TaskRef};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, View};
@@ -42,7 +42,7 @@ pub(super) fn reschedule<V: View>(
     schedule: &Schedule,
     waits_for: (Vec<TaskId>, RequiredOutcome),
     next: NextRun,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
     // A later occurrence was handled before the time was set back.
@@ -61,7 +61,7 @@ pub(super) fn reschedule<V: View>(
     Ok(())
 }
 
-fn refuse_ended(id: TaskId, status: &TaskStatus) -> Result<(), Reject> {
+fn refuse_ended(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
     let one_shot_started = status.kind == ScheduleKind::OneShot && status.state == TaskState::Running;
     if status.state.is_ended() || one_shot_started {
         let expected = "only a task that has not started or will run again can be moved; enqueue a new one";

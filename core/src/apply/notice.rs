@@ -2,13 +2,13 @@
 
 use super::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
-use crate::command::{Effect, Reply};
+use crate::command::{LeaderHint, Reply};
 use crate::config::Config;
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::ids::TaskId;
 use crate::limits;
-use crate::notice::{Alarm, Event, Notice};
-use crate::run::{LedgerFact, Run, RunState};
+use crate::notice::{Alarm, Event, Notification};
+use crate::run::{LedgerLineContent, Run, RunState};
 use crate::tables::{Key, View};
 use crate::task::{NotifyEvent, NotifyTarget, TaskStatus};
 
@@ -37,15 +37,15 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Notifies the receivers of occurrences without a run, which the next ledger line records.
-    pub(super) fn notify_of_missed_occurrences(&mut self, task: TaskId, status: &TaskStatus, fact: &LedgerFact) {
+    pub(super) fn notify_of_missed_occurrences(&mut self, task: TaskId, status: &TaskStatus, fact: &LedgerLineContent) {
         let (first, last, count, reason) = match fact {
-            LedgerFact::Missed {
+            LedgerLineContent::Missed {
                 first,
                 last,
                 count,
                 reason,
             } => (*first, *last, *count, reason),
-            LedgerFact::Skipped { scheduled_at, reason } => (*scheduled_at, *scheduled_at, 1, reason),
+            LedgerLineContent::Skipped { scheduled_at, reason } => (*scheduled_at, *scheduled_at, 1, reason),
             _ => return,
         };
         for notify in status
@@ -68,7 +68,7 @@ impl<V: View> Ctx<'_, V> {
 
     /// Stores a notification. If too many wait, the oldest is dropped.
     fn notify(&mut self, to: &NotifyTarget, namespace: &str, event: Event) {
-        let notice = Notice {
+        let notice = Notification {
             to: to.clone(),
             namespace: namespace.to_owned(),
             at: self.now(),
@@ -76,27 +76,27 @@ impl<V: View> Ctx<'_, V> {
         };
         self.put(&Key::Notice(self.meta.notice_tail), Kind::Notice, &notice);
         self.meta.notice_tail += 1;
-        if self.meta.notice_tail - self.meta.notice_head > limits::NOTICES_MAX {
+        if self.meta.notice_tail - self.meta.notice_head > limits::PENDING_NOTIFICATIONS_MAX {
             self.delete(&Key::Notice(self.meta.notice_head));
             self.meta.notice_head += 1;
         }
-        self.emit_effect(Effect::WakeNotifier);
+        self.emit_effect(LeaderHint::WakeNotifier);
     }
 }
 
 /// Deletes notifications, and moves the head behind those that are gone.
 pub(super) fn delete_notices<V: View>(ctx: &mut Ctx<'_, V>, numbers: &[u64]) -> Result<Reply, HandlerError> {
     let mut count = 0;
-    for number in numbers.iter().take(limits::ROUND_ITEMS_MAX) {
+    for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let key = Key::Notice(*number);
-        if ctx.get::<Notice>(&key, Kind::Notice)?.is_some() {
+        if ctx.get::<Notification>(&key, Kind::Notice)?.is_some() {
             ctx.delete(&key);
             count += 1;
         }
     }
-    for _ in 0..limits::ROUND_ITEMS_MAX {
+    for _ in 0..limits::ITEMS_PER_COMMAND_MAX {
         let head = ctx.meta.notice_head;
-        if head == ctx.meta.notice_tail || ctx.get::<Notice>(&Key::Notice(head), Kind::Notice)?.is_some() {
+        if head == ctx.meta.notice_tail || ctx.get::<Notification>(&Key::Notice(head), Kind::Notice)?.is_some() {
             break;
         }
         ctx.meta.notice_head += 1;
@@ -112,11 +112,11 @@ pub(super) fn update_alarms<V: View>(
 ) -> Result<Reply, HandlerError> {
     let receivers = Config::read(&*ctx.staged)?.alarm_receivers().to_vec();
     let mut count = 0;
-    for alarm in raised.iter().take(limits::ROUND_ITEMS_MAX) {
+    for alarm in raised.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let key = Key::Alarm(&alarm.name);
         let known: Option<Alarm> = ctx.get(&key, Kind::Alarm)?;
         if known.is_none() && ctx.meta.alarms >= limits::ALARMS_MAX {
-            return Err(Reject::overloaded(
+            return Err(Rejection::overloaded(
                 format!("there are {} alarms, which is the maximum", limits::ALARMS_MAX),
                 60_000,
             )
@@ -131,7 +131,7 @@ pub(super) fn update_alarms<V: View>(
             notify_alarm_receivers(ctx, &receivers, &alarm, false);
         }
     }
-    for name in over.iter().take(limits::ROUND_ITEMS_MAX) {
+    for name in over.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let key = Key::Alarm(name);
         let Some(alarm) = ctx.get::<Alarm>(&key, Kind::Alarm)? else {
             continue;

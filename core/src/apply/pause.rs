@@ -3,7 +3,7 @@
 use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
 use super::submit::{queue_task, task_reply};
 use crate::command::{MissedRange, Reply};
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::RunState;
 use crate::schedule::Schedule;
@@ -25,7 +25,7 @@ pub(super) fn pause<V: View>(
     let now = ctx.now();
     if let Some(until) = until.filter(|until| *until <= now) {
         let problem = format!("expected a time after now, {now}, not {until}");
-        return Err(Reject::invalid("until", problem).into());
+        return Err(Rejection::invalid("until", problem).into());
     }
     let mut status = old.clone();
     let since = old.pause.as_ref().map_or(now, |pause| pause.since);

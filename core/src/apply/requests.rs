@@ -2,20 +2,20 @@
 
 use super::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
-use crate::command::{Item, Reply, StoredReply};
+use crate::command::{CommandWithOrigin, Reply, StoredReply};
 use crate::config::Config;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::RequestKey;
 use crate::limits;
 use crate::schedule::format_duration;
 use crate::tables::{Key, View};
 
-type Handler<'a, V> = fn(&mut Ctx<'a, V>, &Item) -> Result<Reply, HandlerError>;
+type Handler<'a, V> = fn(&mut Ctx<'a, V>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
 
 /// Applies a command unless its request has a stored reply. Rejects are not stored.
 pub(super) fn apply_once<'a, V: View>(
     ctx: &mut Ctx<'a, V>,
-    item: &Item,
+    item: &CommandWithOrigin,
     handler: Handler<'a, V>,
 ) -> Result<Reply, HandlerError> {
     let Some(request) = &item.request else {
@@ -24,7 +24,7 @@ pub(super) fn apply_once<'a, V: View>(
     let now = ctx.now();
     if let RequestKey::Client { expires_at, .. } = request {
         if *expires_at <= now {
-            return Err(Reject::RequestExpired {
+            return Err(Rejection::RequestExpired {
                 expired_at: *expires_at,
                 now,
             }
@@ -36,12 +36,12 @@ pub(super) fn apply_once<'a, V: View>(
                 "{expires_at} is more than {} ahead of {now}; set the clock of the client",
                 format_duration(2 * limits::REQUEST_TTL_MS.unsigned_abs())
             );
-            return Err(Reject::invalid("request.expires_at", problem).into());
+            return Err(Rejection::invalid("request.expires_at", problem).into());
         }
     }
     let (call, content) = (item.command.call(), item.content);
     // A request key belongs to its caller: the same key from another caller is another request.
-    let owner = item.principal.request_owner();
+    let owner = item.principal.request_key_owner_id();
     let stored = Key::Request(request, owner);
     if let Some(known) = ctx.get::<StoredReply>(&stored, Kind::Reply)? {
         return Ok(known.into_matching_reply(call, content)?);
@@ -53,7 +53,7 @@ pub(super) fn apply_once<'a, V: View>(
                 "{} replies to recent requests are stored, which is the maximum",
                 limits::STORED_REPLIES_MAX
             );
-            return Err(Reject::overloaded(what, 5000).into());
+            return Err(Rejection::overloaded(what, 5000).into());
         }
         RequestKey::Client { .. } => ctx.meta.requests += 1,
         RequestKey::Caller { namespace, key } => {
@@ -81,13 +81,17 @@ fn charge_key_quota<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str) -> Result<St
             "namespace {charged:?} has used {most} request keys within {}, which is the maximum (setting request_keys_max)",
             format_duration(limits::CALLER_KEY_TTL_MS.unsigned_abs())
         );
-        return Err(Reject::overloaded(what, 5000).into());
+        return Err(Rejection::overloaded(what, 5000).into());
     }
     Ok(charged)
 }
 
 /// Changes the number of a namespace's request keys, and returns it.
-pub(super) fn update_key_count<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change: i64) -> Result<u64, Fault> {
+pub(super) fn update_key_count<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    namespace: &str,
+    change: i64,
+) -> Result<u64, StorageFault> {
     let key = Key::KeyCount(namespace);
     let count = ctx
         .get(&key, Kind::KeyCount)?

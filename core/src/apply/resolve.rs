@@ -4,9 +4,9 @@ use super::complete::restore_lost_run;
 use super::ctx::{Ctx, HandlerError, wrong_run_state, wrong_task_state};
 use super::runs::{InitialRunState, end_attempt};
 use super::session::is_silent;
-use crate::command::{Reply, Resolution};
+use crate::command::{LostRunOutcome, Reply};
 use crate::ids::RunId;
-use crate::run::{AttemptEnd, LedgerFact, RunState};
+use crate::run::{AttemptEnd, LedgerLineContent, RunState};
 use crate::tables::View;
 use crate::task::TaskState;
 
@@ -14,7 +14,7 @@ pub(super) fn resolve<V: View>(
     ctx: &mut Ctx<'_, V>,
     principal: &str,
     id: RunId,
-    resolution: Resolution,
+    resolution: LostRunOutcome,
 ) -> Result<Reply, HandlerError> {
     let old = ctx.run(id)?;
     let token = match old.state {
@@ -34,16 +34,16 @@ pub(super) fn resolve<V: View>(
     let reason = format!("lost, resolved as {} by {by}", resolution.as_str());
     let mut new = old.clone();
     end_attempt(&mut new, token, AttemptEnd::Resolved);
-    let fact = LedgerFact::Resolved {
+    let fact = LedgerLineContent::Resolved {
         run: id,
         resolution: resolution.as_str().to_owned(),
         principal: principal.to_owned(),
     };
     ctx.append_ledger_line(id.task, &mut status, fact);
     match resolution {
-        Resolution::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,
-        Resolution::Finished => ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?,
-        Resolution::Retry => {
+        LostRunOutcome::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,
+        LostRunOutcome::Finished => ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?,
+        LostRunOutcome::Retry => {
             if status.state == TaskState::Terminated {
                 return Err(wrong_task_state(id.task, &status, "runs of a dequeued task cannot be retried").into());
             }

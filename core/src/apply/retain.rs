@@ -5,7 +5,7 @@ use super::requests::update_key_count;
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::config::Config;
-use crate::error::Fault;
+use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::RunState;
@@ -25,7 +25,12 @@ pub(super) fn apply_retention<V: View>(
 ) -> Result<Reply, HandlerError> {
     let mut count = 0;
     let ended_max = Config::read(&*ctx.staged)?.ended_tasks_max();
-    for (position, id) in expired.iter().chain(oldest).enumerate().take(limits::ROUND_ITEMS_MAX) {
+    for (position, id) in expired
+        .iter()
+        .chain(oldest)
+        .enumerate()
+        .take(limits::ITEMS_PER_COMMAND_MAX)
+    {
         if ctx.is_round_full() {
             break;
         }
@@ -69,7 +74,7 @@ fn expire_runs<V: View>(
     id: TaskId,
     status: &mut TaskStatus,
     outcome: RunOutcome,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     let age_ms = status.policy.retention.age_ms_max(outcome == RunOutcome::Finished);
     let until = ctx.now().plus_millis(-age_ms);
     let Some(oldest) = status
@@ -127,7 +132,7 @@ fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus
         let Some(oldest) = *status.retention_cursor_mut(outcome) else {
             continue;
         };
-        for number in ctx.ended_run_numbers(id, outcome, oldest.number, limits::ROUND_ITEMS_MAX)? {
+        for number in ctx.ended_run_numbers(id, outcome, oldest.number, limits::ITEMS_PER_COMMAND_MAX)? {
             if ctx.is_round_full() {
                 break;
             }
@@ -146,8 +151,8 @@ fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus
 }
 
 /// Deletes expired replies: counts them, then deletes them as one range.
-fn prune_stored_replies<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u64, bool), Fault> {
-    const REPLIES_PER_STEP: usize = 8 * limits::ROUND_ITEMS_MAX;
+fn prune_stored_replies<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u64, bool), StorageFault> {
+    const REPLIES_PER_STEP: usize = 8 * limits::ITEMS_PER_COMMAND_MAX;
     let (from, to) = Key::client_requests_range_until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;
     let mut more = expired.len() == REPLIES_PER_STEP;
@@ -159,8 +164,10 @@ fn prune_stored_replies<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Resu
     }
     ctx.meta.requests = ctx.meta.requests.saturating_sub(dropped);
     let (from, to) = Key::caller_expiries_range_until(until);
-    let expired = ctx.staged.scan(Table::Requests, &from, &to, limits::ROUND_ITEMS_MAX)?;
-    more |= expired.len() == limits::ROUND_ITEMS_MAX;
+    let expired = ctx
+        .staged
+        .scan(Table::Requests, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
+    more |= expired.len() == limits::ITEMS_PER_COMMAND_MAX;
     for (expiry, value) in expired {
         let charged: String = decode_record(Table::Requests, &expiry, Kind::RequestExpiry, &value)?;
         update_key_count(ctx, &charged, -1)?;

@@ -3,17 +3,17 @@
 use super::ctx::{Ctx, HandlerError};
 use super::index::run_outcome;
 use crate::codec::Kind;
-use crate::command::{ClosedRange, Effect, MissedRange};
-use crate::error::{Fault, Reject};
+use crate::command::{ClosedRange, LeaderHint, MissedRange};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, TaskId};
 use crate::limits;
-use crate::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Run, RunOrigin, RunState};
+use crate::run::{Attempt, AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
 use crate::schedule::format_duration;
 use crate::session::Session;
 use crate::tables::{Key, Table, View, decode_u64};
 use crate::task::{
-    Delivery, ExecutionSite, NextRun, OccurrenceOutcome, Overlap, Policy, RetentionCursor, RunOutcome, ScheduleKind,
-    TaskState, TaskStatus,
+    DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, RetentionCursor,
+    RunOutcome, ScheduleKind, TaskState, TaskStatus,
 };
 use crate::time::Timestamp;
 
@@ -39,7 +39,7 @@ impl<V: View> Ctx<'_, V> {
         status: &mut TaskStatus,
         new: NewRun,
         place: InitialRunState,
-    ) -> Result<RunId, Fault> {
+    ) -> Result<RunId, StorageFault> {
         status.runs_created += 1;
         let id = RunId::new(task, status.runs_created);
         let state = match place {
@@ -92,7 +92,7 @@ impl<V: View> Ctx<'_, V> {
 
     /// Releases a run for which its task has no more obstacles. It becomes ready or blocked, or is delayed to keep the minimum interval
     /// between catch-up runs. The caller writes `status` and `run`.
-    fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), Fault> {
+    fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), StorageFault> {
         if run.occurrence.is_sequential() {
             status.turn = Some(run.id.number);
         }
@@ -123,20 +123,22 @@ impl<V: View> Ctx<'_, V> {
                 "task {id} has {} unfinished runs, which is the maximum",
                 limits::LIVE_RUNS_MAX
             );
-            return Err(Reject::overloaded(what, 1000).into());
+            return Err(Rejection::overloaded(what, 1000).into());
         }
         if status.live.is_empty() {
             return Ok(InitialRunState::Ready);
         }
-        let busy = |expected: &str| Reject::wrong_state(format!("task {id}"), "RUNNING", expected);
+        let busy = |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
         match status.policy.overlap {
-            Overlap::Allow => Ok(InitialRunState::Ready),
-            Overlap::Skip => Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into()),
-            Overlap::QueueOne if !status.deferred.is_empty() => {
+            OverlapPolicy::Allow => Ok(InitialRunState::Ready),
+            OverlapPolicy::Skip => {
+                Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into())
+            }
+            OverlapPolicy::QueueOne if !status.deferred.is_empty() => {
                 Err(busy("its overlap policy is queue-one, and one run is already waiting").into())
             }
-            Overlap::QueueOne | Overlap::QueueAll => Ok(InitialRunState::Deferred),
-            Overlap::Replace => Ok(InitialRunState::Deferred),
+            OverlapPolicy::QueueOne | OverlapPolicy::QueueAll => Ok(InitialRunState::Deferred),
+            OverlapPolicy::Replace => Ok(InitialRunState::Deferred),
         }
     }
 
@@ -148,7 +150,7 @@ impl<V: View> Ctx<'_, V> {
         mut new: Run,
         state: RunState,
         reason: String,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StorageFault> {
         debug_assert!(state.is_terminal());
         new.state = state;
         new.stopping = None;
@@ -161,12 +163,12 @@ impl<V: View> Ctx<'_, V> {
         self.meta.minute.count_run_end(state);
         self.notify_of_run(status, &new, recovered);
         if status.policy.heartbeat_url.is_some() {
-            self.emit_effect(Effect::Heartbeat {
+            self.emit_effect(LeaderHint::Heartbeat {
                 run: new.id,
                 ended: true,
             });
         }
-        self.emit_effect(Effect::RunClosed { run: new.id, state });
+        self.emit_effect(LeaderHint::RunClosed { run: new.id, state });
         status.live.retain(|number| *number != new.id.number);
         status.deferred.retain(|number| *number != new.id.number);
         if status.turn == Some(new.id.number) {
@@ -202,14 +204,14 @@ impl<V: View> Ctx<'_, V> {
 
     /// Releases the oldest deferred run if no other run is in its way. If runs may overlap, only runs that must run one after the other
     /// wait for each other.
-    pub(super) fn release_deferred(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), Fault> {
+    pub(super) fn release_deferred(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), StorageFault> {
         if status.deferred.is_empty() || !status.can_start_sequential_run() {
             return Ok(());
         }
         let number = status.deferred.remove(0);
         let id = RunId::new(task, number);
         let Some(old) = self.find_run(id)? else {
-            return Err(Fault::Inconsistent(format!("deferred run {id} has no record")));
+            return Err(StorageFault::Inconsistent(format!("deferred run {id} has no record")));
         };
         let mut new = old.clone();
         self.release_run(status, &mut new)?;
@@ -245,7 +247,7 @@ impl<V: View> Ctx<'_, V> {
 
     /// Deletes the oldest ended runs beyond the task's limits: normally one per ended run. After a change of the limits there may be many,
     /// of which each ended run deletes a part.
-    fn prune_ended_runs(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), Fault> {
+    fn prune_ended_runs(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), StorageFault> {
         let retention = status.policy.retention;
         for (outcome, max) in [
             (RunOutcome::Finished, retention.finished_max),
@@ -267,7 +269,12 @@ impl<V: View> Ctx<'_, V> {
         Ok(())
     }
 
-    fn delete_oldest_run(&mut self, status: &mut TaskStatus, task: TaskId, outcome: RunOutcome) -> Result<bool, Fault> {
+    fn delete_oldest_run(
+        &mut self,
+        status: &mut TaskStatus,
+        task: TaskId,
+        outcome: RunOutcome,
+    ) -> Result<bool, StorageFault> {
         let Some(oldest) = *status.retention_cursor_mut(outcome) else {
             return Ok(false);
         };
@@ -292,24 +299,24 @@ impl<V: View> Ctx<'_, V> {
         outcome: RunOutcome,
         first: u64,
         limit: usize,
-    ) -> Result<Vec<u64>, Fault> {
+    ) -> Result<Vec<u64>, StorageFault> {
         let (from, (_, to)) = (
             Key::EndedOfTask(task, outcome, first).encode(),
             Key::task_ended_runs_range(task, outcome),
         );
         let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
         let numbers: Option<Vec<u64>> = keys.iter().map(|(key, _)| decode_u64(key.get(10..)?)).collect();
-        numbers.ok_or_else(|| Fault::Inconsistent(format!("invalid key of an ended run of task {task}")))
+        numbers.ok_or_else(|| StorageFault::Inconsistent(format!("invalid key of an ended run of task {task}")))
     }
 
     /// Returns a run that an index of ended runs lists.
-    pub(super) fn ended_run(&self, id: RunId) -> Result<Run, Fault> {
+    pub(super) fn ended_run(&self, id: RunId) -> Result<Run, StorageFault> {
         let run = self.find_run(id)?;
-        run.ok_or_else(|| Fault::Inconsistent(format!("ended run {id} has no record")))
+        run.ok_or_else(|| StorageFault::Inconsistent(format!("ended run {id} has no record")))
     }
 
     /// Deletes the record of an ended run. The caller writes `status`.
-    pub(super) fn delete_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), Fault> {
+    pub(super) fn delete_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         self.set_run(run.id, Some(run), None)?;
         match run_outcome(run.state) {
             RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
@@ -326,8 +333,8 @@ impl<V: View> Ctx<'_, V> {
         old: &Run,
         end: RunState,
         reason: &str,
-    ) -> Result<(), Fault> {
-        let Some((token, session)) = old.state.holder() else {
+    ) -> Result<(), StorageFault> {
+        let Some((token, session)) = old.state.current_attempt_and_session() else {
             return self.end_run(status, old, old.clone(), end, reason.to_owned());
         };
         if old.stopping.is_none() {
@@ -336,7 +343,7 @@ impl<V: View> Ctx<'_, V> {
             new.reason = reason.to_owned();
             self.set_run(old.id, Some(old), Some(&new))?;
         }
-        self.emit_effect(Effect::Kill {
+        self.emit_effect(LeaderHint::Kill {
             run: old.id,
             token,
             session,
@@ -345,12 +352,17 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Cancels all runs of a task, deferred ones first so that none of them starts. The caller writes `status`.
-    pub(super) fn stop_all_runs(&mut self, task: TaskId, status: &mut TaskStatus, reason: &str) -> Result<(), Fault> {
+    pub(super) fn stop_all_runs(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        reason: &str,
+    ) -> Result<(), StorageFault> {
         let numbers: Vec<u64> = status.deferred.iter().chain(&status.live).copied().collect();
         for number in numbers {
             let id = RunId::new(task, number);
             let Some(run) = self.find_run(id)? else {
-                return Err(Fault::Inconsistent(format!("live run {id} has no record")));
+                return Err(StorageFault::Inconsistent(format!("live run {id} has no record")));
             };
             if !run.state.is_terminal() {
                 self.stop_run(status, &run, RunState::Terminated, reason)?;
@@ -364,7 +376,7 @@ impl<V: View> Ctx<'_, V> {
         status.last_scheduled = status.last_scheduled.max(Some(range.last));
         status.occurrences += range.count;
         status.recent.missed_at = Some(self.now());
-        let fact = LedgerFact::Missed {
+        let fact = LedgerLineContent::Missed {
             first: range.first,
             last: range.last,
             count: range.count,
@@ -380,18 +392,18 @@ impl<V: View> Ctx<'_, V> {
         task: TaskId,
         status: &mut TaskStatus,
         range: &ClosedRange,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StorageFault> {
         let newest = match status.ledger_lines.checked_sub(1) {
             Some(number) => self.get::<LedgerLine>(&Key::Ledger(task, number), Kind::LedgerLine)?,
             None => None,
         };
-        let mut fact = LedgerFact::Closed {
+        let mut fact = LedgerLineContent::Closed {
             first: range.first,
             last: range.last,
             count: range.count,
             calendar: range.calendar.clone(),
         };
-        if let Some(LedgerFact::Closed {
+        if let Some(LedgerLineContent::Closed {
             first,
             last,
             count,
@@ -400,7 +412,7 @@ impl<V: View> Ctx<'_, V> {
             && status.last_scheduled == Some(last)
             && calendar == range.calendar
         {
-            fact = LedgerFact::Closed {
+            fact = LedgerLineContent::Closed {
                 first,
                 last: range.last,
                 count: count.saturating_add(range.count),
@@ -427,7 +439,7 @@ impl<V: View> Ctx<'_, V> {
         scheduled_at: Timestamp,
         reason: String,
     ) {
-        self.append_ledger_line(task, status, LedgerFact::Skipped { scheduled_at, reason });
+        self.append_ledger_line(task, status, LedgerLineContent::Skipped { scheduled_at, reason });
     }
 }
 
@@ -453,8 +465,8 @@ pub(super) fn begin_attempt(
         worker: session.worker.clone(),
         assigned_at: now,
         ended: None,
-        at_most_once: policy.delivery == Some(Delivery::AtMostOnce),
-        can_be_followed: policy.site == ExecutionSite::Remote,
+        at_most_once: policy.delivery == Some(DeliveryGuarantee::AtMostOnce),
+        can_be_followed: policy.site == ExecutionLocation::Remote,
         lease_ms,
         time_limit_ms: policy.time_limit_ms,
         journal: session.journal,

@@ -4,11 +4,11 @@ use super::complete::{handle_worker_loss, is_result_recorded};
 use super::ctx::{Ctx, HandlerError};
 use crate::access::Principal;
 use crate::codec::Kind;
-use crate::command::{Effect, Reply};
-use crate::error::{Fault, Reject};
+use crate::command::{LeaderHint, Reply};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::run::{Run, RunState};
-use crate::session::{Disposition, JournalPosition, Session, Silence};
+use crate::session::{HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
 use crate::tables::{Key, Table, View, decode_run};
 use crate::{lease, limits};
 use std::collections::BTreeSet;
@@ -40,7 +40,7 @@ pub(super) fn open<V: View>(
                     "the session of worker {:?} belongs to another token; join with a new journal",
                     live.worker
                 );
-                return Err(Reject::Denied { problem }.into());
+                return Err(Rejection::Denied { problem }.into());
             }
             check_journal(&live, &session, openings)?;
             if live.worker != session.worker {
@@ -62,8 +62,8 @@ pub(super) fn open<V: View>(
             id
         }
     };
-    let mut dispositions = Vec::with_capacity(held.len().min(limits::HELD_TOKENS_MAX));
-    for (run, token) in held.iter().take(limits::HELD_TOKENS_MAX) {
+    let mut dispositions = Vec::with_capacity(held.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX));
+    for (run, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
         let disposition = attempt_disposition(ctx.find_run(*run)?.as_ref(), *token, id, journal);
         dispositions.push((*run, *token, disposition));
     }
@@ -75,9 +75,9 @@ pub(super) fn open<V: View>(
 }
 
 /// Checks that the journal of an opening continues the journal that its session knows.
-fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<(), Reject> {
+fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<(), Rejection> {
     let other = |problem: String| {
-        Err(Reject::OtherJournal {
+        Err(Rejection::OtherJournal {
             worker: opening.worker.clone(),
             problem,
         })
@@ -120,7 +120,7 @@ pub(super) fn update_reporting_session<V: View>(
     };
     if reported.length >= known.length {
         if let Err(problem) = check_journal_growth(known, reported) {
-            return Err(Reject::OtherJournal {
+            return Err(Rejection::OtherJournal {
                 worker: session.worker,
                 problem,
             }
@@ -134,13 +134,15 @@ pub(super) fn update_reporting_session<V: View>(
     Ok(session)
 }
 
-fn attempt_disposition(run: Option<&Run>, token: AttemptToken, session: SessionId, journal: u128) -> Disposition {
-    let Some(run) = run else { return Disposition::Stale };
-    if run.state.holder() == Some((token, session)) {
+fn attempt_disposition(run: Option<&Run>, token: AttemptToken, session: SessionId, journal: u128) -> HeldAttemptAction {
+    let Some(run) = run else {
+        return HeldAttemptAction::Stale;
+    };
+    if run.state.current_attempt_and_session() == Some((token, session)) {
         return if run.stopping.is_some() {
-            Disposition::Kill
+            HeldAttemptAction::Kill
         } else {
-            Disposition::Continue
+            HeldAttemptAction::Continue
         };
     }
     let own = run
@@ -150,15 +152,15 @@ fn attempt_disposition(run: Option<&Run>, token: AttemptToken, session: SessionI
     if own && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token) {
         // The worker has returned and still runs it: let it finish and report.
         return if run.stopping.is_some() {
-            Disposition::Kill
+            HeldAttemptAction::Kill
         } else {
-            Disposition::Continue
+            HeldAttemptAction::Continue
         };
     }
     if own && is_result_recorded(run, token) {
-        Disposition::Recorded
+        HeldAttemptAction::Recorded
     } else {
-        Disposition::Stale
+        HeldAttemptAction::Stale
     }
 }
 
@@ -173,7 +175,7 @@ pub(super) fn expire<V: View>(
     silent_ms: u64,
 ) -> Result<Reply, HandlerError> {
     let mut session = load_session_unless_reopened(ctx, id, bound)?;
-    let mut silence = session.silence.unwrap_or(Silence {
+    let mut silence = session.silence.unwrap_or(WorkerContactLoss {
         since: ctx
             .now()
             .plus_millis(-i64::try_from(silent_ms.min(lease::MAX_MS)).unwrap_or(0)),
@@ -225,7 +227,7 @@ pub(super) fn close<V: View>(
     kept: &BTreeSet<RunId>,
 ) -> Result<Reply, HandlerError> {
     let session = load_session_unless_reopened(ctx, id, bound)?;
-    let most = kept.len().min(limits::HELD_TOKENS_MAX) + limits::EXPIRE_RUNS_MAX + 1;
+    let most = kept.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX) + limits::EXPIRE_RUNS_MAX + 1;
     let mut others = held_run_ids(ctx, id, None, most)?;
     others.retain(|run| !kept.contains(run));
     let mut count = 0;
@@ -248,18 +250,20 @@ fn held_run_ids<V: View>(
     id: SessionId,
     first: Option<RunId>,
     most: usize,
-) -> Result<Vec<RunId>, Fault> {
+) -> Result<Vec<RunId>, StorageFault> {
     let (from, to) = Key::session_runs_range(id);
     let from = first.map_or(from, |run| Key::Running(id, run).encode());
     let keys = ctx.staged.scan(Table::Running, &from, &to, most)?;
-    let run = |key: &[u8]| decode_run(key).ok_or_else(|| Fault::Inconsistent("invalid key in the running list".into()));
+    let run = |key: &[u8]| {
+        decode_run(key).ok_or_else(|| StorageFault::Inconsistent("invalid key in the running list".into()))
+    };
     keys.iter().map(|(key, _)| run(key)).collect()
 }
 
-fn held_run<V: View>(ctx: &Ctx<'_, V>, id: RunId) -> Result<(Run, AttemptToken), Fault> {
+fn held_run<V: View>(ctx: &Ctx<'_, V>, id: RunId) -> Result<(Run, AttemptToken), StorageFault> {
     let run = ctx.find_run(id)?;
-    let held = run.and_then(|run| run.state.holder().map(|(token, _)| (run, token)));
-    held.ok_or_else(|| Fault::Inconsistent(format!("run {id} is in the running list but has no session")))
+    let held = run.and_then(|run| run.state.current_attempt_and_session().map(|(token, _)| (run, token)));
+    held.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} is in the running list but has no session")))
 }
 
 fn reclaim_run<V: View>(
@@ -275,7 +279,7 @@ fn reclaim_run<V: View>(
 }
 
 /// Deletes a session without runs. Any other gets no new ones. Returns whether it stays.
-fn close_or_remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, mut session: Session) -> Result<bool, Fault> {
+fn close_or_remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, mut session: Session) -> Result<bool, StorageFault> {
     let stays = !held_run_ids(ctx, id, None, 1)?.is_empty();
     if stays {
         session.closing = true;
@@ -287,7 +291,7 @@ fn close_or_remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, mut session: Se
 }
 
 /// Whether the lease of a session has expired.
-pub(super) fn is_silent<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<bool, Fault> {
+pub(super) fn is_silent<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<bool, StorageFault> {
     let session: Option<Session> = ctx.get(&Key::Session(id), Kind::Session)?;
     Ok(session.is_some_and(|session| session.silence.is_some()))
 }
@@ -297,7 +301,7 @@ fn load_session<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, Han
     let caller = ctx.caller.principal;
     // A worker can only act on its own session.
     let own = session.filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
-    own.ok_or_else(|| Reject::NoSession { session: id }.into())
+    own.ok_or_else(|| Rejection::NoSession { session: id }.into())
 }
 
 /// Returns a session whose newest opening is still `bound`.
@@ -310,7 +314,7 @@ fn load_session_unless_reopened<V: View>(
     if session.bound == bound {
         return Ok(session);
     }
-    Err(Reject::wrong_state(
+    Err(Rejection::wrong_state(
         format!("session {id}"),
         "reopened",
         "the newer opening renewed its lease",
@@ -318,18 +322,18 @@ fn load_session_unless_reopened<V: View>(
     .into())
 }
 
-fn remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, session: &Session) -> Result<(), Fault> {
+fn remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, session: &Session) -> Result<(), StorageFault> {
     ctx.meta.sessions -= 1;
     ctx.meta.slots -= u64::from(session.slots);
     ctx.delete(&Key::Session(id));
     ctx.delete(&Key::Journal(session.journal));
     delete_worker_name(ctx, id, &session.worker)?;
-    ctx.emit_effect(Effect::SessionEnded { session: id });
+    ctx.emit_effect(LeaderHint::SessionEnded { session: id });
     Ok(())
 }
 
 /// Removes the name of a session, unless a newer session has it.
-fn delete_worker_name<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, worker: &str) -> Result<(), Fault> {
+fn delete_worker_name<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, worker: &str) -> Result<(), StorageFault> {
     let worker = Key::Worker(worker);
     if ctx.get::<SessionId>(&worker, Kind::WorkerEntry)? == Some(id) {
         ctx.delete(&worker);

@@ -3,21 +3,21 @@
 use super::ctx::{Ctx, HandlerError};
 use super::{dequeue, submit, trigger};
 use crate::codec::Kind;
-use crate::command::{DrainItem, Effect, Reply, SpoolAction, SpoolOp};
-use crate::error::Reject;
+use crate::command::{LeaderHint, Reply, SpoolAction, SpoolOp, SpoolReleaseItem};
+use crate::error::Rejection;
 use crate::ids::TaskId;
 use crate::limits;
-use crate::run::LedgerFact;
+use crate::run::LedgerLineContent;
 use crate::tables::{Key, View};
 use crate::task::{NextRun, TaskState};
 
 /// Applies the oldest operations, in order, with the run times that the leader recomputed.
-pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[DrainItem]) -> Result<Reply, HandlerError> {
+pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[SpoolReleaseItem]) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.is_some() {
         return Err(shutdown_error());
     }
     let mut count = 0;
-    for item in items.iter().take(limits::ROUND_ITEMS_MAX) {
+    for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         // The plan is repeated or outdated, and this operation is already applied.
         if item.seq < ctx.meta.spool_head {
             continue;
@@ -42,7 +42,7 @@ pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[DrainItem]) -> Res
     }
     let more = ctx.meta.spool_len() > 0;
     if more {
-        ctx.emit_effect(Effect::WakeDrain);
+        ctx.emit_effect(LeaderHint::WakeDrain);
     }
     Ok(Reply::Count { count, more })
 }
@@ -67,7 +67,7 @@ fn apply_operation<V: View>(ctx: &mut Ctx<'_, V>, op: &SpoolOp, next: NextRun) -
             };
             let mut status = old.clone();
             let reason = format!("{}: {reject}", op.action.kind());
-            ctx.append_ledger_line(id, &mut status, LedgerFact::DrainFailed { reason });
+            ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed { reason });
             ctx.set_status(id, Some(&old), Some(&status))?;
             Ok(())
         }
@@ -91,7 +91,7 @@ fn enqueue<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, next: NextRun) -> Result<(
 pub(super) fn clear<V: View>(ctx: &mut Ctx<'_, V>, upto: u64) -> Result<Reply, HandlerError> {
     let mut count = 0;
     while ctx.meta.spool_head < upto.min(ctx.meta.spool_tail)
-        && count < limits::ROUND_ITEMS_MAX as u64
+        && count < limits::ITEMS_PER_COMMAND_MAX as u64
         && !ctx.is_round_full()
     {
         let key = Key::Spool(ctx.meta.spool_head);
@@ -111,7 +111,7 @@ pub(super) fn clear<V: View>(ctx: &mut Ctx<'_, V>, upto: u64) -> Result<Reply, H
 }
 
 pub(super) fn shutdown_error() -> HandlerError {
-    Reject::wrong_state("the scheduler", "shut down", "start it first").into()
+    Rejection::wrong_state("the scheduler", "shut down", "start it first").into()
 }
 
 impl<V: View> Ctx<'_, V> {

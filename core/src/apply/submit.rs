@@ -3,8 +3,8 @@
 use super::ctx::{Ctx, HandlerError};
 use super::runs::{InitialRunState, NewRun};
 use crate::codec::Kind;
-use crate::command::{Effect, Reply, SpoolAction};
-use crate::error::{Fault, Reject};
+use crate::command::{LeaderHint, Reply, SpoolAction};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
 use crate::run::RunOrigin;
 use crate::schedule::Schedule;
@@ -34,7 +34,7 @@ pub(super) fn submit<V: View>(
     if let Some(name) = &spec.name {
         let key = Key::Name(&spec.namespace, name);
         if let Some(by) = ctx.get(&key, Kind::NameEntry)? {
-            return Err(Reject::NameTaken { name: name.clone(), by }.into());
+            return Err(Rejection::NameTaken { name: name.clone(), by }.into());
         }
         ctx.put(&key, Kind::NameEntry, &id);
     }
@@ -71,7 +71,7 @@ pub(super) fn queue_task<V: View>(
     status: &mut TaskStatus,
     schedule: &Schedule,
     next: NextRun,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     status.state = TaskState::Queued;
     status.next = next;
     status.to_follow = 0;
@@ -123,7 +123,7 @@ impl<V: View> Ctx<'_, V> {
         self.put(&Key::Spool(self.meta.spool_tail), Kind::SpoolOp, &op);
         self.meta.spool_tail += 1;
         if self.meta.shutdown.is_none() {
-            self.emit_effect(Effect::WakeDrain);
+            self.emit_effect(LeaderHint::WakeDrain);
         }
     }
 }

@@ -1,14 +1,14 @@
 //! `Shutdown` and `Start` of the whole scheduler.
 
 use super::ctx::{Ctx, HandlerError};
-use crate::command::{Effect, Reply};
-use crate::error::Reject;
+use crate::command::{LeaderHint, Reply};
+use crate::error::Rejection;
 use crate::tables::View;
 
 /// Stops firing tasks. Runs that have started continue, and new operations stay in the spool.
 pub(super) fn shutdown<V: View>(ctx: &mut Ctx<'_, V>, message: &str) -> Result<Reply, HandlerError> {
     if let Some(message) = &ctx.meta.shutdown {
-        return Err(Reject::wrong_state(
+        return Err(Rejection::wrong_state(
             "the scheduler",
             "shut down",
             format!("it was already shut down, with the message {message:?}"),
@@ -22,12 +22,12 @@ pub(super) fn shutdown<V: View>(ctx: &mut Ctx<'_, V>, message: &str) -> Result<R
 /// Releases the spool, then fires tasks again.
 pub(super) fn start<V: View>(ctx: &mut Ctx<'_, V>) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.take().is_none() {
-        return Err(Reject::wrong_state("the scheduler", "running", "nothing to start").into());
+        return Err(Rejection::wrong_state("the scheduler", "running", "nothing to start").into());
     }
     ctx.meta.restored_from = None;
-    ctx.emit_effect(Effect::WakeDrain);
-    ctx.emit_effect(Effect::WakeTicker);
-    ctx.emit_effect(Effect::WakeDispatcher);
-    ctx.emit_effect(Effect::WakeNotifier);
+    ctx.emit_effect(LeaderHint::WakeDrain);
+    ctx.emit_effect(LeaderHint::WakeTicker);
+    ctx.emit_effect(LeaderHint::WakeDispatcher);
+    ctx.emit_effect(LeaderHint::WakeNotifier);
     Ok(Reply::Done)
 }

@@ -1,20 +1,20 @@
 //! Commands that would change very many records in one entry do a part of it, and later entries the rest.
 
-use super::{Position, apply_entry};
+use super::{LogPosition, apply_entry};
 use crate::check::check;
 use crate::codec::Kind;
-use crate::command::{AssignItem, Command, DrainItem, Entry, FireItem, Item, Reply};
-use crate::error::{Fault, Reject};
+use crate::command::{AssignItem, Command, CommandWithOrigin, Entry, FireItem, Reply, SpoolReleaseItem};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::limits::{
-    DEPENDENTS_MAX, ENTRY_CHANGES_MAX, EXPIRE_RUNS_MAX, FIRE_RUNS_MAX, LIVE_RUNS_MAX, ROUND_CHANGES_MAX,
-    ROUND_ITEMS_MAX,
+    DEPENDENTS_MAX, ENTRY_CHANGES_MAX, EXPIRE_RUNS_MAX, FIRE_RUNS_MAX, ITEMS_PER_COMMAND_MAX, LIVE_RUNS_MAX,
+    ROUND_CHANGES_MAX,
 };
 use crate::run::{RunResult, Verdict};
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::session::Disposition;
-use crate::tables::{Change, Key, MemTables, Meta, Pair, StagedView, Table, View, read_record};
-use crate::task::{EncodedAction, NextRun, Overlap, Policy, TaskSpec};
+use crate::session::HeldAttemptAction;
+use crate::tables::{Change, Key, MemTables, Pair, SchedulerMetadata, StagedView, Table, View, read_record};
+use crate::task::{EncodedAction, NextRun, OverlapPolicy, Policy, TaskSpec};
 use crate::time::Timestamp;
 use std::cell::Cell;
 
@@ -40,17 +40,17 @@ struct State {
 struct CountingView<'a>(&'a MemTables, &'a Cell<(usize, usize)>);
 
 impl View for CountingView<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         self.1.update(|(gets, scans)| (gets + 1, scans));
         self.0.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.1.update(|(gets, scans)| (gets, scans + 1));
         self.0.scan(table, from, to, limit)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.1.update(|(gets, scans)| (gets, scans + 1));
         self.0.scan_back(table, from, to, limit)
     }
@@ -66,19 +66,19 @@ impl State {
         }
     }
 
-    fn meta(&self) -> Meta {
+    fn meta(&self) -> SchedulerMetadata {
         read_record(&self.tables, &Key::Meta, Kind::Meta).unwrap().unwrap()
     }
 
     /// Applies an entry. Returns the replies and the number of changed records.
-    fn apply(&mut self, items: Vec<Item>) -> (Vec<Result<Reply, Reject>>, usize) {
+    fn apply(&mut self, items: Vec<CommandWithOrigin>) -> (Vec<Result<Reply, Rejection>>, usize) {
         self.index += 1;
         let entry = Entry {
             term: 1,
             now: at_ms(self.now),
             items,
         };
-        let position = Position {
+        let position = LogPosition {
             index: self.index,
             term: 1,
         };
@@ -96,7 +96,7 @@ impl State {
     }
 
     fn apply_one(&mut self, command: Command) -> (Reply, usize) {
-        let (mut replies, changes) = self.apply(vec![Item::internal(command)]);
+        let (mut replies, changes) = self.apply(vec![CommandWithOrigin::from_leader(command)]);
         (replies.remove(0).unwrap(), changes)
     }
 
@@ -119,7 +119,7 @@ impl State {
             anchor: Timestamp::EPOCH,
         };
         let mut policy = Policy {
-            overlap: Overlap::Allow,
+            overlap: OverlapPolicy::Allow,
             ..Policy::default()
         };
         policy.retention.failed_max = 10_000;
@@ -166,7 +166,7 @@ impl State {
     }
 
     /// Opens the session of a worker that holds these attempts. Returns the session, its opening, and what to do with each attempt.
-    fn open_session(&mut self, held: &[(RunId, AttemptToken)]) -> (SessionId, AttemptToken, Vec<Disposition>) {
+    fn open_session(&mut self, held: &[(RunId, AttemptToken)]) -> (SessionId, AttemptToken, Vec<HeldAttemptAction>) {
         let open = Command::SessionOpen {
             worker: "w".into(),
             journal: 1,
@@ -194,7 +194,7 @@ impl State {
     /// Assigns ready runs to a session. Returns the attempts.
     fn assign(&mut self, runs: &[RunId], session: SessionId) -> Vec<(RunId, AttemptToken)> {
         let mut attempts = Vec::new();
-        for part in runs.chunks(ROUND_ITEMS_MAX) {
+        for part in runs.chunks(ITEMS_PER_COMMAND_MAX) {
             let items = part.iter().map(|run| AssignItem::new(*run, session)).collect();
             let (Reply::Assigned(tokens), _) = self.apply_one(Command::Assign { items }) else {
                 panic!("not assigned");
@@ -209,7 +209,7 @@ impl State {
     fn drain_command(&self, items_max: usize, generation: u64) -> Command {
         let (meta, next) = (self.meta(), NextRun::Never);
         let oldest = (meta.spool_head..meta.spool_tail).take(items_max);
-        let items = oldest.map(|seq| DrainItem { seq, generation, next }).collect();
+        let items = oldest.map(|seq| SpoolReleaseItem { seq, generation, next }).collect();
         Command::Drain { items }
     }
 
@@ -248,8 +248,8 @@ fn expire(session: SessionId, bound: AttemptToken, silent_ms: u64) -> Command {
 }
 
 /// The report of an attempt that started and succeeded at `at`.
-fn report_success(run: RunId, token: AttemptToken, session: SessionId, at: Timestamp) -> Item {
-    Item::internal(Command::Complete {
+fn report_success(run: RunId, token: AttemptToken, session: SessionId, at: Timestamp) -> CommandWithOrigin {
+    CommandWithOrigin::from_leader(Command::Complete {
         run,
         token,
         session,
@@ -355,8 +355,8 @@ fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
         state.add_dependent(parent, false);
     }
     state.apply_one(Command::Start);
-    for _ in 0..DEPENDENTS_MAX.div_ceil(ROUND_ITEMS_MAX as u32) {
-        state.apply_one(state.drain_command(ROUND_ITEMS_MAX, 1));
+    for _ in 0..DEPENDENTS_MAX.div_ceil(ITEMS_PER_COMMAND_MAX as u32) {
+        state.apply_one(state.drain_command(ITEMS_PER_COMMAND_MAX, 1));
     }
     assert_eq!(state.meta().waiting, 1, "the last one is due, in order to fail");
     state.apply_one(dequeue(parent));
@@ -393,7 +393,9 @@ fn session_expiry_with_many_dependents_spans_several_entries() {
     let runs = state.add_task_with_dependents(None, 100);
     let (session, bound, _) = state.open_session(&[]);
     state.assign(&runs, session);
-    let cancel = runs.iter().map(|run| Item::internal(Command::Cancel { run: *run }));
+    let cancel = runs
+        .iter()
+        .map(|run| CommandWithOrigin::from_leader(Command::Cancel { run: *run }));
     state.apply(cancel.collect());
     let expire = expire(session, bound, u64::MAX);
     let (done, entries) = repeat_until_done(&mut state, &expire, ROUND_CHANGES_MAX + ITEM_CHANGES_MAX);
@@ -406,12 +408,12 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let mut state = State::new();
     let policy = Policy {
         lease_ms: Some(60_000),
-        overlap: Overlap::Allow,
+        overlap: OverlapPolicy::Allow,
         ..Policy::default()
     };
     let task = state.submit(Schedule::Manual, policy, NextRun::Never);
     let trigger = || {
-        Item::internal(Command::Trigger {
+        CommandWithOrigin::from_leader(Command::Trigger {
             task: TaskRef::Id(task),
             params: Vec::new(),
         })
@@ -423,7 +425,7 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let granted = EXPIRE_RUNS_MAX + 10;
     let grant = |&(run, token): &(RunId, AttemptToken)| {
         let position = None;
-        Item::internal(Command::Grant {
+        CommandWithOrigin::from_leader(Command::Grant {
             run,
             token,
             session,
@@ -457,14 +459,17 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
     let (Reply::Count { more: true, .. }, _) = state.apply_one(expire.clone()) else {
         panic!("expired in one entry");
     };
-    let mut expected = vec![Disposition::Stale; EXPIRE_RUNS_MAX];
-    expected.resize(runs.len(), Disposition::Continue);
+    let mut expected = vec![HeldAttemptAction::Stale; EXPIRE_RUNS_MAX];
+    expected.resize(runs.len(), HeldAttemptAction::Continue);
     // The worker may lose its connection again, and the rest of the expiry comes late.
     for _ in 0..2 {
         let (reopened, _, dispositions) = state.open_session(&held);
         assert!(reopened == session && dispositions == expected, "{dispositions:?}");
-        let (replies, _) = state.apply(vec![Item::internal(expire.clone())]);
-        assert!(matches!(replies[..], [Err(Reject::WrongState { .. })]), "{replies:?}");
+        let (replies, _) = state.apply(vec![CommandWithOrigin::from_leader(expire.clone())]);
+        assert!(
+            matches!(replies[..], [Err(Rejection::WrongState { .. })]),
+            "{replies:?}"
+        );
     }
     assert_eq!(state.meta().running, (runs.len() - EXPIRE_RUNS_MAX) as u64);
     state.check();
@@ -476,12 +481,12 @@ fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
     let runs = state.add_task_with_dependents(None, 400);
     let (session, ..) = state.open_session(&[]);
     let report = |(run, token)| report_success(run, token, session, at_ms(1000));
-    let mut reports: Vec<Item> = state.assign(&runs, session).into_iter().map(report).collect();
+    let mut reports: Vec<CommandWithOrigin> = state.assign(&runs, session).into_iter().map(report).collect();
     let (replies, _) = state.apply(reports.clone());
     let recorded = replies.iter().take_while(|reply| reply.is_ok()).count();
     assert!(recorded > 0 && recorded < runs.len(), "{recorded} in one entry");
     for reply in &replies[recorded..] {
-        assert!(matches!(reply, Err(Reject::Overloaded { .. })), "{reply:?}");
+        assert!(matches!(reply, Err(Rejection::Overloaded { .. })), "{reply:?}");
     }
     let (replies, _) = state.apply(reports.split_off(recorded));
     for reply in replies {
@@ -495,22 +500,24 @@ fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
 fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
     let mut state = State::new();
     let tasks: Vec<TaskId> = (0..25).map(|_| state.add_task_with_max_runs()).collect();
-    let requests: Vec<Item> = (0..)
+    let requests: Vec<CommandWithOrigin> = (0..)
         .zip(&tasks)
-        .map(|(nonce, task)| Item {
+        .map(|(nonce, task)| CommandWithOrigin {
             request: Some(RequestKey::Client {
                 expires_at: at_ms(60_000),
                 nonce,
             }),
-            ..Item::internal(dequeue(*task))
+            ..CommandWithOrigin::from_leader(dequeue(*task))
         })
         .collect();
     let (replies, changes) = state.apply(requests.clone());
     assert_changes_at_most(changes, ENTRY_CHANGES_MAX + TASK_CHANGES_MAX);
-    let refused: Vec<&Reject> = replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
+    let refused: Vec<&Rejection> = replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
     assert!(!refused.is_empty() && refused.len() < tasks.len());
     assert!(
-        refused.iter().all(|reject| matches!(reject, Reject::Overloaded { .. })),
+        refused
+            .iter()
+            .all(|reject| matches!(reject, Rejection::Overloaded { .. })),
         "{refused:?}"
     );
     let (replies, _) = state.apply(requests);
@@ -538,7 +545,7 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
             .collect();
         let items = runs.iter().map(|run| AssignItem::new(*run, session)).collect();
         let start = [fire(tasks.iter().map(once).collect()), Command::Assign { items }];
-        let (mut replies, started) = state.apply(start.map(Item::internal).into());
+        let (mut replies, started) = state.apply(start.map(CommandWithOrigin::from_leader).into());
         let Some(Ok(Reply::Assigned(tokens))) = replies.pop() else {
             panic!("not assigned");
         };

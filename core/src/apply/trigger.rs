@@ -2,16 +2,16 @@
 
 use super::ctx::{Ctx, HandlerError, wrong_task_state};
 use super::runs::NewRun;
-use crate::command::{Item, Reply, SpoolAction};
-use crate::error::Reject;
+use crate::command::{CommandWithOrigin, Reply, SpoolAction};
+use crate::error::Rejection;
 use crate::ids::{RequestKey, TaskId, TaskRef};
 use crate::run::RunOrigin;
 use crate::tables::View;
-use crate::task::{Overlap, TaskState, TaskStatus};
+use crate::task::{OverlapPolicy, TaskState, TaskStatus};
 
 pub(super) fn trigger<V: View>(
     ctx: &mut Ctx<'_, V>,
-    item: &Item,
+    item: &CommandWithOrigin,
     task: &TaskRef,
     params: &[(String, String)],
 ) -> Result<Reply, HandlerError> {
@@ -40,7 +40,7 @@ pub(super) fn trigger_now<V: View>(
     refuse_terminated(id, &old)?;
     let place = ctx.manual_run_state(id, &old)?;
     let mut status = old.clone();
-    if status.policy.overlap == Overlap::Replace {
+    if status.policy.overlap == OverlapPolicy::Replace {
         ctx.stop_all_runs(id, &mut status, "replaced by a manual run")?;
     }
     // Cancelling may have ended the conflicting runs immediately.
@@ -63,7 +63,7 @@ pub(super) fn trigger_now<V: View>(
     })
 }
 
-fn refuse_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Reject> {
+fn refuse_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
     if status.state == TaskState::Terminated {
         let expected = "a dequeued task cannot run; enqueue a new one";
         return Err(wrong_task_state(id, status, expected));

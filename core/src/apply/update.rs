@@ -8,7 +8,7 @@ use super::move_task::reschedule;
 use super::submit::task_reply;
 use crate::codec::Kind;
 use crate::command::Reply;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
 use crate::run::RunState;
@@ -80,7 +80,7 @@ fn check_update<V: View>(
         return Err(wrong("it has started, so its schedule can no longer be changed; everything else can").into());
     }
     if spec.namespace != stored.spec.namespace {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "namespace",
             format!(
                 "task {id} is in namespace {:?} and stays there; enqueue a new one in {:?}",
@@ -92,7 +92,7 @@ fn check_update<V: View>(
     if let Some(name) = spec.name.as_ref().filter(|_| spec.name != stored.spec.name)
         && let Some(by) = ctx.get(&Key::Name(&spec.namespace, name), Kind::NameEntry)?
     {
-        return Err(Reject::NameTaken { name: name.clone(), by }.into());
+        return Err(Rejection::NameTaken { name: name.clone(), by }.into());
     }
     ctx.require_calendars(&spec.namespace, &spec.bounds)
 }
@@ -139,11 +139,11 @@ fn update_name_and_label_indexes<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old:
 }
 
 /// Requeues waiting runs according to the new policies and queue. [`limits::LIVE_RUNS_MAX`] limits their number.
-fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &TaskStatus) -> Result<(), Fault> {
+fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
     for number in status.live.iter().chain(&status.deferred) {
         let id = RunId::new(task, *number);
         let Some(old) = ctx.find_run(id)? else {
-            return Err(Fault::Inconsistent(format!("live run {id} has no record")));
+            return Err(StorageFault::Inconsistent(format!("live run {id} has no record")));
         };
         let waits = matches!(
             old.state,
@@ -167,7 +167,7 @@ fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &Ta
 
 /// Rejects an update after which tasks would wait for each other forever. New tasks cannot cause this, because no task waits for them yet.
 fn refuse_cycle<V: View>(ctx: &Ctx<'_, V>, id: TaskId, wanted: &TaskStatus) -> Result<(), HandlerError> {
-    let refuse = |problem: String| HandlerError::from(Reject::invalid("schedule.after", problem));
+    let refuse = |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
     let mut open: Vec<TaskId> = wanted.waits_for.clone();
     while let Some(parent) = open.pop() {

@@ -2,8 +2,8 @@
 
 use super::ctx::{Ctx, HandlerError};
 use crate::command::Reply;
-use crate::error::Reject;
-use crate::level::LEVEL;
+use crate::error::Rejection;
+use crate::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use crate::tables::View;
 
 /// Raises the feature level, or records since when all members support the next one.
@@ -12,10 +12,10 @@ use crate::tables::View;
 /// release, and continue.
 pub(super) fn upgrade<V: View>(ctx: &mut Ctx<'_, V>, level: u32, now: bool) -> Result<Reply, HandlerError> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
-        return Err(Reject::wrong_state(
+        return Err(Rejection::wrong_state(
             "the cluster",
             format!("at feature level {}", ctx.meta.level),
-            format!("all members must support a higher one; this release supports {LEVEL}"),
+            format!("all members must support a higher one; this release supports {SUPPORTED_FEATURE_LEVEL_MAX}"),
         )
         .into());
     }

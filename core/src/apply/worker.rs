@@ -2,8 +2,8 @@
 
 use super::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
-use crate::command::{Effect, Reply};
-use crate::error::{Fault, Reject};
+use crate::command::{LeaderHint, Reply};
+use crate::error::{Rejection, StorageFault};
 use crate::ids::SessionId;
 use crate::limits;
 use crate::session::DrainedWorker;
@@ -26,7 +26,7 @@ pub(super) fn drain<V: View>(
         .staged
         .scan(Table::Sessions, &from, &to, limits::DRAINED_WORKERS_MAX)?;
     if drained.len() >= limits::DRAINED_WORKERS_MAX {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "worker",
             format!(
                 "{} workers are drained, which is the maximum; undrain workers that no longer exist",
@@ -42,7 +42,7 @@ pub(super) fn drain<V: View>(
         note: note.to_owned(),
     };
     ctx.put(&Key::Drained(worker), Kind::Drained, &record);
-    ctx.emit_effect(Effect::WorkerDrained {
+    ctx.emit_effect(LeaderHint::WorkerDrained {
         worker: worker.to_owned(),
         drained: true,
     });
@@ -56,7 +56,7 @@ pub(super) fn undrain<V: View>(ctx: &mut Ctx<'_, V>, worker: &str) -> Result<Rep
         return Ok(Reply::Done);
     }
     ctx.delete(&Key::Drained(worker));
-    ctx.emit_effect(Effect::WorkerDrained {
+    ctx.emit_effect(LeaderHint::WorkerDrained {
         worker: worker.to_owned(),
         drained: false,
     });
@@ -64,7 +64,7 @@ pub(super) fn undrain<V: View>(ctx: &mut Ctx<'_, V>, worker: &str) -> Result<Rep
 }
 
 /// Whether an operator has drained the worker.
-pub(super) fn is_drained<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<bool, Fault> {
+pub(super) fn is_drained<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<bool, StorageFault> {
     Ok(ctx
         .get::<DrainedWorker>(&Key::Drained(worker), Kind::Drained)?
         .is_some())
@@ -74,6 +74,6 @@ pub(super) fn is_drained<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<bool
 fn require_worker<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<(), HandlerError> {
     match ctx.get::<SessionId>(&Key::Worker(worker), Kind::WorkerEntry)? {
         Some(_) => Ok(()),
-        None => Err(Reject::not_found(format!("worker {worker:?}")).into()),
+        None => Err(Rejection::not_found(format!("worker {worker:?}")).into()),
     }
 }

@@ -3,8 +3,10 @@
 use super::{RecordLocation, State, is_in_key_range};
 use crate::access::{AccessToken, AuditLine, ClusterKeyRecord, Namespace, Secret};
 use crate::codec::Kind;
-use crate::error::Fault;
-use crate::tables::{AuditLog, Key, Meta, Table, View, decode_access_token, decode_record, read_record};
+use crate::error::StorageFault;
+use crate::tables::{
+    AuditLogPart, Key, SchedulerMetadata, Table, View, decode_access_token, decode_record, read_record,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Access records, as far as other records depend on them.
@@ -17,7 +19,7 @@ pub(super) struct Records {
 
 impl Records {
     /// Inserts or replaces a record. Decodes all of them, so that damaged ones are found.
-    pub(super) fn put(&mut self, at: &RecordLocation<'_>, value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn put(&mut self, at: &RecordLocation<'_>, value: &[u8]) -> Result<(), StorageFault> {
         let (table, key) = (at.table, at.key);
         if is_in_key_range(key, Key::access_tokens_range(0)) {
             at.insert(&mut self.tokens, decode_access_token, Kind::AccessToken, value)?;
@@ -34,7 +36,7 @@ impl Records {
         Ok(())
     }
 
-    pub(super) fn delete(&mut self, at: &RecordLocation<'_>) -> Result<(), Fault> {
+    pub(super) fn delete(&mut self, at: &RecordLocation<'_>) -> Result<(), StorageFault> {
         if is_in_key_range(at.key, Key::access_tokens_range(0)) {
             at.remove(&mut self.tokens, decode_access_token)?;
         }
@@ -85,11 +87,11 @@ pub(super) fn namespaces_count_their_tasks(state: &State, findings: &mut Vec<Str
 ///
 /// # Errors
 /// When the tables cannot be read or a line cannot be decoded.
-pub fn check_audit(view: &impl View) -> Result<Vec<String>, Fault> {
+pub fn check_audit(view: &impl View) -> Result<Vec<String>, StorageFault> {
     const PAGE_SIZE: usize = 1024;
-    let meta: Meta = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     let mut findings = Vec::new();
-    for (log, head) in AuditLog::ALL.into_iter().zip(meta.audit) {
+    for (log, head) in AuditLogPart::ALL.into_iter().zip(meta.audit) {
         let (mut number, mut previous) = (head.first, None);
         loop {
             let (from, to) = Key::audit_range_from(log, if number == head.first { 0 } else { number });

@@ -1,7 +1,7 @@
 //! Changes of access records.
 
 use super::Reply;
-use crate::access::{AllowList, NamespaceRules, NewToken, Refusal, RefusalCounter, SealedValue};
+use crate::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Refusal, RefusalCounter};
 use crate::call::Call;
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,7 @@ pub enum AccessChange {
         /// Version that the value was encrypted for; rejected if it is not the next one.
         version: u64,
         /// Value.
-        value: SealedValue,
+        value: EncryptedValue,
         /// Hosts to which http tasks may send it.
         hosts: AllowList,
     },
@@ -85,7 +85,7 @@ pub enum AccessChange {
         /// Version of the secret; rejected if it has changed.
         version: u64,
         /// The same value, encrypted again.
-        value: SealedValue,
+        value: EncryptedValue,
     },
     /// Records that tokens were used today.
     TokensUsed {

@@ -1,7 +1,7 @@
 //! Outcomes of commands, for the proposer and the leader's duties.
 
 use super::Reply;
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
 use crate::run::RunState;
 use crate::tables::ReadyPosition;
@@ -9,7 +9,7 @@ use crate::time::Timestamp;
 
 /// A hint for one of the leader's duties. If it is lost, the duty's next round finds the work again.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Effect {
+pub enum LeaderHint {
     /// The waiting queue has a new entry.
     Due {
         /// Its priority.
@@ -110,7 +110,7 @@ pub enum Effect {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Outcome {
     /// Reply for the proposer.
-    pub reply: Result<Reply, Reject>,
+    pub reply: Result<Reply, Rejection>,
     /// Hints for the leader's duties.
-    pub effects: Vec<Effect>,
+    pub effects: Vec<LeaderHint>,
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Outcome of a lost run, set by an operator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Resolution {
+pub enum LostRunOutcome {
     /// The run failed.
     Failed,
     /// The run succeeded.
@@ -13,13 +13,13 @@ pub enum Resolution {
     Retry,
 }
 
-impl Resolution {
+impl LostRunOutcome {
     /// Returns the outcome's name in API and command line.
     pub fn as_str(self) -> &'static str {
         match self {
-            Resolution::Failed => "failed",
-            Resolution::Finished => "finished",
-            Resolution::Retry => "retry",
+            LostRunOutcome::Failed => "failed",
+            LostRunOutcome::Finished => "finished",
+            LostRunOutcome::Retry => "retry",
         }
     }
 }

@@ -62,7 +62,7 @@ impl SpoolAction {
 
 /// One operation of [`super::Command::Drain`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct DrainItem {
+pub struct SpoolReleaseItem {
     /// Number in the spool.
     pub seq: u64,
     /// Generation of the task from which the leader computed `next`. An `enqueue` stays in the spool if the task has changed since.

@@ -180,7 +180,8 @@ fn outdated_calendars_are_reported() {
             next: NextRun::At(t(next)),
             ..status.clone()
         };
-        let ahead = crate::explain::NextRunOutlook::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
+        let ahead =
+            crate::explain::NextOccurrenceFacts::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
         let names: Vec<String> = ahead.over.into_iter().map(|(name, _)| name).collect();
         names.join(" ")
     };

@@ -185,14 +185,17 @@ fn first_run_in_the_past_requires_grace_period_or_late_ok() {
     assert_eq!(first(at(9_990), Policy::default(), false), Ok(NextRun::At(t(9_990))));
     assert!(matches!(
         first(at(1_000), Policy::default(), false),
-        Err(Reject::Invalid { .. })
+        Err(Rejection::Invalid { .. })
     ));
     assert_eq!(first(at(1_000), Policy::default(), true), Ok(NextRun::At(t(10_000))));
     let strict = Policy {
         grace_ms: 0,
         ..Policy::default()
     };
-    assert!(matches!(first(at(9_999), strict, false), Err(Reject::Invalid { .. })));
+    assert!(matches!(
+        first(at(9_999), strict, false),
+        Err(Rejection::Invalid { .. })
+    ));
     assert_eq!(first(every(30), Policy::default(), false), Ok(NextRun::At(t(10_020))));
 }
 

@@ -2,7 +2,7 @@
 
 use super::rule::{LocalTimeRule, RuleSet};
 use super::search::Steps;
-use super::{Fold, Gap, Kind, Recurrence, format_duration, to_unix_seconds, words};
+use super::{Kind, Recurrence, RepeatedTimePolicy, SkippedTimePolicy, format_duration, to_unix_seconds, words};
 use crate::time::Timestamp;
 
 /// Local times listed per clock change; the rest is "and more".
@@ -102,7 +102,7 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
     let say = |one: &'static str, many: &'static str| if several { many } else { one };
     let text = if gap {
         let runs = match set.dst().gap() {
-            Gap::Shift => {
+            SkippedTimePolicy::Shift => {
                 let then = if words::format_date(end) == date {
                     words::format_time(end)
                 } else {
@@ -110,19 +110,19 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
                 };
                 format!("{} {then} instead", say("runs at", "one run at"))
             }
-            Gap::Later => {
+            SkippedTimePolicy::Later => {
                 let length = format_duration((end - first).unsigned_abs() * 1000);
                 format!("{} {length} later", say("runs", "run"))
             }
-            Gap::Skip => say("does not run", "do not run").to_owned(),
+            SkippedTimePolicy::Skip => say("does not run", "do not run").to_owned(),
         };
         let exist = say("does not exist", "do not exist");
         format!("{times} {exist} in {zone}; {runs} (dst={})", set.dst().as_str())
     } else {
         let passes = match set.dst().fold() {
-            Fold::First => "the first time only",
-            Fold::Second => "the second time only",
-            Fold::Both => "both times",
+            RepeatedTimePolicy::First => "the first time only",
+            RepeatedTimePolicy::Second => "the second time only",
+            RepeatedTimePolicy::Both => "both times",
         };
         let (happen, run) = (say("happens", "happen"), say("runs", "run"));
         format!("{times} {happen} twice in {zone}; {run} {passes}")

@@ -13,12 +13,12 @@ pub enum DstPolicy {
     /// Like [`Shift`](Self::Shift), but drops skipped times.
     Skip,
     /// States both, for every cron expression and for rules of days and longer.
-    Exactly(Gap, Fold),
+    Exactly(SkippedTimePolicy, RepeatedTimePolicy),
 }
 
 /// When a local time that the clock skips runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Gap {
+pub enum SkippedTimePolicy {
     /// At the first instant after the gap.
     Shift,
     /// Later by the length of the gap: 02:30 becomes 03:30.
@@ -29,7 +29,7 @@ pub enum Gap {
 
 /// When a local time that the clock repeats runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Fold {
+pub enum RepeatedTimePolicy {
     /// The first time.
     First,
     /// The second time.
@@ -40,20 +40,44 @@ pub enum Fold {
 
 impl DstPolicy {
     /// Runs whenever the local clock shows a matching time.
-    pub const LITERAL: DstPolicy = DstPolicy::Exactly(Gap::Skip, Fold::Both);
+    pub const LITERAL: DstPolicy = DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both);
 
     /// All policies, with the words used by API, command line and docs.
     pub const ALL: [(DstPolicy, &str); 11] = [
         (DstPolicy::Shift, "shift"),
         (DstPolicy::Skip, "skip"),
-        (DstPolicy::Exactly(Gap::Shift, Fold::First), "shift-first"),
-        (DstPolicy::Exactly(Gap::Shift, Fold::Second), "shift-second"),
-        (DstPolicy::Exactly(Gap::Shift, Fold::Both), "shift-both"),
-        (DstPolicy::Exactly(Gap::Later, Fold::First), "later-first"),
-        (DstPolicy::Exactly(Gap::Later, Fold::Second), "later-second"),
-        (DstPolicy::Exactly(Gap::Later, Fold::Both), "later-both"),
-        (DstPolicy::Exactly(Gap::Skip, Fold::First), "skip-first"),
-        (DstPolicy::Exactly(Gap::Skip, Fold::Second), "skip-second"),
+        (
+            DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::First),
+            "shift-first",
+        ),
+        (
+            DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Second),
+            "shift-second",
+        ),
+        (
+            DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Both),
+            "shift-both",
+        ),
+        (
+            DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First),
+            "later-first",
+        ),
+        (
+            DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second),
+            "later-second",
+        ),
+        (
+            DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both),
+            "later-both",
+        ),
+        (
+            DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::First),
+            "skip-first",
+        ),
+        (
+            DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Second),
+            "skip-second",
+        ),
         (DstPolicy::LITERAL, "skip-both"),
     ];
 
@@ -64,18 +88,18 @@ impl DstPolicy {
     }
 
     /// Returns when skipped times run.
-    pub(super) fn gap(self) -> Gap {
+    pub(super) fn gap(self) -> SkippedTimePolicy {
         match self {
-            DstPolicy::Shift => Gap::Shift,
-            DstPolicy::Skip => Gap::Skip,
+            DstPolicy::Shift => SkippedTimePolicy::Shift,
+            DstPolicy::Skip => SkippedTimePolicy::Skip,
             DstPolicy::Exactly(gap, _) => gap,
         }
     }
 
     /// Returns when repeated times run.
-    pub(super) fn fold(self) -> Fold {
+    pub(super) fn fold(self) -> RepeatedTimePolicy {
         match self {
-            DstPolicy::Shift | DstPolicy::Skip => Fold::First,
+            DstPolicy::Shift | DstPolicy::Skip => RepeatedTimePolicy::First,
             DstPolicy::Exactly(_, fold) => fold,
         }
     }

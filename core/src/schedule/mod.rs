@@ -32,7 +32,7 @@ pub use bounds::{Bounds, ClosedTimePolicy, Jitter, RequiredOutcome};
 pub use changes::{ClockBehavior, ClockChange};
 pub(crate) use closed::merge_intervals;
 pub use closed::{Calendars, ClosedTimes, Interval};
-pub use dst::{DstPolicy, Fold, Gap};
+pub use dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 pub use duration::{format_approx_duration, format_duration, parse_duration};
 pub use error::ScheduleError;
 pub use explain::explain;

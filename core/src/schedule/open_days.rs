@@ -49,7 +49,7 @@ impl Recurrence {
     }
 
     /// Returns why occurrences of this schedule cannot move to open days, or `None` if they can.
-    pub(super) fn reason_cannot_move(&self, from: Timestamp) -> Option<&'static str> {
+    pub(super) fn reason_cannot_move_to_open_day(&self, from: Timestamp) -> Option<&'static str> {
         let Kind::Rules(set) = &self.kind else {
             return Some("requires occurrences at a time of day, not an interval");
         };

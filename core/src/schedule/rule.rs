@@ -4,7 +4,7 @@ use super::calendar::{Period, WallClockRule};
 use super::civil::DAY_S;
 use super::cron::Fields;
 use super::days::Days;
-use super::dst::{DstPolicy, Fold, Gap};
+use super::dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 use super::error::{ScheduleError, truncate_for_message};
 use super::parts::{RruleParts, Until};
 use super::positions::Positions;
@@ -50,7 +50,9 @@ impl Rule {
             Some(Until::Local(until)) => {
                 let policy = match dst {
                     // The latest possible instant; the local end of the rule is exact.
-                    DstPolicy::Exactly(..) if on_wall_clock => DstPolicy::Exactly(Gap::Later, Fold::Second),
+                    DstPolicy::Exactly(..) if on_wall_clock => {
+                        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second)
+                    }
                     // In a gap or a fold, the earliest possible instant.
                     _ => DstPolicy::Shift,
                 };
@@ -146,12 +148,12 @@ impl Rule {
             let (first, end) = stretch.local_range(from, dst.fold());
             let regular = next(first)?.filter(|local| *local < end);
             let skipped = match (stretch.start, dst.gap()) {
-                (Some((change, before)), Gap::Shift) if before < stretch.offset && from == change => {
+                (Some((change, before)), SkippedTimePolicy::Shift) if before < stretch.offset && from == change => {
                     next(change + before)?
                         .filter(|local| *local < change + stretch.offset)
                         .map(|_| change)
                 }
-                (Some((change, before)), Gap::Later) if before < stretch.offset => next(from + before)?
+                (Some((change, before)), SkippedTimePolicy::Later) if before < stretch.offset => next(from + before)?
                     .filter(|local| *local < change + stretch.offset)
                     .map(|local| local - before),
                 _ => None,
@@ -237,7 +239,8 @@ impl Rule {
     /// repeated ones count twice.
     fn bound_by_count(&mut self, count: u64, text: &str, zone: &Zone, dst: DstPolicy) -> Result<(), ScheduleError> {
         let steps = &mut Steps::new(Steps::PER_SEARCH_MAX);
-        let walking = (dst.gap() == Gap::Skip || dst.fold() == Fold::Both) && !zone.is_utc();
+        let walking =
+            (dst.gap() == SkippedTimePolicy::Skip || dst.fold() == RepeatedTimePolicy::Both) && !zone.is_utc();
         let last = match &self.engine {
             Engine::Wall(calendar) if walking => {
                 let mut last = self.next_by_wall_clock(calendar, self.begin, zone, dst, steps);

@@ -74,8 +74,9 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns why occurrences cannot move to open days, if the task's bounds ask for it.
-    pub fn reason_cannot_move(&self, from: Timestamp) -> Option<&'static str> {
-        (self.recurrence.on_closed != ClosedTimePolicy::Skip).then(|| self.recurrence.reason_cannot_move(from))?
+    pub fn reason_cannot_move_to_open_day(&self, from: Timestamp) -> Option<&'static str> {
+        (self.recurrence.on_closed != ClosedTimePolicy::Skip)
+            .then(|| self.recurrence.reason_cannot_move_to_open_day(from))?
     }
 
     /// Returns the task's calendars.
@@ -114,7 +115,7 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns the first occurrence after an instant that no calendar closes.
-    pub fn next_open(&self, after: Timestamp) -> NextOccurrence {
+    pub fn next_allowed_by_calendars(&self, after: Timestamp) -> NextOccurrence {
         let mut after = after;
         loop {
             let next = self.next_after(after);
@@ -134,7 +135,11 @@ impl<'a> Occurrences<'a> {
 
     /// Returns the last occurrence in `from..to` that no calendar closes.
     pub fn latest_open_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        super::find_last_occurrence(|after| self.flag_if_incomplete(self.next_open(after), to), from, to)
+        super::find_last_occurrence(
+            |after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to),
+            from,
+            to,
+        )
     }
 
     /// Counts the occurrences in `from..to`, on open or closed times. Also returns whether the count is complete: it stops at `most`, and

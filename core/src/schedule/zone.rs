@@ -1,7 +1,7 @@
 //! Conversion between instants and the local time of a zone.
 
 use super::civil::{DAY_S, FIRST_DAY, LAST_DAY};
-use super::dst::{DstPolicy, Fold, Gap};
+use super::dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 use super::error::{ScheduleError, truncate_for_message};
 use crate::time::Timestamp;
 use jiff::tz::TimeZone;
@@ -59,15 +59,15 @@ pub(super) struct OffsetPeriod {
 
 impl OffsetPeriod {
     /// Returns the local times that run from an instant in this period to its end: the first one, and the end of them.
-    pub(super) fn local_range(&self, from: i64, fold: Fold) -> (i64, i64) {
+    pub(super) fn local_range(&self, from: i64, fold: RepeatedTimePolicy) -> (i64, i64) {
         let first = match (self.start, fold) {
             // Leaves out the second pass of a fold.
-            (Some((change, before)), Fold::First) => change + before,
+            (Some((change, before)), RepeatedTimePolicy::First) => change + before,
             _ => i64::MIN,
         };
         let end = match (self.end, fold) {
             // Leaves out the first pass.
-            (Some((change, after)), Fold::Second) => change + self.offset.min(after),
+            (Some((change, after)), RepeatedTimePolicy::Second) => change + self.offset.min(after),
             (Some((change, _)), _) => change + self.offset,
             (None, _) => i64::MAX,
         };
@@ -186,13 +186,13 @@ impl Zone {
     pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
         match self.map_local_time(local) {
             LocalTimeMapping::At { first, second } => Some(match dst.fold() {
-                Fold::First | Fold::Both => first,
-                Fold::Second => second.unwrap_or(first),
+                RepeatedTimePolicy::First | RepeatedTimePolicy::Both => first,
+                RepeatedTimePolicy::Second => second.unwrap_or(first),
             }),
             LocalTimeMapping::Gap { end, later } => match dst.gap() {
-                Gap::Shift => Some(end),
-                Gap::Later => Some(later),
-                Gap::Skip => None,
+                SkippedTimePolicy::Shift => Some(end),
+                SkippedTimePolicy::Later => Some(later),
+                SkippedTimePolicy::Skip => None,
             },
         }
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The numbers are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[repr(u8)]
-pub enum AuditLog {
+pub enum AuditLogPart {
     /// Changes that need the role `operator` or `admin`, and the use of tokens that work only once.
     Cluster = 0,
     /// Everything else: tasks, runs, calendars, workers that connect, and refused calls.
@@ -15,7 +15,7 @@ pub enum AuditLog {
 
 /// Position of one part of the audit log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct AuditHead {
+pub struct AuditLogPosition {
     /// Number of the oldest line.
     pub first: u64,
     /// Number of the next line.

@@ -3,7 +3,7 @@
 //! Each rule for stores is a case here. A failed case panics with a message; faults of the store are returned.
 
 use super::{Change, Changes, MemTables, Pair, StagedView, Table, View};
-use crate::error::Fault;
+use crate::error::StorageFault;
 
 /// A store under test.
 pub trait Store {
@@ -14,24 +14,24 @@ pub trait Store {
     ///
     /// # Errors
     /// A fault of the store.
-    fn write(&mut self, changes: Changes) -> Result<(), Fault>;
+    fn write(&mut self, changes: Changes) -> Result<(), StorageFault>;
 
     /// Returns a view of the current state.
     ///
     /// # Errors
     /// A fault of the store.
-    fn view(&self) -> Result<Self::View, Fault>;
+    fn view(&self) -> Result<Self::View, StorageFault>;
 }
 
 impl Store for MemTables {
     type View = MemTables;
 
-    fn write(&mut self, changes: Changes) -> Result<(), Fault> {
+    fn write(&mut self, changes: Changes) -> Result<(), StorageFault> {
         MemTables::write(self, changes);
         Ok(())
     }
 
-    fn view(&self) -> Result<MemTables, Fault> {
+    fn view(&self) -> Result<MemTables, StorageFault> {
         Ok(self.clone())
     }
 }
@@ -43,7 +43,7 @@ impl Store for MemTables {
 ///
 /// # Panics
 /// When the store violates a rule.
-pub fn run<S: Store>(mut make: impl FnMut() -> S) -> Result<(), Fault> {
+pub fn run<S: Store>(mut make: impl FnMut() -> S) -> Result<(), StorageFault> {
     empty_tables_return_nothing(make())?;
     keys_are_set_replaced_and_removed(make())?;
     tables_are_independent(make())?;
@@ -92,17 +92,17 @@ fn pairs(of: &[(&str, &str)]) -> Vec<Pair> {
         .collect()
 }
 
-fn dump(view: &impl View, table: Table) -> Result<Vec<Pair>, Fault> {
+fn dump(view: &impl View, table: Table) -> Result<Vec<Pair>, StorageFault> {
     view.scan(table, b"", END_KEY, 1_000_000)
 }
 
 #[track_caller]
-fn assert_pairs(view: &impl View, expected: &[(&str, &str)], case: &str) -> Result<(), Fault> {
+fn assert_pairs(view: &impl View, expected: &[(&str, &str)], case: &str) -> Result<(), StorageFault> {
     assert_eq!(dump(view, TABLE)?, pairs(expected), "{case}");
     Ok(())
 }
 
-fn empty_tables_return_nothing(store: impl Store) -> Result<(), Fault> {
+fn empty_tables_return_nothing(store: impl Store) -> Result<(), StorageFault> {
     let view = store.view()?;
     for table in Table::ALL {
         assert_eq!(view.get(table, b"a")?, None, "empty {table:?}");
@@ -112,7 +112,7 @@ fn empty_tables_return_nothing(store: impl Store) -> Result<(), Fault> {
     Ok(())
 }
 
-fn keys_are_set_replaced_and_removed(mut store: impl Store) -> Result<(), Fault> {
+fn keys_are_set_replaced_and_removed(mut store: impl Store) -> Result<(), StorageFault> {
     store.write(vec![put(b"a", b"1"), put(b"b", b"2")])?;
     store.write(vec![put(b"a", b"3"), delete(b"b"), delete(b"never there")])?;
     let view = store.view()?;
@@ -124,7 +124,7 @@ fn keys_are_set_replaced_and_removed(mut store: impl Store) -> Result<(), Fault>
     Ok(())
 }
 
-fn tables_are_independent(mut store: impl Store) -> Result<(), Fault> {
+fn tables_are_independent(mut store: impl Store) -> Result<(), StorageFault> {
     let one = |table: Table| Change::Put {
         table,
         key: b"k".to_vec(),
@@ -144,7 +144,7 @@ fn tables_are_independent(mut store: impl Store) -> Result<(), Fault> {
     Ok(())
 }
 
-fn scans_keep_order_bounds_and_limit(mut store: impl Store) -> Result<(), Fault> {
+fn scans_keep_order_bounds_and_limit(mut store: impl Store) -> Result<(), StorageFault> {
     store.write(["c", "a", "e", "b", "d"].map(|k| put(k.as_bytes(), b"v")).to_vec())?;
     let view = store.view()?;
     let keys = |found: Vec<Pair>| {
@@ -170,7 +170,7 @@ fn scans_keep_order_bounds_and_limit(mut store: impl Store) -> Result<(), Fault>
     Ok(())
 }
 
-fn any_bytes_may_be_key_or_value(mut store: impl Store) -> Result<(), Fault> {
+fn any_bytes_may_be_key_or_value(mut store: impl Store) -> Result<(), StorageFault> {
     let keys: [&[u8]; 6] = [b"\0", b"\0\0", b"\0\x01", b"\x7f\xff", b"\x80", b"\xff\xff"];
     let long = vec![0xa5; 300 * 1024];
     store.write(keys.iter().map(|k| put(k, &[])).collect())?;
@@ -189,7 +189,7 @@ fn any_bytes_may_be_key_or_value(mut store: impl Store) -> Result<(), Fault> {
     Ok(())
 }
 
-fn changes_of_a_batch_apply_in_order(mut store: impl Store) -> Result<(), Fault> {
+fn changes_of_a_batch_apply_in_order(mut store: impl Store) -> Result<(), StorageFault> {
     store.write(vec![put(b"a", b"1"), delete(b"a"), put(b"b", b"1"), put(b"b", b"2")])?;
     store.write(vec![
         put(b"c", b"1"),
@@ -204,7 +204,7 @@ fn changes_of_a_batch_apply_in_order(mut store: impl Store) -> Result<(), Fault>
     Ok(())
 }
 
-fn range_deletions_exclude_their_end(mut store: impl Store) -> Result<(), Fault> {
+fn range_deletions_exclude_their_end(mut store: impl Store) -> Result<(), StorageFault> {
     store.write(["a", "b", "b\0", "c", "d"].map(|k| put(k.as_bytes(), b"v")).to_vec())?;
     store.write(vec![delete_range(b"b", b"c")])?;
     let left = [("a", "v"), ("c", "v"), ("d", "v")];
@@ -214,7 +214,7 @@ fn range_deletions_exclude_their_end(mut store: impl Store) -> Result<(), Fault>
     Ok(())
 }
 
-fn views_are_snapshots(mut store: impl Store) -> Result<(), Fault> {
+fn views_are_snapshots(mut store: impl Store) -> Result<(), StorageFault> {
     store.write(vec![put(b"a", b"1"), put(b"b", b"1")])?;
     let before = store.view()?;
     store.write(vec![put(b"a", b"2"), delete(b"b"), put(b"c", b"2")])?;
@@ -267,7 +267,7 @@ impl TestRng {
 }
 
 /// Compares all tables, and some random scans.
-fn assert_same(view: &impl View, model: &MemTables, dice: &mut TestRng, case: &str) -> Result<(), Fault> {
+fn assert_same(view: &impl View, model: &MemTables, dice: &mut TestRng, case: &str) -> Result<(), StorageFault> {
     for table in Table::ALL {
         assert_eq!(dump(view, table)?, model.dump(table), "{case}: {table:?}");
     }
@@ -288,7 +288,7 @@ fn assert_same(view: &impl View, model: &MemTables, dice: &mut TestRng, case: &s
     Ok(())
 }
 
-fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<(), Fault> {
+fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<(), StorageFault> {
     let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
     for _ in 0..40 {
         let size = dice.below(25);
@@ -300,7 +300,7 @@ fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<()
     Ok(())
 }
 
-fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Result<(), Fault> {
+fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Result<(), StorageFault> {
     let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
     for _ in 0..20 {
         let mut staged = StagedView::new(store.view()?);
@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_in_memory_conform() -> Result<(), Fault> {
+    fn tables_in_memory_conform() -> Result<(), StorageFault> {
         run(MemTables::new)
     }
 }

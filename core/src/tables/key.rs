@@ -1,7 +1,7 @@
 //! Keys of the tables. Only this module knows their bytes.
 
-use super::{AuditLog, Pair, Table, View};
-use crate::error::Fault;
+use super::{AuditLogPart, Pair, Table, View};
+use crate::error::StorageFault;
 use crate::ids::{AttemptToken, RequestKey, RunId, SessionId, TaskId};
 use crate::task::RunOutcome;
 use crate::time::Timestamp;
@@ -135,7 +135,7 @@ pub enum Key<'a> {
     /// The record of cluster keys.
     Trust,
     /// A line of the audit log.
-    Audit(AuditLog, u64),
+    Audit(AuditLogPart, u64),
     /// A task in a list, of its namespace or of all namespaces (`None`).
     Listed(TaskList, Option<&'a str>, Timestamp, TaskId),
     /// Totals of the minute that begins at this instant.
@@ -579,7 +579,7 @@ impl Key<'_> {
     }
 
     /// Returns a key after all ready runs with the class and priority of this one, and before all later ones.
-    pub fn ready_priority_end(place: ReadyPosition) -> Vec<u8> {
+    pub fn end_of_ready_runs_with_priority(place: ReadyPosition) -> Vec<u8> {
         let (due, run) = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
         [Key::Ready(ReadyPosition { due, run, ..place }).encode(), vec![0]].concat()
     }
@@ -675,7 +675,7 @@ impl Key<'_> {
     }
 
     /// Returns the range of the lines of a part of the audit log from a number on.
-    pub fn audit_range_from(log: AuditLog, first: u64) -> (Vec<u8>, Vec<u8>) {
+    pub fn audit_range_from(log: AuditLogPart, first: u64) -> (Vec<u8>, Vec<u8>) {
         (Key::Audit(log, first).encode(), vec![log as u8 + 1])
     }
 
@@ -705,7 +705,7 @@ impl Key<'_> {
     }
 
     /// Returns the range of the numbers of request keys of all namespaces.
-    pub fn key_counts_range() -> (Vec<u8>, Vec<u8>) {
+    pub fn request_key_counts_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_KEY_COUNT], vec![TAG_KEY_COUNT + 1])
     }
 
@@ -754,7 +754,7 @@ pub fn decode_run(key: &[u8]) -> Option<RunId> {
 ///
 /// # Errors
 /// When the table cannot be read.
-pub fn scan_waiting(view: &impl View, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+pub fn scan_waiting_queue(view: &impl View, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
     let mut found: Vec<Pair> = Vec::new();
     let mut next = Some(0);
     while let Some(lowest) = next
@@ -778,7 +778,7 @@ pub fn scan_waiting(view: &impl View, from: &[u8], to: &[u8], limit: usize) -> R
 }
 
 /// Decodes a key of the waiting queue, with or without its priority.
-pub fn decode_waiting(key: &[u8]) -> Option<(Timestamp, WaitingEntry)> {
+pub fn decode_waiting_queue_key(key: &[u8]) -> Option<(Timestamp, WaitingEntry)> {
     let key = if matches!(key.len(), 18 | 26) { &key[1..] } else { key };
     let due = time_at(key, 0)?;
     let what = match (key.get(8)?, key.len()) {
@@ -790,7 +790,7 @@ pub fn decode_waiting(key: &[u8]) -> Option<(Timestamp, WaitingEntry)> {
 }
 
 /// Decodes a key of the ready list.
-pub fn decode_ready(key: &[u8]) -> Option<ReadyPosition> {
+pub fn decode_ready_list_key(key: &[u8]) -> Option<ReadyPosition> {
     if key.len() != 33 {
         return None;
     }
@@ -803,7 +803,7 @@ pub fn decode_ready(key: &[u8]) -> Option<ReadyPosition> {
 }
 
 /// Decodes a key of the finished or failed index into end time and run.
-pub fn decode_ended(key: &[u8]) -> Option<(Timestamp, RunId)> {
+pub fn decode_ended_run_key(key: &[u8]) -> Option<(Timestamp, RunId)> {
     if key.len() != 34 {
         return None;
     }

@@ -1,7 +1,7 @@
 //! Tables in memory: the store of the simulation, and the model that RocksDB is tested against.
 
 use super::{Change, Changes, Pair, Table, View};
-use crate::error::Fault;
+use crate::error::StorageFault;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Range;
 use std::ops::Bound;
@@ -63,16 +63,16 @@ fn to_owned_pair((key, value): (&Vec<u8>, &Vec<u8>)) -> Pair {
 }
 
 impl View for MemTables {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         Ok(self.tables.get(&table).and_then(|t| t.get(key)).cloned())
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         let pairs = self.range(table, from, to).unwrap_or_default();
         Ok(pairs.take(limit).map(to_owned_pair).collect())
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         let pairs = self.range(table, from, to).unwrap_or_default();
         Ok(pairs.rev().take(limit).map(to_owned_pair).collect())
     }

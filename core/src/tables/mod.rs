@@ -10,20 +10,20 @@ mod memory;
 mod record;
 mod staged;
 
-pub use audit::{AuditHead, AuditLog};
+pub use audit::{AuditLogPart, AuditLogPosition};
 pub use inline_key::InlineKey;
 pub use key::{
-    Key, ReadyPosition, TaskList, WaitingEntry, decode_access_token, decode_calendar, decode_due_time, decode_ended,
-    decode_group, decode_key_count, decode_label, decode_minute, decode_namespace, decode_notice, decode_ready,
-    decode_run, decode_secret, decode_session, decode_source_status, decode_task, decode_task_list_entry,
-    decode_trailing_task_id, decode_u64, decode_waiting, scan_waiting,
+    Key, ReadyPosition, TaskList, WaitingEntry, decode_access_token, decode_calendar, decode_due_time,
+    decode_ended_run_key, decode_group, decode_key_count, decode_label, decode_minute, decode_namespace, decode_notice,
+    decode_ready_list_key, decode_run, decode_secret, decode_session, decode_source_status, decode_task,
+    decode_task_list_entry, decode_trailing_task_id, decode_u64, decode_waiting_queue_key, scan_waiting_queue,
 };
 pub use memory::MemTables;
 pub use record::{decode_record, read_record};
 pub use staged::{Change, Changes, StagedView};
 
 use crate::codec::{Kind, encode};
-use crate::error::Fault;
+use crate::error::StorageFault;
 use crate::hash::Fnv;
 use crate::limits::{BURST_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, COMPARE_POINTS_KEPT, MISSED_THRESHOLD_MS};
 use crate::minute::MinuteTotals;
@@ -105,41 +105,41 @@ pub trait View {
     ///
     /// # Errors
     /// A fault, which stops the node.
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault>;
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault>;
 
     /// Returns up to `limit` pairs with `from <= key < to`, ascending.
     ///
     /// # Errors
     /// A fault, which stops the node.
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault>;
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault>;
 
     /// Returns up to `limit` pairs with `from <= key < to`, descending.
     ///
     /// # Errors
     /// A fault, which stops the node.
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault>;
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault>;
 }
 
 impl<V: View + ?Sized> View for &V {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         (**self).get(table, key)
     }
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         (**self).scan(table, from, to, limit)
     }
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         (**self).scan_back(table, from, to, limit)
     }
 }
 
 impl<V: View + ?Sized> View for Box<V> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         (**self).get(table, key)
     }
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         (**self).scan(table, from, to, limit)
     }
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         (**self).scan_back(table, from, to, limit)
     }
 }
@@ -155,7 +155,7 @@ pub struct GroupCapacity {
 
 /// Counters and switches of the whole scheduler: one record, written at most once per batch.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Meta {
+pub struct SchedulerMetadata {
     /// Leader time of the newest entry. Only an operator's reset moves it back.
     pub now: Timestamp,
     /// Id of the newest task.
@@ -209,8 +209,8 @@ pub struct Meta {
     pub namespaces: u64,
     /// Secrets in the tables.
     pub secrets: u64,
-    /// Positions of the parts of the audit log, in the order of [`super::AuditLog`].
-    pub audit: [AuditHead; 2],
+    /// Positions of the parts of the audit log, in the order of [`super::AuditLogPart`].
+    pub audit: [AuditLogPosition; 2],
     /// Sessions of workers.
     pub sessions: u64,
     /// Slots of those sessions.
@@ -241,12 +241,12 @@ pub struct Meta {
     /// Hash of all changes of the tables since the beginning of the cluster.
     pub history: u64,
     /// Newest points at which replicas compare their [`history`](Self::history), the oldest first. Unused ones have index 0.
-    pub compare: [ComparePoint; COMPARE_POINTS_KEPT],
+    pub compare: [HashCheckpoint; COMPARE_POINTS_KEPT],
 }
 
 /// The hash of all changes up to a log index. It is the same on every replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ComparePoint {
+pub struct HashCheckpoint {
     /// Log index.
     pub index: u64,
     /// [`Meta::history`] at that index.
@@ -262,10 +262,10 @@ pub struct Burst {
     pub last: Timestamp,
 }
 
-impl Meta {
+impl SchedulerMetadata {
     /// Returns the time up to which occurrences have waited for a leader: the start of the current burst, or else `now`. A break of
     /// [`MISSED_THRESHOLD_MS`] ends a burst; a quicker change of the leader does not. It is at most [`BURST_WAIT_MS_MAX`] ago.
-    pub fn burst_start_or_now(&self, now: Timestamp) -> Timestamp {
+    pub fn backlog_start_or_now(&self, now: Timestamp) -> Timestamp {
         let is_unbroken = |burst: &Burst| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
         self.burst.filter(is_unbroken).map_or(now, |burst| {
             burst.since.max(now.plus_millis(-BURST_WAIT_MS_MAX)).min(now)
@@ -284,7 +284,7 @@ pub struct ClockReset {
     pub principal: String,
 }
 
-impl Meta {
+impl SchedulerMetadata {
     /// Returns the number of operations in the spool.
     pub fn spool_len(&self) -> u64 {
         self.spool_tail - self.spool_head
@@ -301,7 +301,7 @@ impl Meta {
         let newest = self.compare[COMPARE_POINTS_KEPT - 1].index;
         if index / COMPARE_INTERVAL_ENTRIES > newest / COMPARE_INTERVAL_ENTRIES {
             self.compare.rotate_left(1);
-            self.compare[COMPARE_POINTS_KEPT - 1] = ComparePoint {
+            self.compare[COMPARE_POINTS_KEPT - 1] = HashCheckpoint {
                 index,
                 hash: self.history,
             };

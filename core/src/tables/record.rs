@@ -2,7 +2,7 @@
 
 use super::{Key, Table, View};
 use crate::codec::{Kind, decode};
-use crate::error::Fault;
+use crate::error::StorageFault;
 use crate::text::hex;
 use serde::de::DeserializeOwned;
 
@@ -10,7 +10,11 @@ use serde::de::DeserializeOwned;
 ///
 /// # Errors
 /// When the table cannot be read or the record cannot be decoded. The fault names table and key.
-pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>, kind: Kind) -> Result<Option<T>, Fault> {
+pub fn read_record<T: DeserializeOwned>(
+    view: &impl View,
+    key: &Key<'_>,
+    kind: Kind,
+) -> Result<Option<T>, StorageFault> {
     let (table, bytes) = (key.table(), key.encode());
     match view.get(table, &bytes)? {
         Some(value) => decode_record(table, &bytes, kind, &value).map(Some),
@@ -22,12 +26,17 @@ pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>, kind: K
 ///
 /// # Errors
 /// When the value cannot be decoded. The fault names table and key.
-pub fn decode_record<T: DeserializeOwned>(table: Table, key: &[u8], kind: Kind, value: &[u8]) -> Result<T, Fault> {
+pub fn decode_record<T: DeserializeOwned>(
+    table: Table,
+    key: &[u8],
+    kind: Kind,
+    value: &[u8],
+) -> Result<T, StorageFault> {
     decode(kind, value).map_err(|e| damaged_record_fault(table, key, e.to_string()))
 }
 
-fn damaged_record_fault(table: Table, key: &[u8], problem: String) -> Fault {
-    Fault::Damaged {
+fn damaged_record_fault(table: Table, key: &[u8], problem: String) -> StorageFault {
+    StorageFault::Damaged {
         table: table.name(),
         key: hex(key),
         problem,

@@ -3,7 +3,7 @@
 mod writes;
 
 use super::{Pair, Table, View};
-use crate::error::Fault;
+use crate::error::StorageFault;
 use crate::hash::mix;
 use std::collections::BTreeMap;
 use writes::Writes;
@@ -167,7 +167,14 @@ impl<V: View> StagedView<V> {
             .any(|(t, from, to)| *t == table && key >= from.as_slice() && key < to.as_slice())
     }
 
-    fn scan_merged(&self, table: Table, from: &[u8], to: &[u8], limit: usize, back: bool) -> Result<Vec<Pair>, Fault> {
+    fn scan_merged(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+        back: bool,
+    ) -> Result<Vec<Pair>, StorageFault> {
         if from >= to || limit == 0 {
             return Ok(Vec::new());
         }
@@ -224,7 +231,7 @@ impl<V: View> StagedView<V> {
 }
 
 impl<V: View> View for StagedView<V> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         if let Some((_, staged)) = self.writes[table as usize].get(key) {
             return Ok(staged.clone());
         }
@@ -234,11 +241,11 @@ impl<V: View> View for StagedView<V> {
         self.base.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.scan_merged(table, from, to, limit, false)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.scan_merged(table, from, to, limit, true)
     }
 }
@@ -246,11 +253,11 @@ impl<V: View> View for StagedView<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::{Position, apply_entry};
+    use crate::apply::{LogPosition, apply_entry};
     use crate::codec::Kind;
-    use crate::command::{Command, Entry, Item};
+    use crate::command::{Command, CommandWithOrigin, Entry};
     use crate::limits::COMPARE_INTERVAL_ENTRIES;
-    use crate::tables::{Key, MemTables, Meta, read_record};
+    use crate::tables::{Key, MemTables, SchedulerMetadata, read_record};
     use crate::time::Timestamp;
 
     fn entry(message: &str) -> Entry {
@@ -271,19 +278,19 @@ mod tests {
         Entry {
             term: 1,
             now: Timestamp::from_millis(5000),
-            items: commands.into_iter().map(Item::internal).collect(),
+            items: commands.into_iter().map(CommandWithOrigin::from_leader).collect(),
         }
     }
 
     /// Applies entries, with so many in a batch, and returns the counters.
-    fn apply(entries: &[Entry], batch: usize) -> Meta {
+    fn apply(entries: &[Entry], batch: usize) -> SchedulerMetadata {
         let mut tables = MemTables::new();
         let mut index = COMPARE_INTERVAL_ENTRIES - 2;
         for batch in entries.chunks(batch) {
             let mut staged = StagedView::new(&tables);
             for entry in batch {
                 index += 1;
-                apply_entry(&mut staged, Position { index, term: 1 }, entry).unwrap();
+                apply_entry(&mut staged, LogPosition { index, term: 1 }, entry).unwrap();
             }
             let changes = staged.into_changes();
             tables.write(changes);

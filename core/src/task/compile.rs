@@ -1,7 +1,7 @@
 //! Compiles the schedule of a task.
 
 use super::TaskSpec;
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::schedule::{Recurrence, Schedule, Zones};
 
 /// Compiles a task's schedule. `H` in a cron expression is a hash of the task's name. Without a name it is a hash of the schedule's text,
@@ -9,7 +9,7 @@ use crate::schedule::{Recurrence, Schedule, Zones};
 ///
 /// # Errors
 /// Names the invalid part of the schedule and says what is accepted.
-pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence, Reject> {
+pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence, Rejection> {
     let text;
     let hash_key = match (&spec.name, &spec.schedule) {
         (Some(name), _) => name.as_str(),
@@ -19,7 +19,7 @@ pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence
         }
         (None, _) => "",
     };
-    let invalid = |problem| Reject::Invalid {
+    let invalid = |problem| Rejection::Invalid {
         field: "schedule".into(),
         problem,
     };

@@ -8,9 +8,10 @@
 
 use super::value::Value;
 use super::{
-    Delivery, ExecutionSite, Group, MissedRunPolicy, NotifyRule, Overlap, Placement, Retention, RetryPolicy, TaskSpec,
+    DeliveryGuarantee, ExecutionLocation, Group, MissedRunPolicy, NotifyRule, OverlapPolicy, Placement, Retention,
+    RetryPolicy, TaskSpec,
 };
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
 use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
@@ -26,15 +27,15 @@ pub struct Policy {
     /// Minimum distance between runs that make up for missed occurrences, in milliseconds.
     pub catch_up_every_ms: u64,
     /// Handling of runs of the task that would overlap.
-    pub overlap: Overlap,
+    pub overlap: OverlapPolicy,
     /// Failed runs.
     pub tries: RetryPolicy,
     /// Handling of an unknown outcome; always set in a settled policy.
-    pub delivery: Option<Delivery>,
+    pub delivery: Option<DeliveryGuarantee>,
     /// How long the cluster waits for a silent worker, in milliseconds. The default depends on `site` and on the schedule.
     pub lease_ms: Option<u64>,
     /// Where the action is carried out; copied from it.
-    pub site: ExecutionSite,
+    pub site: ExecutionLocation,
     /// Longest attempt, in milliseconds.
     pub time_limit_ms: Option<u64>,
     /// History.
@@ -66,11 +67,11 @@ impl Default for Policy {
             grace_ms: 3_600_000,
             missed: MissedRunPolicy::default(),
             catch_up_every_ms: 0,
-            overlap: Overlap::default(),
+            overlap: OverlapPolicy::default(),
             tries: RetryPolicy::default(),
             delivery: None,
             lease_ms: None,
-            site: ExecutionSite::default(),
+            site: ExecutionLocation::default(),
             time_limit_ms: None,
             retention: Retention::default(),
             notify: Vec::new(),
@@ -171,7 +172,7 @@ const KEEP_FAILED_FOR: &str = "keep_failed_for";
 
 /// How a policy is written in a task document.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PolicyForm {
+pub enum PolicyValueKind {
     /// A text.
     Text,
     /// A number.
@@ -189,7 +190,7 @@ impl PolicyField {
     ///
     /// # Errors
     /// This release does not know the policy. The error names the one that was probably meant.
-    pub fn from_name(name: &str) -> Result<&'static Self, Reject> {
+    pub fn from_name(name: &str) -> Result<&'static Self, Rejection> {
         if let Some(found) = POLICIES.iter().find(|policy| policy.name == name) {
             return Ok(found);
         }
@@ -199,7 +200,7 @@ impl PolicyField {
             None => format!("expected one of {}", known.join(", ")),
         };
         let problem = format!("is not a policy that this release knows; {meant}");
-        Err(Reject::invalid(
+        Err(Rejection::invalid(
             format!("policy.{}", truncate_for_message(name)),
             problem,
         ))
@@ -211,16 +212,16 @@ impl PolicyField {
     }
 
     /// Returns how it is written in a task document.
-    pub fn form(&self) -> PolicyForm {
-        (self.value_in)(&mut Policy::default()).form()
+    pub fn value_kind(&self) -> PolicyValueKind {
+        (self.value_in)(&mut Policy::default()).value_kind()
     }
 
     /// Reads a value. A list gets one more item.
-    fn parse_into(&self, policy: &mut Policy, text: &str) -> Result<(), Reject> {
+    fn parse_into(&self, policy: &mut Policy, text: &str) -> Result<(), Rejection> {
         let read = (self.value_in)(policy).parse(text.trim());
         read.map_err(|problem| {
             let problem = format!("{problem}; expected for example {}", self.example);
-            Reject::invalid(format!("policy.{}", self.name), problem)
+            Rejection::invalid(format!("policy.{}", self.name), problem)
         })
     }
 
@@ -239,14 +240,14 @@ impl PolicySpec {
     ///
     /// # Errors
     /// Names the policy, the value, and what is accepted.
-    pub fn parse<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Result<Self, Reject> {
+    pub fn parse<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Result<Self, Rejection> {
         let mut policy = Policy::default();
         let mut fields: Vec<&PolicyField> = Vec::new();
         for (name, text) in pairs {
             let field = PolicyField::from_name(name.as_ref())?;
             let is_new = !fields.iter().any(|known| known.name == field.name);
-            if !is_new && !matches!(field.form(), PolicyForm::List | PolicyForm::Map) {
-                return Err(Reject::invalid(format!("policy.{}", field.name), "is given twice"));
+            if !is_new && !matches!(field.value_kind(), PolicyValueKind::List | PolicyValueKind::Map) {
+                return Err(Rejection::invalid(format!("policy.{}", field.name), "is given twice"));
             }
             field.parse_into(&mut policy, text.as_ref())?;
             if is_new {
@@ -261,7 +262,7 @@ impl PolicySpec {
     ///
     /// # Errors
     /// As [`PolicySpec::parse`].
-    pub fn set(&mut self, name: &str, text: &str) -> Result<(), Reject> {
+    pub fn set(&mut self, name: &str, text: &str) -> Result<(), Rejection> {
         self.0.extend(Self::parse([(name, text)])?.0);
         Ok(())
     }
@@ -270,7 +271,7 @@ impl PolicySpec {
     ///
     /// # Errors
     /// As [`PolicySpec::parse`]; nothing has changed then.
-    pub fn add(&mut self, name: &str, text: &str) -> Result<(), Reject> {
+    pub fn add(&mut self, name: &str, text: &str) -> Result<(), Rejection> {
         *self = Self::parse(self.pairs().chain([(name, text)]))?;
         Ok(())
     }
@@ -301,7 +302,7 @@ impl PolicySpec {
     ///
     /// # Errors
     /// When a newer release has stored a policy that this one does not know.
-    pub fn apply_to_defaults(&self, defaults: &Policy) -> Result<Policy, Reject> {
+    pub fn apply_to_defaults(&self, defaults: &Policy) -> Result<Policy, Rejection> {
         let mut policy = defaults.clone();
         for (name, text) in self.pairs() {
             PolicyField::from_name(name)?.parse_into(&mut policy, text)?;
@@ -327,21 +328,21 @@ impl TaskSpec {
     ///
     /// # Errors
     /// When policies contradict each other.
-    pub fn resolve_policy(&self, defaults: &Policy) -> Result<Policy, Reject> {
+    pub fn resolve_policy(&self, defaults: &Policy) -> Result<Policy, Rejection> {
         let asks_for = |name: &str| self.policy.get(name).is_some();
-        let invalid = |name: &str, problem: &str| Reject::invalid(format!("policy.{name}"), problem);
+        let invalid = |name: &str, problem: &str| Rejection::invalid(format!("policy.{name}"), problem);
         let mut policy = self.policy.apply_to_defaults(defaults)?;
         // A task that asks for several tries implies that starting again does no harm.
         let asks_for_tries = asks_for("tries") && policy.tries.max > 1;
         // The cluster's tries are meant for commands. They must not repeat a mail or a POST.
-        let gets_tries = self.action.site != ExecutionSite::Worker && policy.tries.max > 1;
+        let gets_tries = self.action.site != ExecutionLocation::Worker && policy.tries.max > 1;
         policy.site = self.action.site;
         let delivery = *policy.delivery.get_or_insert(if asks_for_tries || gets_tries {
-            Delivery::AtLeastOnce
+            DeliveryGuarantee::AtLeastOnce
         } else {
             self.action.delivery
         });
-        if delivery == Delivery::AtMostOnce && asks_for_tries {
+        if delivery == DeliveryGuarantee::AtMostOnce && asks_for_tries {
             let problem = "is more than 1 with at-most-once delivery, which starts once";
             return Err(invalid("tries", problem));
         }
@@ -477,11 +478,11 @@ mod tests {
             cluster.tries.max = tries_of_cluster;
             task.resolve_policy(&cluster).map(|policy| policy.delivery.unwrap())
         };
-        let (once, again) = (Delivery::AtMostOnce, Delivery::AtLeastOnce);
+        let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
         let (command, mail, get) = (
-            (once, ExecutionSite::Machine),
-            (once, ExecutionSite::Worker),
-            (again, ExecutionSite::Worker),
+            (once, ExecutionLocation::Machine),
+            (once, ExecutionLocation::Worker),
+            (again, ExecutionLocation::Worker),
         );
         assert_eq!(settled(command, &[], 1), Ok(once));
         assert_eq!(settled(command, &[("tries", "2")], 1), Ok(again));

@@ -1,6 +1,8 @@
 //! A task's status: its initial value, and queries about its runs.
 
-use super::{ExecutionSite, NextRun, Overlap, Policy, RecentActivity, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use super::{
+    ExecutionLocation, NextRun, OverlapPolicy, Policy, RecentActivity, ScheduleKind, TaskSpec, TaskState, TaskStatus,
+};
 use crate::lease;
 use crate::schedule::RequiredOutcome;
 use crate::time::Timestamp;
@@ -101,8 +103,10 @@ impl TaskStatus {
     /// Whether the next run of a backfill or catch-up may start. If runs may overlap, it waits only for runs of that kind.
     pub fn can_start_sequential_run(&self) -> bool {
         match self.policy.overlap {
-            Overlap::Allow => self.turn.is_none(),
-            Overlap::Skip | Overlap::QueueOne | Overlap::QueueAll | Overlap::Replace => self.live.is_empty(),
+            OverlapPolicy::Allow => self.turn.is_none(),
+            OverlapPolicy::Skip | OverlapPolicy::QueueOne | OverlapPolicy::QueueAll | OverlapPolicy::Replace => {
+                self.live.is_empty()
+            }
         }
     }
 
@@ -114,8 +118,8 @@ impl TaskStatus {
             _ => None,
         };
         self.policy.lease_ms.unwrap_or(match self.policy.site {
-            ExecutionSite::Worker | ExecutionSite::Remote => lease::SESSION_MS,
-            ExecutionSite::Machine => lease::default_ms(period),
+            ExecutionLocation::Worker | ExecutionLocation::Remote => lease::SESSION_LEASE_MS,
+            ExecutionLocation::Machine => lease::default_ms(period),
         })
     }
 

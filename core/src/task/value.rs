@@ -1,6 +1,8 @@
 //! Values of policies, and how they are read and written as text.
 
-use super::{Delivery, Group, MissedRunPolicy, NotifyEvent, NotifyRule, NotifyTarget, Overlap, PolicyForm};
+use super::{
+    DeliveryGuarantee, Group, MissedRunPolicy, NotifyEvent, NotifyRule, NotifyTarget, OverlapPolicy, PolicyValueKind,
+};
 use crate::lease;
 use crate::limits::{
     CATCH_UP_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_URL_BYTES_MAX, TASK_NOTIFICATIONS_MAX,
@@ -24,8 +26,8 @@ pub(super) enum Value<'a> {
     /// A factor, stored in hundredths.
     Factor(&'a mut u32),
     Missed(&'a mut MissedRunPolicy),
-    Overlap(&'a mut Overlap),
-    Delivery(&'a mut Option<Delivery>),
+    Overlap(&'a mut OverlapPolicy),
+    Delivery(&'a mut Option<DeliveryGuarantee>),
     /// A duration in the range of leases.
     Lease(&'a mut Option<u64>),
     Group(&'a mut Option<Group>),
@@ -39,19 +41,19 @@ const PRIORITIES: RangeInclusive<i8> = -100..=100;
 const NONE: &str = "none";
 
 impl Value<'_> {
-    pub(super) fn form(&self) -> PolicyForm {
+    pub(super) fn value_kind(&self) -> PolicyValueKind {
         match self {
-            Value::Number(..) | Value::Priority(_) | Value::Factor(_) => PolicyForm::Number,
-            Value::Overlap(_) => PolicyForm::Word(keywords_with_help::<Overlap>()),
-            Value::Delivery(_) => PolicyForm::Word(keywords_with_help::<Delivery>()),
-            Value::Labels(_) => PolicyForm::Map,
-            Value::Notify(_) => PolicyForm::List,
+            Value::Number(..) | Value::Priority(_) | Value::Factor(_) => PolicyValueKind::Number,
+            Value::Overlap(_) => PolicyValueKind::Word(keywords_with_help::<OverlapPolicy>()),
+            Value::Delivery(_) => PolicyValueKind::Word(keywords_with_help::<DeliveryGuarantee>()),
+            Value::Labels(_) => PolicyValueKind::Map,
+            Value::Notify(_) => PolicyValueKind::List,
             Value::Duration(_)
             | Value::Limit(_)
             | Value::Lease(_)
             | Value::Missed(_)
             | Value::Group(_)
-            | Value::Url(_) => PolicyForm::Text,
+            | Value::Url(_) => PolicyValueKind::Text,
         }
     }
 
@@ -115,7 +117,7 @@ impl Value<'_> {
             Value::Overlap(overlap) => *overlap = parse_keyword(text)?,
             Value::Delivery(delivery) => *delivery = Some(parse_keyword(text)?),
             Value::Lease(lease) => {
-                let ms = duration().filter(|ms| (lease::SESSION_MS..=lease::MAX_MS).contains(ms));
+                let ms = duration().filter(|ms| (lease::SESSION_LEASE_MS..=lease::MAX_MS).contains(ms));
                 *lease = Some(ms.ok_or_else(|| not("a duration from 10s to 1d"))?);
             }
             Value::Group(group) => {
@@ -187,28 +189,32 @@ trait Keyword: Copy + PartialEq + 'static {
     const ALL: &'static [(Self, &'static str, &'static str)];
 }
 
-impl Keyword for Overlap {
+impl Keyword for OverlapPolicy {
     const ALL: &'static [(Self, &'static str, &'static str)] = &[
-        (Overlap::Allow, "allow", "Both run"),
-        (Overlap::Skip, "skip", "The new one is skipped"),
-        (Overlap::QueueOne, "queue-one", "One waits, further ones are skipped"),
-        (Overlap::QueueAll, "queue-all", "All wait, in order"),
+        (OverlapPolicy::Allow, "allow", "Both run"),
+        (OverlapPolicy::Skip, "skip", "The new one is skipped"),
         (
-            Overlap::Replace,
+            OverlapPolicy::QueueOne,
+            "queue-one",
+            "One waits, further ones are skipped",
+        ),
+        (OverlapPolicy::QueueAll, "queue-all", "All wait, in order"),
+        (
+            OverlapPolicy::Replace,
             "replace",
             "The running one is cancelled, the new one follows it",
         ),
     ];
 }
 
-impl Keyword for Delivery {
+impl Keyword for DeliveryGuarantee {
     const ALL: &'static [(Self, &'static str, &'static str)] = &[
         (
-            Delivery::AtLeastOnce,
+            DeliveryGuarantee::AtLeastOnce,
             "at-least-once",
             "Try again: two starts are better than none",
         ),
-        (Delivery::AtMostOnce, "at-most-once", "Never start twice"),
+        (DeliveryGuarantee::AtMostOnce, "at-most-once", "Never start twice"),
     ];
 }
 

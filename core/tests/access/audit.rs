@@ -7,31 +7,31 @@ use sched_core::call::Call;
 use sched_core::check::check_audit;
 use sched_core::codec::{Kind, decode, encode};
 use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
-use sched_core::tables::{AuditHead, AuditLog, Change, Key, Meta, Table, View, read_record};
-use sched_core::{Command, Item, Timestamp};
+use sched_core::tables::{AuditLogPart, AuditLogPosition, Change, Key, SchedulerMetadata, Table, View, read_record};
+use sched_core::{Command, CommandWithOrigin, Timestamp};
 
-fn read_meta(state: &State) -> Meta {
+fn read_meta(state: &State) -> SchedulerMetadata {
     let meta = read_record(&state.tables, &Key::Meta, Kind::Meta);
     meta.expect("readable").expect("written")
 }
 
-fn read_audit_log(state: &State) -> (Vec<AuditLine>, AuditHead) {
-    let (from, to) = Key::audit_range_from(AuditLog::Tasks, 0);
+fn read_audit_log(state: &State) -> (Vec<AuditLine>, AuditLogPosition) {
+    let (from, to) = Key::audit_range_from(AuditLogPart::Tasks, 0);
     let pairs = state.tables.scan(Table::Audit, &from, &to, 100).expect("readable");
     let lines = pairs
         .iter()
         .map(|(_, value)| decode(Kind::AuditLine, value).expect("a line"));
-    (lines.collect(), read_meta(state).audit[AuditLog::Tasks as usize])
+    (lines.collect(), read_meta(state).audit[AuditLogPart::Tasks as usize])
 }
 
 fn state_with_ten_audit_lines() -> State {
     let mut state = State::default();
     for _ in 0..10 {
         state.now += 1000;
-        let item = |address: [u8; 4]| Item {
+        let item = |address: [u8; 4]| CommandWithOrigin {
             principal: CLUSTER_KEY,
             address: Some(address.into()),
-            ..Item::internal(submit("shop"))
+            ..CommandWithOrigin::from_leader(submit("shop"))
         };
         let outcomes = state.apply(vec![item([10, 0, 0, 1]), item([10, 0, 0, 1])]);
         assert!(outcomes.iter().all(|outcome| outcome.reply.is_ok()));
@@ -80,7 +80,7 @@ fn the_oldest_line_is_deleted_when_there_are_too_many() {
     let mut state = state_with_ten_audit_lines();
     let mut meta = read_meta(&state);
     // As if there were as many lines as are kept.
-    let head = &mut meta.audit[AuditLog::Tasks as usize];
+    let head = &mut meta.audit[AuditLogPart::Tasks as usize];
     head.next = head.first + AUDIT_LINES_MAX;
     state.tables.write(vec![Change::Put {
         table: Table::Meta,
@@ -124,7 +124,7 @@ fn check_audit_detects_a_deleted_line() {
         let mut damaged = state.tables.clone();
         damaged.write(vec![Change::Delete {
             table: Table::Audit,
-            key: Key::Audit(AuditLog::Tasks, number).encode(),
+            key: Key::Audit(AuditLogPart::Tasks, number).encode(),
         }]);
         assert_ne!(check_audit(&damaged), Ok(Vec::new()), "without line {number}");
     }
@@ -135,7 +135,7 @@ fn the_first_line_since_a_time_is_found() {
     let state = state_with_ten_audit_lines();
     let (_, head) = read_audit_log(&state);
     for (at, expected) in [(0, 0), (1000, 0), (1001, 1), (5000, 4), (10_000, 9), (10_001, 10)] {
-        let found = first_line_since(&state.tables, AuditLog::Tasks, &head, Timestamp::from_millis(at));
+        let found = first_line_since(&state.tables, AuditLogPart::Tasks, &head, Timestamp::from_millis(at));
         assert_eq!(found, Ok(expected), "{at}");
     }
 }

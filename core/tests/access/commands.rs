@@ -1,9 +1,9 @@
 //! An example of the command behind each call.
 
-use sched_core::access::{AllowList, ExchangeTerms, NamespaceRules, NewToken, Rights, Role, SealedValue};
+use sched_core::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Rights, Role, TokenExchangeTerms};
 use sched_core::calendar::CalendarSpec;
 use sched_core::call::Call;
-use sched_core::command::{AccessChange, Resolution};
+use sched_core::command::{AccessChange, LostRunOutcome};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
@@ -82,7 +82,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         Call::CancelAll => Command::CancelAll { task },
         Call::Resolve => Command::Resolve {
             run,
-            resolution: Resolution::Failed,
+            resolution: LostRunOutcome::Failed,
         },
         Call::SetCalendar => Command::SetCalendar {
             namespace,
@@ -99,7 +99,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             namespace,
             name,
             version: 1,
-            value: SealedValue {
+            value: EncryptedValue {
                 epoch: 0,
                 salt: [0; 16],
                 ciphertext: Vec::new(),
@@ -124,7 +124,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             name,
             hash: [0; 32],
             rights: Rights::from_role(Role::Viewer),
-            exchange: Some(ExchangeTerms {
+            exchange: Some(TokenExchangeTerms {
                 uses_left: 1,
                 lifetime_ms: None,
             }),

@@ -12,7 +12,7 @@ mod permissions;
 use sched_core::access::{AllowList, NewToken, Principal, Rights, Role};
 use sched_core::command::AccessChange;
 use sched_core::tables::MemTables;
-use sched_core::{Command, Item, Outcome, Reject, Reply, Timestamp};
+use sched_core::{Command, CommandWithOrigin, Outcome, Rejection, Reply, Timestamp};
 
 /// The cluster key.
 const CLUSTER_KEY: Principal = Principal::Key { epoch: 0 };
@@ -26,17 +26,17 @@ struct State {
 }
 
 impl State {
-    fn apply(&mut self, items: Vec<Item>) -> Vec<Outcome> {
+    fn apply(&mut self, items: Vec<CommandWithOrigin>) -> Vec<Outcome> {
         self.index += 1;
         let now = Timestamp::from_millis(self.now);
         let outcomes = self.tables.apply(self.index, now, items);
         outcomes.expect("tables in memory have no faults")
     }
 
-    fn apply_one(&mut self, principal: Principal, command: Command) -> Result<Reply, Reject> {
-        let item = Item {
+    fn apply_one(&mut self, principal: Principal, command: Command) -> Result<Reply, Rejection> {
+        let item = CommandWithOrigin {
             principal,
-            ..Item::internal(command)
+            ..CommandWithOrigin::from_leader(command)
         };
         self.apply(vec![item]).remove(0).reply
     }

@@ -6,7 +6,7 @@ use sched_core::access::{Access, AllowList, Principal, Role};
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
 use sched_core::ids::TaskRef;
-use sched_core::{Command, Reject, Reply, TaskId};
+use sched_core::{Command, Rejection, Reply, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -113,7 +113,7 @@ fn calls_without_a_valid_token_are_unauthenticated() {
     ] {
         let read = Access::read(&state.tables, principal).expect("readable");
         assert!(
-            matches!(read, Err(Reject::Unauthenticated { .. })),
+            matches!(read, Err(Rejection::Unauthenticated { .. })),
             "{principal:?}: {read:?}"
         );
         for call in Call::ALL {
@@ -122,7 +122,7 @@ fn calls_without_a_valid_token_are_unauthenticated() {
             };
             let reply = state.clone().apply_one(principal, command);
             assert!(
-                matches!(reply, Err(Reject::Unauthenticated { .. })),
+                matches!(reply, Err(Rejection::Unauthenticated { .. })),
                 "{principal:?} {call:?}: {reply:?}"
             );
         }
@@ -164,10 +164,10 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                 };
                 let reply = state.clone().apply_one(caller, asked);
                 let outcome = if !is_allowed {
-                    assert!(matches!(reply, Err(Reject::Denied { .. })), "{context}: {reply:?}");
+                    assert!(matches!(reply, Err(Rejection::Denied { .. })), "{context}: {reply:?}");
                     "denied"
                 } else if namespaces.allows("shop") {
-                    let is_refused = matches!(reply, Err(Reject::Denied { .. } | Reject::Unauthenticated { .. }));
+                    let is_refused = matches!(reply, Err(Rejection::Denied { .. } | Rejection::Unauthenticated { .. }));
                     assert!(!is_refused, "{context}: {reply:?}");
                     "allowed"
                 } else {
@@ -180,7 +180,7 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                     assert_eq!(worded, missing.as_ref().map_err(ToString::to_string), "{context}");
                     let is_hidden = matches!(
                         reply,
-                        Err(Reject::NotFound { .. } | Reject::UnknownName { .. } | Reject::Denied { .. })
+                        Err(Rejection::NotFound { .. } | Rejection::UnknownName { .. } | Rejection::Denied { .. })
                     );
                     assert!(
                         is_hidden || matches!(call, Call::Login | Call::Connect),

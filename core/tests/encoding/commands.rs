@@ -125,7 +125,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Shutdown { message: "m".into() },
         Command::Start,
         Command::Drain {
-            items: vec![DrainItem {
+            items: vec![SpoolReleaseItem {
                 seq: 1,
                 generation: 2,
                 next,
@@ -167,7 +167,7 @@ pub(super) fn commands() -> Vec<Command> {
         },
         Command::Resolve {
             run: RUN,
-            resolution: Resolution::Finished,
+            resolution: LostRunOutcome::Finished,
         },
         Command::ResetClock { to: t(5) },
         Command::SetZoneData {

@@ -12,29 +12,33 @@ mod commands;
 
 use commands::commands;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, ExchangeTerms, Namespace, NamespaceRules,
-    NewToken, Principal, Refusal, Rights, Role, SealedValue, Secret,
+    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Namespace, NamespaceRules,
+    NewToken, Principal, Refusal, Rights, Role, Secret, TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::command::{
-    AccessChange, AssignItem, ClosedRange, DrainItem, FireItem, MissedRange, Reply, Resolution, SpoolAction, SpoolOp,
-    StoredReply,
+    AccessChange, AssignItem, ClosedRange, FireItem, LostRunOutcome, MissedRange, Reply, SpoolAction, SpoolOp,
+    SpoolReleaseItem, StoredReply,
 };
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::minute::MinuteTotals;
-use sched_core::notice::{Alarm, Event, Notice};
-use sched_core::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Run, RunOrigin, RunResult, RunState, Verdict};
+use sched_core::notice::{Alarm, Event, Notification};
+use sched_core::run::{
+    Attempt, AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunResult, RunState, Verdict,
+};
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
-use sched_core::session::{Disposition, DrainedWorker, JournalPosition, Session};
-use sched_core::tables::{AuditHead, Burst, ClockReset, GroupCapacity, Meta};
+use sched_core::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
+use sched_core::tables::{AuditLogPosition, Burst, ClockReset, GroupCapacity, SchedulerMetadata};
 use sched_core::task::{
-    Delivery, EncodedAction, ExecutionSite, NextRun, NotifyEvent, NotifyTarget, OccurrenceOutcome, OutcomeHistory,
-    Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
+    DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyEvent, NotifyTarget, OccurrenceOutcome,
+    OutcomeHistory, Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
 };
 use sched_core::trace::TraceContext;
-use sched_core::{AttemptToken, Command, Entry, Item, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp};
+use sched_core::{
+    AttemptToken, Command, CommandWithOrigin, Entry, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,8 +87,8 @@ fn spec() -> TaskSpec {
     ];
     let action = EncodedAction {
         queue: Some("images".into()),
-        delivery: Delivery::AtMostOnce,
-        site: ExecutionSite::Machine,
+        delivery: DeliveryGuarantee::AtMostOnce,
+        site: ExecutionLocation::Machine,
         bytes: vec![1, 2],
     };
     let schedule = Schedule::Cron {
@@ -266,7 +270,7 @@ fn config() -> Config {
     config
 }
 
-const AUDIT: AuditHead = AuditHead {
+const AUDIT: AuditLogPosition = AuditLogPosition {
     first: 1,
     next: 3,
     hash: [9; 32],
@@ -281,7 +285,7 @@ fn alarm() -> Alarm {
     }
 }
 
-const EXCHANGE: ExchangeTerms = ExchangeTerms {
+const EXCHANGE: TokenExchangeTerms = TokenExchangeTerms {
     uses_left: 1,
     lifetime_ms: Some(2),
 };
@@ -308,8 +312,8 @@ fn rules() -> NamespaceRules {
     }
 }
 
-fn sealed_value() -> SealedValue {
-    SealedValue {
+fn sealed_value() -> EncryptedValue {
+    EncryptedValue {
         epoch: 1,
         salt: [3; 16],
         ciphertext: vec![4, 5],
@@ -332,9 +336,9 @@ fn assert_golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind
 
 #[test]
 fn encodings_match_the_golden_files() {
-    let items: Vec<Item> = commands()
+    let items: Vec<CommandWithOrigin> = commands()
         .into_iter()
-        .map(|command| Item {
+        .map(|command| CommandWithOrigin {
             request: Some(RequestKey::Client {
                 expires_at: t(600_000),
                 nonce: 0xfeed,
@@ -352,7 +356,7 @@ fn encodings_match_the_golden_files() {
         items,
     };
     assert_golden(Kind::Entry, &entry);
-    let items: Vec<EncodedItem> = entry.items.iter().map(Item::encoded).collect();
+    let items: Vec<EncodedItem> = entry.items.iter().map(CommandWithOrigin::encoded).collect();
     assert_eq!(
         encode_entry(entry.term, entry.now, &items),
         encode(Kind::Entry, &entry),
@@ -388,7 +392,7 @@ fn encodings_match_the_golden_files() {
         bound: TOKEN,
         opened_at: t(1),
         closing: true,
-        silence: Some(sched_core::session::Silence {
+        silence: Some(sched_core::session::WorkerContactLoss {
             since: t(2),
             ms: 11_000,
             next_ms: 303_900,
@@ -407,11 +411,11 @@ fn encodings_match_the_golden_files() {
         reply: Reply::Session {
             id: SESSION,
             bound: TOKEN,
-            dispositions: vec![(RUN, TOKEN, Disposition::Kill)],
+            dispositions: vec![(RUN, TOKEN, HeldAttemptAction::Kill)],
         },
     };
     assert_golden(Kind::Reply, &reply);
-    let meta = Meta {
+    let meta = SchedulerMetadata {
         now: t(1),
         last_task: 2,
         shutdown: Some("m".into()),
@@ -431,16 +435,16 @@ fn encodings_match_the_golden_files() {
             last: t(8),
         }),
         history: 7,
-        audit: [AuditHead::default(), AUDIT],
+        audit: [AuditLogPosition::default(), AUDIT],
         failing: 8,
         paused: 9,
         minute_began: t(60_000),
         minute: minute(),
-        ..Meta::default()
+        ..SchedulerMetadata::default()
     };
     assert_golden(Kind::Meta, &meta);
     assert_golden(Kind::Minute, &minute());
-    let fact = LedgerFact::Missed {
+    let fact = LedgerLineContent::Missed {
         first: t(1),
         last: t(2),
         count: 2,
@@ -478,7 +482,7 @@ fn encodings_match_the_golden_files() {
         scheduled_at: t(1),
         ended_at: Some(t(2)),
     };
-    let notice = Notice {
+    let notice = Notification {
         to: NotifyTarget::Webhook { url: "http://x".into() },
         namespace: "default".into(),
         at: t(3),
@@ -539,7 +543,7 @@ fn encodings_of_access_records_match_the_golden_files() {
 /// Damaged or hostile bytes cause an error, never a panic or a large allocation.
 #[test]
 fn damaged_entries_are_rejected() {
-    let items = commands().into_iter().map(Item::internal).collect();
+    let items = commands().into_iter().map(CommandWithOrigin::from_leader).collect();
     let entry = Entry {
         term: 3,
         now: t(1),

@@ -4,11 +4,11 @@ use crate::{GRACE, INTERVAL, Outcome, World};
 use sched_core::codec::{Kind, decode};
 use sched_core::command::AssignItem;
 use sched_core::plan::plan_fire;
-use sched_core::run::{LedgerFact, LedgerLine, Run, RunResult, RunState, Verdict};
+use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunResult, RunState, Verdict};
 use sched_core::schedule::{Calendars, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::tables::{Key, MemTables, Table, View, read_record};
-use sched_core::task::{EncodedAction, MissedRunPolicy, NextRun, Overlap, Policy, TaskSpec, TaskStatus};
-use sched_core::{AttemptToken, Command, Effect, Item, Reply, RunId, SessionId, TaskId, Timestamp};
+use sched_core::task::{EncodedAction, MissedRunPolicy, NextRun, OverlapPolicy, Policy, TaskSpec, TaskStatus};
+use sched_core::{AttemptToken, Command, CommandWithOrigin, LeaderHint, Reply, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 const TASK: TaskId = TaskId(1);
@@ -33,7 +33,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn new(missed: MissedRunPolicy, overlap: Overlap, length: i64) -> Self {
+    pub(crate) fn new(missed: MissedRunPolicy, overlap: OverlapPolicy, length: i64) -> Self {
         let schedule = Schedule::Every {
             every_ms: INTERVAL as u64,
             anchor: Timestamp::EPOCH,
@@ -79,11 +79,11 @@ impl Machine {
 
     fn apply(&mut self, now: i64, command: Command) -> Reply {
         self.index += 1;
-        let items = vec![Item::internal(command)];
+        let items = vec![CommandWithOrigin::from_leader(command)];
         let outcomes = self.tables.apply(self.index, Timestamp::from_millis(now), items);
         let outcome = outcomes.expect("no faults in memory").remove(0);
         for effect in &outcome.effects {
-            if let Effect::Kill { run, token, .. } = effect {
+            if let LeaderHint::Kill { run, token, .. } = effect {
                 self.killed.push((*run, *token));
             }
         }
@@ -176,10 +176,10 @@ impl World for Machine {
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 100_000).expect("readable") {
             let line: LedgerLine = decode(Kind::LedgerLine, &value).expect("a line");
             match line.fact {
-                LedgerFact::Missed { first, last, count, .. } => {
+                LedgerLineContent::Missed { first, last, count, .. } => {
                     outcome.missed.push((first.as_millis(), last.as_millis(), count));
                 }
-                LedgerFact::Skipped { scheduled_at, .. } => outcome.skipped.push(scheduled_at.as_millis()),
+                LedgerLineContent::Skipped { scheduled_at, .. } => outcome.skipped.push(scheduled_at.as_millis()),
                 fact => panic!("{fact:?}"),
             }
         }

@@ -12,7 +12,7 @@ mod model;
 
 use machine::Machine;
 use model::Model;
-use sched_core::task::{MissedRunPolicy, Overlap};
+use sched_core::task::{MissedRunPolicy, OverlapPolicy};
 use std::collections::BTreeMap;
 
 /// Time between occurrences, in milliseconds like all times here.
@@ -66,11 +66,11 @@ fn every_policy_combination_matches_the_model() {
         MissedRunPolicy::All { max: 3 },
     ];
     let overlaps = [
-        Overlap::Allow,
-        Overlap::Skip,
-        Overlap::QueueOne,
-        Overlap::QueueAll,
-        Overlap::Replace,
+        OverlapPolicy::Allow,
+        OverlapPolicy::Skip,
+        OverlapPolicy::QueueOne,
+        OverlapPolicy::QueueAll,
+        OverlapPolicy::Replace,
     ];
     // No outage, an election, just late, just missed, some minutes, longer than the grace.
     let outages = [0, 1_500, 14_500, 26_000, 300_000, GRACE + 100_000];

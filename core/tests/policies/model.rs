@@ -1,7 +1,7 @@
 //! The expected outcome, as documented.
 
 use crate::{GRACE, INTERVAL, Outcome, World};
-use sched_core::task::{MissedRunPolicy, Overlap};
+use sched_core::task::{MissedRunPolicy, OverlapPolicy};
 use std::collections::VecDeque;
 
 /// Below this age, an occurrence is late, not missed.
@@ -9,7 +9,7 @@ const MISSED_THRESHOLD_MS: i64 = 15_000;
 
 pub(crate) struct Model {
     missed: MissedRunPolicy,
-    overlap: Overlap,
+    overlap: OverlapPolicy,
     length: i64,
     /// End time of each live run.
     alive: Vec<i64>,
@@ -24,7 +24,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    pub(crate) fn new(missed: MissedRunPolicy, overlap: Overlap, length: i64) -> Self {
+    pub(crate) fn new(missed: MissedRunPolicy, overlap: OverlapPolicy, length: i64) -> Self {
         Self {
             missed,
             overlap,
@@ -57,7 +57,7 @@ impl Model {
 
     fn apply_overlap_policy(&mut self, at: i64, now: i64, may_drop: bool) {
         let old = now - at >= MISSED_THRESHOLD_MS;
-        if self.overlap == Overlap::Allow && old {
+        if self.overlap == OverlapPolicy::Allow && old {
             // Catch-up runs follow each other, regardless of other runs.
             if self.catching_up.is_some() {
                 self.outcome.runs.insert(at, None);
@@ -70,14 +70,14 @@ impl Model {
             return self.start(at, now);
         }
         match self.overlap {
-            Overlap::Allow => self.start(at, now),
-            Overlap::Skip if may_drop => self.outcome.skipped.push(at),
-            Overlap::QueueOne if may_drop && !self.waiting.is_empty() => self.outcome.skipped.push(at),
-            Overlap::Skip | Overlap::QueueOne | Overlap::QueueAll => {
+            OverlapPolicy::Allow => self.start(at, now),
+            OverlapPolicy::Skip if may_drop => self.outcome.skipped.push(at),
+            OverlapPolicy::QueueOne if may_drop && !self.waiting.is_empty() => self.outcome.skipped.push(at),
+            OverlapPolicy::Skip | OverlapPolicy::QueueOne | OverlapPolicy::QueueAll => {
                 self.outcome.runs.insert(at, None);
                 self.waiting.push_back(at);
             }
-            Overlap::Replace => {
+            OverlapPolicy::Replace => {
                 // The new run replaces all earlier ones, running or waiting.
                 self.waiting.clear();
                 self.alive.clear();
@@ -95,11 +95,11 @@ impl World for Model {
         self.alive.retain(|end| *end > now);
         self.catching_up = self.catching_up.filter(|end| *end > now);
         let free = match self.overlap {
-            Overlap::Allow => self.catching_up.is_none(),
+            OverlapPolicy::Allow => self.catching_up.is_none(),
             _ => self.alive.is_empty(),
         };
         if free && let Some(at) = self.waiting.pop_front() {
-            if self.overlap == Overlap::Allow {
+            if self.overlap == OverlapPolicy::Allow {
                 self.catching_up = Some(now + self.length);
             }
             self.start(at, now);

@@ -2,13 +2,14 @@
 
 use super::World;
 use sched_core::access::{
-    AllowList, ClusterKeyRecord, ExchangeTerms, NamespaceRules, NewToken, Principal, Refusal, Rights, Role, SealedValue,
+    AllowList, ClusterKeyRecord, EncryptedValue, NamespaceRules, NewToken, Principal, Refusal, Rights, Role,
+    TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::AccessChange;
 use sched_core::tables::{Key, read_record};
-use sched_core::{Command, Item, NodeId, Outcome, Reject};
+use sched_core::{Command, CommandWithOrigin, NodeId, Outcome, Rejection};
 
 impl World {
     fn epoch(&self) -> u32 {
@@ -46,7 +47,7 @@ impl World {
             name: "ann".into(),
             hash: [0; 32],
             rights,
-            exchange: self.rng.one_in(3).then_some(ExchangeTerms {
+            exchange: self.rng.one_in(3).then_some(TokenExchangeTerms {
                 uses_left: 1,
                 lifetime_ms: Some(5000),
             }),
@@ -61,7 +62,7 @@ impl World {
             "s".to_owned(),
         );
         let version = 1 + self.rng.below(3);
-        let value = SealedValue {
+        let value = EncryptedValue {
             epoch: self.epoch(),
             salt: [0; 16],
             ciphertext: vec![0; 4],
@@ -112,14 +113,14 @@ impl World {
     }
 
     /// Checks that no command under a revoked token has an effect.
-    pub(super) fn check_revocations(&mut self, items: &[Item], outcomes: &[Outcome]) {
+    pub(super) fn check_revocations(&mut self, items: &[CommandWithOrigin], outcomes: &[Outcome]) {
         for (item, outcome) in items.iter().zip(outcomes) {
             if let Principal::Token(id) = item.principal
                 && self.revoked.contains(&id)
             {
                 let is_refused = matches!(
                     outcome.reply,
-                    Err(Reject::Unauthenticated { .. } | Reject::WrongTerm { .. })
+                    Err(Rejection::Unauthenticated { .. } | Rejection::WrongTerm { .. })
                 );
                 assert!(is_refused, "{item:?} under a revoked token: {outcome:?}");
             }

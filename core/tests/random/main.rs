@@ -14,19 +14,19 @@ mod rng;
 mod workers;
 
 use rng::Rng;
-use sched_core::apply::{Position, apply_entry};
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::Checker;
 use sched_core::codec::{Kind, decode, encode};
-use sched_core::command::{AssignItem, ClosedRange, DrainItem, FireItem, MissedRange, Resolution, SpoolOp};
+use sched_core::command::{AssignItem, ClosedRange, FireItem, LostRunOutcome, MissedRange, SpoolOp, SpoolReleaseItem};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::run::Run;
 use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
 use sched_core::tables::{
-    Key, MemTables, Meta, StagedView, Table, View, decode_run, decode_task, decode_u64, read_record,
+    Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, decode_task, decode_u64, read_record,
 };
-use sched_core::task::{EncodedAction, ExecutionSite, NextRun, POLICIES, Policy, PolicySpec, TaskSpec, TaskStatus};
-use sched_core::{Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
+use sched_core::task::{EncodedAction, ExecutionLocation, NextRun, POLICIES, Policy, PolicySpec, TaskSpec, TaskStatus};
+use sched_core::{Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 struct World {
@@ -35,7 +35,7 @@ struct World {
     index: u64,
     sessions: Vec<SessionId>,
     tables: MemTables,
-    requests: Vec<Item>,
+    requests: Vec<CommandWithOrigin>,
     /// Tokens whose revocation was acknowledged.
     revoked: BTreeSet<u64>,
 }
@@ -143,7 +143,11 @@ impl World {
         };
         let action = EncodedAction {
             queue: Some(format!("q{}", self.rng.below(2))),
-            site: [ExecutionSite::Worker, ExecutionSite::Machine, ExecutionSite::Remote][self.rng.below(3) as usize],
+            site: [
+                ExecutionLocation::Worker,
+                ExecutionLocation::Machine,
+                ExecutionLocation::Remote,
+            ][self.rng.below(3) as usize],
             ..EncodedAction::default()
         };
         TaskSpec {
@@ -250,13 +254,13 @@ impl World {
 
     fn drain(&mut self) -> Command {
         let rows = self.tables.scan(Table::Spool, &[], &END_KEY, 5).expect("readable");
-        let mut items: Vec<DrainItem> = Vec::new();
+        let mut items: Vec<SpoolReleaseItem> = Vec::new();
         for (key, value) in rows {
             let next = self.next_time();
             let op: SpoolOp = decode(Kind::SpoolOp, &value).expect("operation");
             let status = Key::Status(op.action.task());
             let status: Option<TaskStatus> = read_record(&self.tables, &status, Kind::TaskStatus).expect("readable");
-            items.push(DrainItem {
+            items.push(SpoolReleaseItem {
                 seq: decode_u64(&key).expect("spool key"),
                 generation: status.map_or(0, |status| status.generation),
                 next,
@@ -327,7 +331,7 @@ impl World {
                 run: self.run_id(),
                 resolution: self
                     .rng
-                    .one_of([Resolution::Failed, Resolution::Finished, Resolution::Retry]),
+                    .one_of([LostRunOutcome::Failed, LostRunOutcome::Finished, LostRunOutcome::Retry]),
             },
             12 => match self.run_id() {
                 run if run.number % 3 == 0 => Command::CancelAll {
@@ -449,7 +453,7 @@ impl World {
         }
     }
 
-    fn item(&mut self) -> Item {
+    fn item(&mut self) -> CommandWithOrigin {
         if self.rng.one_in(12)
             && let Some(item) = self.rng.pick(&self.requests.clone())
         {
@@ -471,7 +475,7 @@ impl World {
         } else {
             self.command()
         };
-        let item = Item {
+        let item = CommandWithOrigin {
             request,
             content: u64::from(self.rng.one_in(8)),
             principal: self.principal(&command),
@@ -486,7 +490,7 @@ impl World {
     }
 }
 
-fn step(tables: &mut MemTables, checker: &mut Checker, entries: &[(Position, Entry)]) -> Vec<sched_core::Outcome> {
+fn step(tables: &mut MemTables, checker: &mut Checker, entries: &[(LogPosition, Entry)]) -> Vec<sched_core::Outcome> {
     let mut staged = StagedView::new(&*tables);
     let mut outcomes = Vec::new();
     for (position, entry) in entries {
@@ -527,7 +531,7 @@ fn run_seed(seed: u64, steps: u64) -> usize {
         };
         // The log stores bytes, so apply the decoded entry.
         let entry: Entry = decode(Kind::Entry, &encode(Kind::Entry, &entry)).expect("own entry");
-        let position = Position {
+        let position = LogPosition {
             index: world.index,
             term,
         };
@@ -565,7 +569,7 @@ fn run_seed(seed: u64, steps: u64) -> usize {
         "seed {seed}"
     );
     // Ensures that not all commands were rejected.
-    let meta: Meta = read_record(&world.tables, &Key::Meta, Kind::Meta)
+    let meta: SchedulerMetadata = read_record(&world.tables, &Key::Meta, Kind::Meta)
         .expect("readable")
         .expect("written");
     assert!(

@@ -16,7 +16,7 @@ impl World {
         let runs = self.runs();
         let held: Vec<(RunId, AttemptToken, SessionId)> = runs
             .iter()
-            .filter_map(|run| run.state.holder().map(|(t, s)| (run.id, t, s)))
+            .filter_map(|run| run.state.current_attempt_and_session().map(|(t, s)| (run.id, t, s)))
             .collect();
         let old: Vec<(RunId, AttemptToken)> = runs
             .iter()

@@ -5,7 +5,7 @@ use crate::support::{
     stride, t, to_unix_second,
 };
 use jiff::tz::TimeZone;
-use sched_core::schedule::{DstPolicy, Fold, Gap, NextOccurrence, Recurrence, Zones as _};
+use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, RepeatedTimePolicy, SkippedTimePolicy, Zones as _};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ZONES: [&str; 44] = [
@@ -328,17 +328,17 @@ fn minutes_around_change(zone: &TimeZone, change: i64) -> Option<Vec<(i64, i64)>
 /// Returns the expected instants: those at which the clock shows one of the times, and those of skipped times.
 fn expected_instants(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, times: Times, dst: DstPolicy) -> Vec<i64> {
     let (gap, fold) = match dst {
-        DstPolicy::Shift => (Gap::Shift, Fold::First),
-        DstPolicy::Skip => (Gap::Skip, Fold::First),
+        DstPolicy::Shift => (SkippedTimePolicy::Shift, RepeatedTimePolicy::First),
+        DstPolicy::Skip => (SkippedTimePolicy::Skip, RepeatedTimePolicy::First),
         DstPolicy::Exactly(gap, fold) => (gap, fold),
     };
     let mut found = BTreeSet::new();
     for (local, instants) in shown {
         if times.has(*local) {
             match fold {
-                Fold::First => found.extend(instants.first()),
-                Fold::Second => found.extend(instants.last()),
-                Fold::Both => found.extend(instants),
+                RepeatedTimePolicy::First => found.extend(instants.first()),
+                RepeatedTimePolicy::Second => found.extend(instants.last()),
+                RepeatedTimePolicy::Both => found.extend(instants),
             }
         }
     }
@@ -346,9 +346,9 @@ fn expected_instants(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, time
         let ((_, last), (instant, local)) = (pair[0], pair[1]);
         for skipped in (last + 1..local).filter(|local| times.has(*local) && !shown.contains_key(local)) {
             match gap {
-                Gap::Shift => found.insert(instant),
-                Gap::Later => found.insert(instant + skipped - last - 1),
-                Gap::Skip => false,
+                SkippedTimePolicy::Shift => found.insert(instant),
+                SkippedTimePolicy::Later => found.insert(instant + skipped - last - 1),
+                SkippedTimePolicy::Skip => false,
             };
         }
     }

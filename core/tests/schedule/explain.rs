@@ -4,7 +4,8 @@ use crate::support::{BundledZones, compile, compile_valid, cron, cron_in, rrule,
 use sched_core::Timestamp;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::{
-    ClockBehavior, DstPolicy, Fold, Gap, RequiredOutcome, Schedule, describe_skipped_months, explain,
+    ClockBehavior, DstPolicy, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
+    describe_skipped_months, explain,
 };
 
 /// A Thursday.
@@ -368,7 +369,7 @@ fn clock_changes_that_affect_a_rule_are_described() {
         (
             "30 2 * 3,10 *",
             "Europe/Berlin",
-            DstPolicy::Exactly(Gap::Later, Fold::Second),
+            DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second),
             &[
                 "2027-03-28: 02:30 does not exist in Europe/Berlin; runs 1h later (dst=later-second)",
                 "2027-10-31: 02:30 happens twice in Europe/Berlin; runs the second time only",

@@ -2,7 +2,9 @@
 
 use crate::support::{Rng, compile, compile_valid, cron, cron_in, rrule, rrule_in, seeds, stride, t, to_unix_second};
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, Fold, Gap, NextOccurrence, Schedule, ScheduleError, parse_duration};
+use sched_core::schedule::{
+    DstPolicy, NextOccurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy, parse_duration,
+};
 use std::time::Duration;
 
 /// Time limit for any rule. Measures the CPU time of the thread and takes the best of several attempts, so that other load on the machine
@@ -261,7 +263,7 @@ fn extreme_rules_stay_within_cpu_time_limit() {
     let crons = crons.iter().flat_map(|expr| {
         let policies = [
             DstPolicy::Skip,
-            DstPolicy::Exactly(Gap::Later, Fold::Both),
+            DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both),
             DstPolicy::LITERAL,
         ];
         policies

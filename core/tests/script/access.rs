@@ -2,14 +2,14 @@
 
 use super::words::Line;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, ExchangeTerms, Namespace, NamespaceRules,
-    NewToken, Principal, Refusal, Rights, Role, SealedValue, Secret,
+    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Namespace, NamespaceRules,
+    NewToken, Principal, Refusal, Rights, Role, Secret, TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::codec::{Kind, decode};
 use sched_core::command::AccessChange;
 use sched_core::tables::{
-    AuditLog, Key, MemTables, Table, View, decode_access_token, decode_namespace, decode_secret, read_record,
+    AuditLogPart, Key, MemTables, Table, View, decode_access_token, decode_namespace, decode_secret, read_record,
 };
 use sched_core::{Command, NodeId};
 use std::fmt::Write;
@@ -32,8 +32,8 @@ fn parse_allow_list(line: &Line<'_>, key: &str) -> AllowList {
     })
 }
 
-fn sealed_value(line: &Line<'_>) -> SealedValue {
-    SealedValue {
+fn sealed_value(line: &Line<'_>) -> EncryptedValue {
+    EncryptedValue {
         epoch: u32::try_from(line.number("key").unwrap_or(0)).expect("an epoch"),
         salt: [1; 16],
         ciphertext: vec![2; 16],
@@ -123,7 +123,7 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
         .unwrap_or(&"submitter")
         .parse()
         .expect("a role");
-    let exchange = line.number("uses").map(|uses| ExchangeTerms {
+    let exchange = line.number("uses").map(|uses| TokenExchangeTerms {
         uses_left: u32::try_from(uses).expect("a number of uses"),
         lifetime_ms: line.number("then"),
     });
@@ -192,7 +192,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
 
 /// Shows both parts of the audit log.
 pub(super) fn show_audit(tables: &MemTables, out: &mut String) {
-    for log in AuditLog::ALL {
+    for log in AuditLogPart::ALL {
         let (from, to) = Key::audit_range_from(log, 0);
         for (_, value) in tables.scan(Table::Audit, &from, &to, 1000).expect("readable") {
             let line: AuditLine = decode(Kind::AuditLine, &value).expect("a line");

@@ -7,19 +7,21 @@ mod recent;
 mod show;
 mod words;
 
-use sched_core::apply::{Position, apply_entry};
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::{Kind, decode};
-use sched_core::command::{AssignItem, Resolution};
+use sched_core::command::{AssignItem, LostRunOutcome};
 use sched_core::config::{Config, setting_keys};
 use sched_core::run::{LedgerLine, Run, RunResult, Verdict};
 use sched_core::session::Session;
 use sched_core::tables::{
-    Key, MemTables, Meta, ReadyPosition, StagedView, Table, View, decode_ready, decode_run, decode_source_status,
-    decode_task, read_record,
+    Key, MemTables, ReadyPosition, SchedulerMetadata, StagedView, Table, View, decode_ready_list_key, decode_run,
+    decode_source_status, decode_task, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
-use sched_core::{AttemptToken, Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
+use sched_core::{
+    AttemptToken, Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp,
+};
 use serde::de::DeserializeOwned;
 use show::{show_effect, show_next, show_reply, show_state};
 use std::collections::BTreeMap;
@@ -50,7 +52,7 @@ impl ScriptRunner {
     /// Runs a script and returns its output.
     pub(crate) fn run(&mut self, script: &str) -> String {
         let mut out = String::new();
-        let mut batch: Vec<Item> = Vec::new();
+        let mut batch: Vec<CommandWithOrigin> = Vec::new();
         let mut workers: Vec<Option<String>> = Vec::new();
         let mut stale_term = false;
         for text in script
@@ -96,7 +98,7 @@ impl ScriptRunner {
         out
     }
 
-    fn apply(&mut self, out: &mut String, proposer: u64, items: Vec<Item>, workers: Vec<Option<String>>) {
+    fn apply(&mut self, out: &mut String, proposer: u64, items: Vec<CommandWithOrigin>, workers: Vec<Option<String>>) {
         self.index += 1;
         let entry = Entry {
             term: proposer,
@@ -104,7 +106,7 @@ impl ScriptRunner {
             items,
         };
         let mut staged = StagedView::new(&self.tables);
-        let position = Position {
+        let position = LogPosition {
             index: self.index,
             term: self.term,
         };
@@ -154,7 +156,10 @@ impl ScriptRunner {
             return token(word);
         }
         let record: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
-        let (token, _) = record.state.holder().expect("run has a holder; name the token");
+        let (token, _) = record
+            .state
+            .current_attempt_and_session()
+            .expect("run has a holder; name the token");
         token
     }
 
@@ -172,14 +177,14 @@ impl ScriptRunner {
             .iter()
             .rev()
             .find(|a| named.is_none_or(|named| a.token == named));
-        match (record.state.holder(), attempt) {
+        match (record.state.current_attempt_and_session(), attempt) {
             (Some((token, session)), _) if named.is_none_or(|named| named == token) => session,
             (_, Some(attempt)) => self.session(&attempt.worker),
             _ => panic!("no worker had that attempt; name the reporting worker with from="),
         }
     }
 
-    fn item(&self, line: &Line<'_>) -> Item {
+    fn item(&self, line: &Line<'_>) -> CommandWithOrigin {
         let request = line.options.get("req").map(|key| match key.split_once('/') {
             Some((expires, nonce)) => RequestKey::Client {
                 expires_at: parse_timestamp(expires),
@@ -194,7 +199,7 @@ impl ScriptRunner {
             Some(change) => Command::Access(Box::new(change)),
             None => self.command(line),
         };
-        Item {
+        CommandWithOrigin {
             request,
             content: line.number("content").unwrap_or(0),
             principal: access::principal(line, &command),
@@ -325,9 +330,9 @@ impl ScriptRunner {
             "resolve" => Command::Resolve {
                 run: run_id(word(0)),
                 resolution: match word(1) {
-                    "failed" => Resolution::Failed,
-                    "finished" => Resolution::Finished,
-                    "retry" => Resolution::Retry,
+                    "failed" => LostRunOutcome::Failed,
+                    "finished" => LostRunOutcome::Finished,
+                    "retry" => LostRunOutcome::Retry,
                     other => panic!("unknown resolution {other}"),
                 },
             },
@@ -515,7 +520,7 @@ impl ScriptRunner {
                 },
             );
         }
-        let meta: Meta = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
+        let meta: SchedulerMetadata = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
         let _ = writeln!(
             out,
             "  spooled={} waiting={} ready={} delayed={} running={} lost={} finished={} failed={} missed={} skipped={} stale={}",
@@ -539,7 +544,7 @@ impl ScriptRunner {
         for (key, _) in ready.expect("readable") {
             let ReadyPosition {
                 priority, due: at, run, ..
-            } = decode_ready(&key).expect("ready key");
+            } = decode_ready_list_key(&key).expect("ready key");
             let _ = writeln!(out, "  {run} priority={priority} at={}", at.as_millis());
         }
     }
@@ -550,7 +555,7 @@ impl ScriptRunner {
         for key in setting_keys().filter(|key| config.is_set(key)) {
             let _ = writeln!(out, "  {key} = {}", config.value(key));
         }
-        let meta: Meta = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
+        let meta: SchedulerMetadata = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
         let _ = writeln!(
             out,
             "  ended tasks: {} of {}",
@@ -561,10 +566,10 @@ impl ScriptRunner {
 
     fn explain(&self, out: &mut String, what: &str) {
         let lines = match what.parse::<RunId>() {
-            Ok(run) => sched_core::explain::run(&self.tables, run),
+            Ok(run) => sched_core::explain::explain_run(&self.tables, run),
             Err(_) => {
-                let ahead = sched_core::explain::NextRunOutlook::default();
-                sched_core::explain::task(&self.tables, TaskId(what.parse().expect("task id")), &ahead)
+                let ahead = sched_core::explain::NextOccurrenceFacts::default();
+                sched_core::explain::explain_task(&self.tables, TaskId(what.parse().expect("task id")), &ahead)
             }
         };
         for line in lines.expect("readable").unwrap_or_else(|| vec!["there is none".into()]) {

@@ -2,7 +2,7 @@
 
 use sched_core::run::RunState;
 use sched_core::task::NextRun;
-use sched_core::{Effect, Reply, RunId};
+use sched_core::{LeaderHint, Reply, RunId};
 
 pub(super) fn show_next(next: NextRun) -> String {
     match next {
@@ -75,28 +75,28 @@ pub(super) fn show_reply(reply: &Reply) -> String {
 }
 
 /// Change notices are omitted, because every change sends them.
-pub(super) fn show_effect(effect: &Effect) -> Option<String> {
+pub(super) fn show_effect(effect: &LeaderHint) -> Option<String> {
     Some(match effect {
-        Effect::Due { at, .. } => format!("tick {}", at.as_millis()),
-        Effect::WakeTicker => "tick".into(),
-        Effect::RunReady(place) => format!("ready {}", place.run),
-        Effect::WakeDispatcher => "dispatch".into(),
-        Effect::Heartbeat { run, ended: false } => format!("heartbeat of {run} starts"),
-        Effect::Heartbeat { run, ended: true } => format!("heartbeat of {run} ends"),
-        Effect::OccurrencesMissed { task, line } => format!("missed {task} line {line}"),
-        Effect::WakeNotifier => "notify".into(),
-        Effect::WakeDrain => "drain".into(),
-        Effect::StartAttempt { run, token, session } => format!("start {run} {token} on {session}"),
-        Effect::Kill { run, token, session } => format!("kill {run} {token} on {session}"),
-        Effect::WorkerDrained { worker, drained: true } => format!("{worker} drained"),
-        Effect::WorkerDrained { worker, drained: false } => format!("{worker} undrained"),
-        Effect::AccessChanged => "access changed".into(),
-        Effect::SessionEnded { session } => format!("session {session} ended"),
-        Effect::AttemptEnded { .. }
-        | Effect::RunChanged { .. }
-        | Effect::TaskChanged { .. }
-        | Effect::RunClosed { .. }
-        | Effect::Applied { .. } => {
+        LeaderHint::Due { at, .. } => format!("tick {}", at.as_millis()),
+        LeaderHint::WakeTicker => "tick".into(),
+        LeaderHint::RunReady(place) => format!("ready {}", place.run),
+        LeaderHint::WakeDispatcher => "dispatch".into(),
+        LeaderHint::Heartbeat { run, ended: false } => format!("heartbeat of {run} starts"),
+        LeaderHint::Heartbeat { run, ended: true } => format!("heartbeat of {run} ends"),
+        LeaderHint::OccurrencesMissed { task, line } => format!("missed {task} line {line}"),
+        LeaderHint::WakeNotifier => "notify".into(),
+        LeaderHint::WakeDrain => "drain".into(),
+        LeaderHint::StartAttempt { run, token, session } => format!("start {run} {token} on {session}"),
+        LeaderHint::Kill { run, token, session } => format!("kill {run} {token} on {session}"),
+        LeaderHint::WorkerDrained { worker, drained: true } => format!("{worker} drained"),
+        LeaderHint::WorkerDrained { worker, drained: false } => format!("{worker} undrained"),
+        LeaderHint::AccessChanged => "access changed".into(),
+        LeaderHint::SessionEnded { session } => format!("session {session} ended"),
+        LeaderHint::AttemptEnded { .. }
+        | LeaderHint::RunChanged { .. }
+        | LeaderHint::TaskChanged { .. }
+        | LeaderHint::RunClosed { .. }
+        | LeaderHint::Applied { .. } => {
             return None;
         }
     })

@@ -1,7 +1,7 @@
 //! Parses the lines of a script.
 
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::command::{ClosedRange, DrainItem, FireItem, MissedRange};
+use sched_core::command::{ClosedRange, FireItem, MissedRange, SpoolReleaseItem};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Bounds, Interval, RequiredOutcome, Schedule};
@@ -225,9 +225,9 @@ fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
     let action = EncodedAction {
         queue: line.options.get("queue").map(|queue| (*queue).to_owned()),
         site: match line.options.get("site") {
-            Some(&"machine") => sched_core::task::ExecutionSite::Machine,
-            Some(&"remote") => sched_core::task::ExecutionSite::Remote,
-            _ => sched_core::task::ExecutionSite::Worker,
+            Some(&"machine") => sched_core::task::ExecutionLocation::Machine,
+            Some(&"remote") => sched_core::task::ExecutionLocation::Remote,
+            _ => sched_core::task::ExecutionLocation::Worker,
         },
         ..EncodedAction::default()
     };
@@ -241,9 +241,9 @@ fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
     }
 }
 
-pub(super) fn drain_item(word: &str, generation: u64) -> DrainItem {
+pub(super) fn drain_item(word: &str, generation: u64) -> SpoolReleaseItem {
     let (seq, at) = word.split_once('>').expect("SEQ>NEXT");
-    DrainItem {
+    SpoolReleaseItem {
         seq: seq.parse().expect("seq"),
         generation,
         next: parse_next_run(Some(&at)),

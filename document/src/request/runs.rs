@@ -1,8 +1,8 @@
 //! Requests about runs.
 
-use super::{Label, Past, Scope};
+use super::{InstantOrAge, Label, RequestScope};
 use clap::{Args, ValueEnum};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -20,10 +20,10 @@ pub struct ListRuns {
     state: Vec<RunState>,
     /// Only runs due at or after this time, or this long ago: 24h
     #[arg(long, value_name = "T")]
-    since: Option<Past>,
+    since: Option<InstantOrAge>,
     /// Only runs due before this time, or this long ago
     #[arg(long, value_name = "T")]
-    until: Option<Past>,
+    until: Option<InstantOrAge>,
     /// Only runs of tasks with this label; may be repeated
     #[arg(long, value_name = "K=V")]
     label: Vec<Label>,
@@ -54,14 +54,14 @@ impl ListRuns {
     ///
     /// # Errors
     /// A time is invalid.
-    pub fn to_message(&self, scope: &Scope<'_>) -> Result<v1::ListRunsRequest, Reject> {
+    pub fn to_message(&self, scope: &RequestScope<'_>) -> Result<v1::ListRunsRequest, Rejection> {
         Ok(v1::ListRunsRequest {
-            task: self.task.as_deref().and_then(|task| scope.task(task)),
-            namespace: scope.namespace_unless(self.task.as_deref()),
+            task: self.task.as_deref().and_then(|task| scope.parse_task_ref(task)),
+            namespace: scope.namespace_filter(self.task.as_deref()),
             states: self.state.iter().map(|state| *state as i32).collect(),
-            since_unix_ms: Past::optional(&self.since, "since", scope)?,
-            until_unix_ms: Past::optional(&self.until, "until", scope)?,
-            labels: Label::map(&self.label),
+            since_unix_ms: InstantOrAge::optional_unix_ms(&self.since, "since", scope)?,
+            until_unix_ms: InstantOrAge::optional_unix_ms(&self.until, "until", scope)?,
+            labels: Label::to_map(&self.label),
             queue: self.queue.clone(),
             ..Default::default()
         })
@@ -71,22 +71,22 @@ impl ListRuns {
 /// The outcome of a LOST run.
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]
-pub struct Resolve {
+pub struct ResolveLostRun {
     /// How it ended; `retry` starts it again, whatever its outcome was
     #[arg(long = "as", value_name = "HOW")]
     #[serde(rename = "as")]
-    outcome: Resolution,
+    outcome: LostRunOutcome,
 }
 
 #[derive(ValueEnum, Deserialize, JsonSchema, Clone, Copy, Debug)]
 #[serde(rename_all = "lowercase")]
-enum Resolution {
+enum LostRunOutcome {
     Failed = v1::Resolution::Failed as isize,
     Finished = v1::Resolution::Finished as isize,
     Retry = v1::Resolution::Retry as isize,
 }
 
-impl Resolve {
+impl ResolveLostRun {
     /// Returns the message for a run.
     pub fn to_message(&self, run: v1::RunId) -> v1::ResolveRequest {
         v1::ResolveRequest {

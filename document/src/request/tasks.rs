@@ -4,9 +4,9 @@
     reason = "each conversion fails on an invalid time, and names its field"
 )]
 
-use super::{Duration, Label, Past, Scope, Time};
+use super::{Duration, InstantOrAge, Label, RequestScope, Time};
 use clap::{Args, ValueEnum};
-use sched_core::{Reject, validate};
+use sched_core::{Rejection, validate};
 use sched_proto::v1::{self, move_request::Start};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -50,15 +50,15 @@ enum TaskState {
 
 impl ListTasks {
     /// Returns the message for the first page.
-    pub fn to_message(&self, scope: &Scope<'_>) -> Result<v1::ListTasksRequest, Reject> {
+    pub fn to_message(&self, scope: &RequestScope<'_>) -> Result<v1::ListTasksRequest, Rejection> {
         Ok(v1::ListTasksRequest {
             namespace: scope.namespace.map(str::to_owned),
             states: self.state.iter().map(|state| *state as i32).collect(),
             name: self.name.clone().unwrap_or_default(),
-            labels: Label::map(&self.label),
+            labels: Label::to_map(&self.label),
             failing: self.failing,
             paused: self.paused,
-            due_before_unix_ms: Time::optional(&self.due_before, "due_before", scope)?,
+            due_before_unix_ms: Time::optional_unix_ms(&self.due_before, "due_before", scope)?,
             ..Default::default()
         })
     }
@@ -76,10 +76,10 @@ pub struct Dequeue {
 
 impl Dequeue {
     /// Returns the message for a task.
-    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> v1::DequeueRequest {
+    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> v1::DequeueRequest {
         v1::DequeueRequest {
             request: None,
-            task: scope.task(task),
+            task: scope.parse_task_ref(task),
             kill: self.kill,
         }
     }
@@ -99,13 +99,13 @@ pub struct Pause {
 
 impl Pause {
     /// Returns the message for a task.
-    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> Result<v1::PauseRequest, Reject> {
+    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::PauseRequest, Rejection> {
         let note = self.note.clone().unwrap_or_default();
-        validate::text("note", &note)?;
+        validate::validate_text("note", &note)?;
         Ok(v1::PauseRequest {
             request: None,
-            task: scope.task(task),
-            until_unix_ms: Time::optional(&self.until, "until", scope)?,
+            task: scope.parse_task_ref(task),
+            until_unix_ms: Time::optional_unix_ms(&self.until, "until", scope)?,
             note,
         })
     }
@@ -114,7 +114,7 @@ impl Pause {
 /// The new start of a task.
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]
-pub struct Move {
+pub struct MoveTask {
     /// The new start
     #[arg(long, value_name = "T")]
     pub at: Option<Time>,
@@ -128,17 +128,17 @@ pub struct Move {
     late_ok: bool,
 }
 
-impl Move {
+impl MoveTask {
     /// Returns the message for a task at any generation.
-    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> Result<v1::MoveRequest, Reject> {
-        let start = match (Time::optional(&self.at, "at", scope)?, self.delay) {
+    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::MoveRequest, Rejection> {
+        let start = match (Time::optional_unix_ms(&self.at, "at", scope)?, self.delay) {
             (Some(at), None) => Start::AtUnixMs(at),
             (None, Some(delay)) => Start::InMs(delay.ms),
-            _ => return Err(Reject::invalid("at", "expected one of at and in")),
+            _ => return Err(Rejection::invalid("at", "expected one of at and in")),
         };
         Ok(v1::MoveRequest {
             request: None,
-            task: scope.task(task),
+            task: scope.parse_task_ref(task),
             start: Some(start),
             late_ok: self.late_ok,
             generation: None,
@@ -164,10 +164,10 @@ pub struct Backfill {
 
 impl Backfill {
     /// Returns the message for a task.
-    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> Result<v1::BackfillRequest, Reject> {
+    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::BackfillRequest, Rejection> {
         Ok(v1::BackfillRequest {
             request: None,
-            task: scope.task(task),
+            task: scope.parse_task_ref(task),
             from_unix_ms: self.from.unix_ms("from", scope)?,
             to_unix_ms: self.to.unix_ms("to", scope)?,
             at_once: self.at_once,
@@ -181,7 +181,7 @@ impl Backfill {
 pub struct DeleteHistory {
     /// Only history before this time, or this long ago: 30d
     #[arg(long, value_name = "T")]
-    before: Option<Past>,
+    before: Option<InstantOrAge>,
     /// Only runs that ended in this state, and no ledger lines; failed includes cancelled
     #[arg(long, value_name = "S", ignore_case = true)]
     state: Option<EndState>,
@@ -196,11 +196,11 @@ enum EndState {
 
 impl DeleteHistory {
     /// Returns the message for a task.
-    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> Result<v1::DeleteHistoryRequest, Reject> {
+    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::DeleteHistoryRequest, Rejection> {
         Ok(v1::DeleteHistoryRequest {
             request: None,
-            task: scope.task(task),
-            before_unix_ms: Past::optional(&self.before, "before", scope)?,
+            task: scope.parse_task_ref(task),
+            before_unix_ms: InstantOrAge::optional_unix_ms(&self.before, "before", scope)?,
             state: self.state.map_or(0, |state| state as i32),
         })
     }

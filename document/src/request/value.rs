@@ -1,7 +1,7 @@
 //! Values of requests. The title of a schema describes the accepted values in error messages.
 
-use super::Scope;
-use sched_core::Reject;
+use super::RequestScope;
+use sched_core::Rejection;
 use sched_core::schedule::parse_duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -18,16 +18,22 @@ impl Time {
     ///
     /// # Errors
     /// It is no instant, or a local time without a zone. The error names `field`.
-    pub fn unix_ms(&self, field: &str, scope: &Scope<'_>) -> Result<i64, Reject> {
+    pub fn unix_ms(&self, field: &str, scope: &RequestScope<'_>) -> Result<i64, Rejection> {
         let instant = crate::parse_instant(&self.0, scope.zone.as_ref());
-        Ok(instant.map_err(|problem| Reject::invalid(field, problem))?.as_millis())
+        Ok(instant
+            .map_err(|problem| Rejection::invalid(field, problem))?
+            .as_millis())
     }
 
     /// The same for a field that may be absent.
     ///
     /// # Errors
     /// As for [`Self::unix_ms`].
-    pub fn optional(time: &Option<Self>, field: &str, scope: &Scope<'_>) -> Result<Option<i64>, Reject> {
+    pub fn optional_unix_ms(
+        time: &Option<Self>,
+        field: &str,
+        scope: &RequestScope<'_>,
+    ) -> Result<Option<i64>, Rejection> {
         time.as_ref().map(|time| time.unix_ms(field, scope)).transpose()
     }
 }
@@ -41,9 +47,9 @@ impl From<String> for Time {
 /// An instant, or how long ago it was.
 #[derive(Deserialize, JsonSchema, Clone, Debug)]
 #[schemars(title = "an instant such as 2027-03-01T09:00:00Z, or how long ago: 24h")]
-pub struct Past(String);
+pub struct InstantOrAge(String);
 
-impl Past {
+impl InstantOrAge {
     /// Returns the length of time, if it is one.
     pub fn duration(&self) -> Option<Duration> {
         self.0.parse().ok()
@@ -53,7 +59,11 @@ impl Past {
     ///
     /// # Errors
     /// As for [`Time::unix_ms`].
-    pub fn optional(past: &Option<Self>, field: &str, scope: &Scope<'_>) -> Result<Option<i64>, Reject> {
+    pub fn optional_unix_ms(
+        past: &Option<Self>,
+        field: &str,
+        scope: &RequestScope<'_>,
+    ) -> Result<Option<i64>, Rejection> {
         let unix_ms = |past: &Self| match past.duration() {
             Some(ago) => Ok(scope.now.plus_millis(-ago.signed_ms()).as_millis()),
             None => Time(past.0.clone()).unix_ms(field, scope),
@@ -62,7 +72,7 @@ impl Past {
     }
 }
 
-impl From<String> for Past {
+impl From<String> for InstantOrAge {
     fn from(text: String) -> Self {
         Self(text)
     }
@@ -115,7 +125,7 @@ pub struct Label {
 
 impl Label {
     /// Returns labels as a message has them.
-    pub fn map(labels: &[Self]) -> BTreeMap<String, String> {
+    pub fn to_map(labels: &[Self]) -> BTreeMap<String, String> {
         labels
             .iter()
             .map(|label| (label.key.clone(), label.value.clone()))

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 /// A calendar after a change.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct CalendarHandle {
+pub struct ChangedCalendarView {
     pub name: String,
     pub generation: u64,
     pub days: u32,
@@ -16,7 +16,7 @@ pub struct CalendarHandle {
     pub warnings: Vec<String>,
 }
 
-impl CalendarHandle {
+impl ChangedCalendarView {
     pub fn new(name: &str, reply: v1::SetCalendarReply) -> Self {
         Self {
             name: name.to_owned(),

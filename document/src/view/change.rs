@@ -1,15 +1,15 @@
 //! Answers to changes.
 
-use super::{Handle, Instant, TaskView, strip_enum_prefix};
+use super::{ChangedTaskView, Instant, TaskView, strip_enum_prefix};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// A task of a document, after it was applied.
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
-pub struct Applied {
+pub struct AppliedTaskView {
     #[serde(flatten)]
-    pub task: Handle,
+    pub task: ChangedTaskView,
     /// `created`, `updated`, `unchanged` or `removed`; in a dry run with the prefix `would be`.
     pub result: String,
     /// A warning about behaviour that its owner may not expect.
@@ -17,8 +17,8 @@ pub struct Applied {
     pub note: Option<String>,
 }
 
-impl Applied {
-    pub fn new(task: Handle, result: &str) -> Self {
+impl AppliedTaskView {
+    pub fn new(task: ChangedTaskView, result: &str) -> Self {
         Self {
             task,
             result: result.to_owned(),
@@ -30,7 +30,7 @@ impl Applied {
     pub fn from_reply(reply: v1::ApplyReply, is_dry_run: bool) -> Self {
         let result = strip_enum_prefix(reply.result().as_str_name(), "APPLY_RESULT_").to_ascii_lowercase();
         let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
-        let mut task = Handle::from(TaskView::new(reply.task.unwrap_or_default()));
+        let mut task = ChangedTaskView::from(TaskView::new(reply.task.unwrap_or_default()));
         if task.id == 0 {
             task.state = None;
         }
@@ -47,14 +47,14 @@ impl Applied {
 
 /// Result of deleting history.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct Deleted {
+pub struct DeletedHistoryView {
     pub runs: u64,
     pub ledger_lines: u64,
 }
 
 /// Result of clearing the spool.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct Cleared {
+pub struct ClearedSpoolView {
     pub removed: u64,
 }
 
@@ -73,14 +73,14 @@ pub struct ClockView {
 
 /// A worker after it was drained or undrained.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct Switched {
+pub struct WorkerDrainView {
     pub worker: String,
     pub drained: bool,
 }
 
 /// A secret after a change.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct SecretHandle {
+pub struct ChangedSecretView {
     pub name: String,
     pub namespace: String,
     pub version: u64,

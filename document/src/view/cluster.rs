@@ -215,7 +215,7 @@ impl SpoolView {
 
 /// Result of a check.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct CheckView {
+pub struct ClusterCheckView {
     /// No error was found.
     pub ok: bool,
     pub summary: String,
@@ -234,7 +234,7 @@ pub struct FindingView {
     pub advice: String,
 }
 
-impl CheckView {
+impl ClusterCheckView {
     pub fn new(reply: v1::CheckReply) -> Self {
         // An unknown severity comes from a newer node and counts as an error: a false alarm is better than a missed one.
         let harmless = |finding: &v1::Finding| {

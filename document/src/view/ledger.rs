@@ -88,7 +88,7 @@ pub struct OccurrenceView {
 }
 
 /// Returns all occurrences, the newest first.
-pub fn occurrences(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLine>) -> Vec<OccurrenceView> {
+pub fn list_occurrences_newest_first(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLine>) -> Vec<OccurrenceView> {
     let mut list: Vec<_> = runs
         .into_iter()
         .map(|run| occurrence_from_run(RunView::new(run)))

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 /// A run after a change.
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
-pub struct RunHandle {
+pub struct ChangedRunView {
     /// Absent when the operation went into the spool.
     pub run: Option<String>,
     pub task: u64,
 }
 
-impl From<v1::RunReply> for RunHandle {
+impl From<v1::RunReply> for ChangedRunView {
     fn from(reply: v1::RunReply) -> Self {
         Self {
             run: reply.run.map(format_run_id),
@@ -23,7 +23,7 @@ impl From<v1::RunReply> for RunHandle {
     }
 }
 
-impl From<v1::RunId> for RunHandle {
+impl From<v1::RunId> for ChangedRunView {
     fn from(run: v1::RunId) -> Self {
         Self {
             run: Some(format_run_id(run)),

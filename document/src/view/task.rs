@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// A task after a change.
 #[derive(Serialize, JsonSchema, Debug, PartialEq, Default)]
-pub struct Handle {
+pub struct ChangedTaskView {
     pub id: u64,
     pub name: Option<String>,
     /// Empty for a task that a dry run would create.
@@ -41,7 +41,7 @@ fn state_or_empty<S: Serializer>(state: &Option<State<v1::TaskState>>, serialize
         .serialize(serializer)
 }
 
-impl From<TaskView> for Handle {
+impl From<TaskView> for ChangedTaskView {
     fn from(task: TaskView) -> Self {
         Self {
             id: task.id,
@@ -56,7 +56,7 @@ impl From<TaskView> for Handle {
     }
 }
 
-impl From<v1::SubmitReply> for Handle {
+impl From<v1::SubmitReply> for ChangedTaskView {
     fn from(reply: v1::SubmitReply) -> Self {
         Self {
             id: reply.id,
@@ -68,7 +68,7 @@ impl From<v1::SubmitReply> for Handle {
     }
 }
 
-impl From<v1::TaskReply> for Handle {
+impl From<v1::TaskReply> for ChangedTaskView {
     fn from(reply: v1::TaskReply) -> Self {
         Self {
             id: reply.id,

@@ -36,7 +36,7 @@ impl From<v1::TimelineTask> for UpcomingView {
 
 /// A group whose capacity is in use.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct GroupView {
+pub struct ConcurrencyGroupView {
     pub namespace: String,
     pub name: String,
     /// Runs that use its capacity.
@@ -45,7 +45,7 @@ pub struct GroupView {
     pub blocked: u64,
 }
 
-impl From<v1::Group> for GroupView {
+impl From<v1::Group> for ConcurrencyGroupView {
     fn from(group: v1::Group) -> Self {
         Self {
             namespace: group.namespace,
@@ -58,7 +58,7 @@ impl From<v1::Group> for GroupView {
 
 /// Totals of a past minute, or the expected starts of a future one. A minute without an entry had no leader, or nothing to do.
 #[derive(Serialize, JsonSchema, Default, Debug)]
-pub struct MinuteView {
+pub struct MinuteTotalsView {
     /// Its beginning.
     pub at: Instant,
     /// Starts to come. With more than 10,000 tasks, they are estimated.
@@ -74,7 +74,7 @@ pub struct MinuteView {
     pub skipped: u64,
 }
 
-impl From<v1::Minute> for MinuteView {
+impl From<v1::Minute> for MinuteTotalsView {
     fn from(minute: v1::Minute) -> Self {
         Self {
             at: format_instant(minute.begins_unix_ms),
@@ -89,7 +89,7 @@ impl From<v1::Minute> for MinuteView {
     }
 }
 
-impl From<v1::ExpectedMinute> for MinuteView {
+impl From<v1::ExpectedMinute> for MinuteTotalsView {
     fn from(minute: v1::ExpectedMinute) -> Self {
         Self {
             at: format_instant(minute.begins_unix_ms),

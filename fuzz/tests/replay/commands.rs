@@ -1,14 +1,14 @@
 //! One command of each kind, and a state to which they apply.
 
-use sched_core::apply::{Position, apply_entry};
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::CalendarSpec;
-use sched_core::command::{AssignItem, DrainItem, FireItem, MissedRange, Resolution};
+use sched_core::command::{AssignItem, FireItem, LostRunOutcome, MissedRange, SpoolReleaseItem};
 use sched_core::ids::TaskRef;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::schedule::{Interval, Schedule};
 use sched_core::tables::{MemTables, StagedView};
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
-use sched_core::{AttemptToken, Command, Entry, Item, RunId, SessionId, TaskId, Timestamp};
+use sched_core::{AttemptToken, Command, CommandWithOrigin, Entry, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time at which the state was created.
@@ -162,7 +162,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::Shutdown { message: "m".into() },
         Command::Start,
         Command::Drain {
-            items: vec![DrainItem {
+            items: vec![SpoolReleaseItem {
                 seq: 1,
                 generation: 2,
                 next: NextRun::Never,
@@ -190,7 +190,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         },
         Command::Resolve {
             run: run(1),
-            resolution: Resolution::Retry,
+            resolution: LostRunOutcome::Retry,
         },
         Command::ResetClock { to: timestamp(NOW - 1) },
         Command::SetZoneData {
@@ -288,7 +288,7 @@ pub(crate) fn entry(command: Command) -> Entry {
     Entry {
         term: TERM,
         now: timestamp(NOW),
-        items: vec![Item::internal(command)],
+        items: vec![CommandWithOrigin::from_leader(command)],
     }
 }
 
@@ -297,7 +297,7 @@ pub(crate) fn initial_state() -> MemTables {
     let mut tables = MemTables::new();
     for (index, command) in (1..).zip(setup_commands()) {
         let mut staged = StagedView::new(&tables);
-        let position = Position { index, term: TERM };
+        let position = LogPosition { index, term: TERM };
         let outcomes = apply_entry(&mut staged, position, &entry(command.clone())).expect("no fault");
         assert!(outcomes[0].reply.is_ok(), "{command:?}: {:?}", outcomes[0].reply);
         let changes = staged.into_changes();

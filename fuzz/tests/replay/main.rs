@@ -5,7 +5,7 @@
 mod commands;
 
 use prost::Message;
-use sched_core::apply::{Position, apply_entry};
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::Calendar;
 use sched_core::codec::{self, Kind};
 use sched_core::command::{SpoolOp, StoredReply};
@@ -14,7 +14,7 @@ use sched_core::schedule::{
     DstPolicy, NextOccurrence, Recurrence, Schedule, Zones, explain, format_duration, parse_duration,
 };
 use sched_core::session::Session;
-use sched_core::tables::{GroupCapacity, Meta, StagedView};
+use sched_core::tables::{GroupCapacity, SchedulerMetadata, StagedView};
 use sched_core::task::{Policy, Task, TaskStatus};
 use sched_core::{Entry, RunId, Timestamp, validate};
 use sched_proto::convert::from_wire;
@@ -309,7 +309,7 @@ fn fuzz_record() {
             3 => check_record_round_trip::<SpoolOp>(Kind::SpoolOp, body),
             4 => check_record_round_trip::<Session>(Kind::Session, body),
             5 => check_record_round_trip::<StoredReply>(Kind::Reply, body),
-            6 => check_record_round_trip::<Meta>(Kind::Meta, body),
+            6 => check_record_round_trip::<SchedulerMetadata>(Kind::Meta, body),
             7 => check_record_round_trip::<LedgerLine>(Kind::LedgerLine, body),
             8 => check_record_round_trip::<GroupCapacity>(Kind::GroupCapacity, body),
             _ => check_record_round_trip::<Calendar>(Kind::Calendar, body),
@@ -335,7 +335,7 @@ fn fuzz_command() {
             Err(error) => return error.to_string(),
         };
         // Any entry must be applied or rejected, because a fault would stop every node.
-        let position = Position {
+        let position = LogPosition {
             index: 700,
             term: entry.term,
         };
@@ -362,8 +362,12 @@ fn fuzz_wire() {
                 let key = describe(from_wire::request_key(wire.request), "key");
                 format!("{key} {}", describe(from_wire::task_ref(wire.task), "task"))
             }),
-            2 => v1::TriggerRequest::decode(body)
-                .map(|wire| describe(validate::params(&from_wire::params(wire.params)), "params")),
+            2 => v1::TriggerRequest::decode(body).map(|wire| {
+                describe(
+                    validate::validate_trigger_params(&from_wire::trigger_params(wire.params)),
+                    "params",
+                )
+            }),
             3 => v1::CancelRequest::decode(body).map(|wire| describe(from_wire::run_id(wire.run), "run")),
             4 => worker::FromWorker::decode(body).map(|_| "worker".to_owned()),
             _ => v1::SubmitReply::decode(body).map(|wire| describe(from_wire::next_run(wire.next_run), "next")),
@@ -377,7 +381,7 @@ fn exercise_submit_request(wire: v1::SubmitRequest) -> String {
         Ok(spec) => spec,
         Err(reject) => return reject.to_string(),
     };
-    if let Err(reject) = validate::task_spec(&spec, &Policy::default()) {
+    if let Err(reject) = validate::validate_task_spec(&spec, &Policy::default()) {
         return reject.to_string();
     }
     // Converting an accepted task to the wire format and back must not change it.

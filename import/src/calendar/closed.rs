@@ -11,7 +11,7 @@ const CONSECUTIVE_DAYS_MAX: i32 = 100;
 
 /// Effect of events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Effect {
+pub enum EventEffect {
     /// They close their time: holidays.
     Close,
     /// They open their time, and all other time is closed: maintenance windows, on-call shifts.
@@ -24,12 +24,17 @@ impl Events {
     /// # Errors
     ///
     /// When the zone is unknown, or more is closed than a calendar can hold.
-    pub fn to_calendar(&self, effect: Effect, open: &[Interval], zones: &dyn Zones) -> Result<CalendarSpec, String> {
+    pub fn to_calendar(
+        &self,
+        effect: EventEffect,
+        open: &[Interval],
+        zones: &dyn Zones,
+    ) -> Result<CalendarSpec, String> {
         let bounds = |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
         // Days of open times become intervals, and so do those that an exception touches.
         let (mut days, mut edges) = (Vec::new(), Vec::new());
         for (first, end) in self.day_ranges() {
-            if effect == Effect::Open || end - first > CONSECUTIVE_DAYS_MAX {
+            if effect == EventEffect::Open || end - first > CONSECUTIVE_DAYS_MAX {
                 edges.extend([first, end - 1]);
             } else {
                 days.extend(first..end);
@@ -53,8 +58,8 @@ impl Events {
             }
         }
         let closed = match effect {
-            Effect::Close => subtract_intervals(&merge_intervals(intervals), &merge_intervals(open.to_vec())),
-            Effect::Open => {
+            EventEffect::Close => subtract_intervals(&merge_intervals(intervals), &merge_intervals(open.to_vec())),
+            EventEffect::Open => {
                 intervals.extend_from_slice(open);
                 let all = Interval {
                     from: self.from,

@@ -3,7 +3,7 @@
 use super::line::{Line, Problem, decode_line, is_time_property, unfold_lines};
 use super::zone::{Observance, ZoneDefinition};
 use super::{Options, SkippedEntry};
-use sched_core::text::{decode_bom, truncate_for_message};
+use sched_core::text::{decode_text_with_bom, truncate_for_message};
 use std::collections::BTreeMap;
 
 /// Events of one file: the meetings of a lifetime.
@@ -121,7 +121,7 @@ impl File {
     ///
     /// When it is not a calendar, incomplete or too large. Everything else concerns single events.
     pub(super) fn read(bytes: &[u8], options: &Options<'_>) -> Result<Self, Problem> {
-        let bytes = decode_bom(bytes);
+        let bytes = decode_text_with_bom(bytes);
         let mut file = Self::default();
         let mut open: Vec<(String, usize)> = Vec::new();
         let (mut is_calendar, mut events) = (false, 0);

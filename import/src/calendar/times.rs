@@ -5,7 +5,8 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::schedule::{
-    Calendars, DstPolicy, Fold, Gap, NextOccurrence, Occurrences, Recurrence, Schedule, ScheduleError, Zones,
+    Calendars, DstPolicy, NextOccurrence, Occurrences, Recurrence, RepeatedTimePolicy, Schedule, ScheduleError,
+    SkippedTimePolicy, Zones,
 };
 use std::cell::Cell;
 
@@ -182,7 +183,7 @@ impl StepBudget {
             rdates: Vec::new(),
             exdates: Vec::new(),
             zone: "event".to_owned(),
-            dst: DstPolicy::Exactly(Gap::Later, Fold::First),
+            dst: DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First),
         };
         let recurrence = match Recurrence::compile(&schedule, "", &SingleZone(series.clock.clone())) {
             Ok(recurrence) => recurrence,

@@ -7,7 +7,7 @@ use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
     WEEKDAY_TO_7,
 };
-use sched_core::schedule::{Fold, Gap};
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
 /// Behaviour in which the libraries differ.
 struct LibraryRules {
@@ -124,10 +124,13 @@ pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, Translati
     }
     fields.both = is_wildcard(&day) || is_wildcard(&weekday);
     let fold = match fields.hours.numbers == HOUR.wildcard_bits() {
-        true => Fold::Both,
-        false => Fold::First,
+        true => RepeatedTimePolicy::Both,
+        false => RepeatedTimePolicy::First,
     };
-    Ok(cron_translation(fields.to_native_cron()?, (Gap::Later, fold)))
+    Ok(cron_translation(
+        fields.to_native_cron()?,
+        (SkippedTimePolicy::Later, fold),
+    ))
 }
 
 /// Reads an expression of the package `cron`.
@@ -157,7 +160,14 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
         },
         ..cron_translation(
             fields.to_native_cron()?,
-            (Gap::Shift, if again { Fold::Both } else { Fold::First }),
+            (
+                SkippedTimePolicy::Shift,
+                if again {
+                    RepeatedTimePolicy::Both
+                } else {
+                    RepeatedTimePolicy::First
+                },
+            ),
         )
     })
 }
@@ -188,8 +198,8 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
     let times = [&fields.seconds, &fields.minutes, &fields.hours];
     let is_fixed = |field: &Field| field.numbers.count_ones() == 1 && !field.text.contains('/');
     let clock = match times.into_iter().all(is_fixed) {
-        true => (Gap::Shift, Fold::First),
-        false => (Gap::Skip, Fold::Both),
+        true => (SkippedTimePolicy::Shift, RepeatedTimePolicy::First),
+        false => (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
     };
     Ok(cron_translation(fields.to_native_cron()?, clock))
 }
@@ -213,8 +223,11 @@ pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<T
         .zone(context.zone)
         .and_then(|zone| next_fold(&zone, context.now));
     let fold = match fold.is_some_and(|fold| fold.after >= 0) {
-        true => Fold::Second,
-        false => Fold::First,
+        true => RepeatedTimePolicy::Second,
+        false => RepeatedTimePolicy::First,
     };
-    Ok(cron_translation(fields.to_native_cron()?, (Gap::Skip, fold)))
+    Ok(cron_translation(
+        fields.to_native_cron()?,
+        (SkippedTimePolicy::Skip, fold),
+    ))
 }

@@ -6,9 +6,9 @@ use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
     WEEKDAY_TO_7,
 };
-use sched_core::schedule::{Fold, Gap};
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
-const DST_HANDLING: (Gap, Fold) = (Gap::Skip, Fold::Second);
+const DST_HANDLING: (SkippedTimePolicy, RepeatedTimePolicy) = (SkippedTimePolicy::Skip, RepeatedTimePolicy::Second);
 
 const QUARTZ_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*?",

@@ -7,7 +7,7 @@ use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
     WEEKDAY_7, range_bits,
 };
-use sched_core::schedule::{Fold, Gap};
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
 /// Reads what `CronTrigger.from_crontab` takes.
 pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, TranslationError> {
@@ -58,7 +58,10 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
     };
     Ok(Translation {
         answers: SearchBehavior::Trigger(trigger),
-        ..cron_translation(fields.to_native_cron()?, (Gap::Later, Fold::Both))
+        ..cron_translation(
+            fields.to_native_cron()?,
+            (SkippedTimePolicy::Later, RepeatedTimePolicy::Both),
+        )
     })
 }
 
@@ -121,7 +124,10 @@ pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationErr
             }
         }
     }
-    Ok(cron_translation(fields.to_native_cron()?, (Gap::Later, Fold::First)))
+    Ok(cron_translation(
+        fields.to_native_cron()?,
+        (SkippedTimePolicy::Later, RepeatedTimePolicy::First),
+    ))
 }
 
 /// Splits `a=1, b='2,3'`.
@@ -190,10 +196,13 @@ pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationE
         )
     };
     let gap = match fields.hours.numbers == HOUR.wildcard_bits() {
-        true => Gap::Skip,
-        false => Gap::Shift,
+        true => SkippedTimePolicy::Skip,
+        false => SkippedTimePolicy::Shift,
     };
-    Ok(cron_translation(fields.to_native_cron()?, (gap, Fold::Both)))
+    Ok(cron_translation(
+        fields.to_native_cron()?,
+        (gap, RepeatedTimePolicy::Both),
+    ))
 }
 
 fn croniter_item(unit: &FieldSpec, item: &str, list: &str) -> Result<Field, TranslationError> {

@@ -3,7 +3,7 @@
 use super::{COMMON_MACROS, expand_macro, split_fields};
 use crate::expression::{Context, Translation, TranslationError, cron_translation, non_cron_translation};
 use crate::fields::{Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY};
-use sched_core::schedule::{Fold, Gap, Schedule, parse_duration};
+use sched_core::schedule::{RepeatedTimePolicy, Schedule, SkippedTimePolicy, parse_duration};
 
 const FORMS: SyntaxRules = SyntaxRules {
     open: "*?",
@@ -63,7 +63,10 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
             WEEKDAY.parse_field(weekday, FORMS)?,
         )
     };
-    Ok(cron_translation(fields.to_native_cron()?, (Gap::Skip, Fold::Both)))
+    Ok(cron_translation(
+        fields.to_native_cron()?,
+        (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
+    ))
 }
 
 /// Reads the duration of `@every`, in whole seconds. It counts from the last run, or from now on.

@@ -11,7 +11,7 @@ use crate::fields::{
     WEEKDAY_7, WEEKDAY_TO_7, range_bits,
 };
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, Fold, Gap, Schedule};
+use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy};
 
 const FUGIT_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*",
@@ -103,7 +103,7 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
         written.push(fields.to_native_cron()?);
     }
     let form = match weeks {
-        None => ScheduleForm::Cron(written.clone(), (Gap::Skip, fold)),
+        None => ScheduleForm::Cron(written.clone(), (SkippedTimePolicy::Skip, fold)),
         Some(weeks) => ScheduleForm::Other(nth_week_schedule(&fields, weeks, fold, zone.as_deref(), context)?),
     };
     let weeks = weeks.map(|weeks| WeekFilter {
@@ -221,10 +221,10 @@ fn read_weeks(text: &str) -> Option<WeekFilter> {
 }
 
 /// Returns when repeated times run: a run is left out if its local time is that of the run before, as if only one time is repeated.
-fn fugit_fold(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> Fold {
+fn fugit_fold(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> RepeatedTimePolicy {
     let zone = context.zones.zone(zone.unwrap_or(context.zone));
     let Some(fold) = zone.and_then(|zone| next_fold(&zone, context.now)) else {
-        return Fold::First;
+        return RepeatedTimePolicy::First;
     };
     let (first, length) = fold.affected_local_seconds();
     let runs = (first..first + length).filter(|second| {
@@ -234,9 +234,9 @@ fn fugit_fold(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> Fol
             && fields.seconds.numbers >> (second % 60) & 1 == 1
     });
     if runs.take(2).count() == 2 {
-        Fold::Both
+        RepeatedTimePolicy::Both
     } else {
-        Fold::First
+        RepeatedTimePolicy::First
     }
 }
 
@@ -244,7 +244,7 @@ fn fugit_fold(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> Fol
 fn nth_week_schedule(
     fields: &Fields,
     weeks: WeekFilter,
-    fold: Fold,
+    fold: RepeatedTimePolicy,
     zone: Option<&str>,
     context: &Context<'_>,
 ) -> Result<Schedule, TranslationError> {
@@ -292,7 +292,7 @@ fn nth_week_schedule(
         rdates: Vec::new(),
         exdates: Vec::new(),
         zone: name.to_owned(),
-        dst: DstPolicy::Exactly(Gap::Skip, fold),
+        dst: DstPolicy::Exactly(SkippedTimePolicy::Skip, fold),
     })
 }
 
@@ -334,10 +334,13 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
         .zone(context.zone)
         .and_then(|zone| next_gap(&zone, context.now));
     let gap = match gap.is_some_and(|gap| gap.affected_local_seconds().1 < 3600) {
-        true => Gap::Skip,
-        false => Gap::Later,
+        true => SkippedTimePolicy::Skip,
+        false => SkippedTimePolicy::Later,
     };
-    Ok(cron_translation(fields.to_native_cron()?, (gap, Fold::Both)))
+    Ok(cron_translation(
+        fields.to_native_cron()?,
+        (gap, RepeatedTimePolicy::Both),
+    ))
 }
 
 /// Sunday is 0 or 7, and 7 as a name.

@@ -4,7 +4,7 @@ use crate::expression::{Context, SearchBehavior, Translation, TranslationError, 
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
 };
-use sched_core::schedule::{Fold, Gap};
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
 const FORMS: SyntaxRules = SyntaxRules {
     open: "*",
@@ -91,7 +91,7 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
         zone,
         answers: SearchBehavior::PassOfQuestion,
         pool: vec![written.clone()],
-        ..cron_translation(written, (Gap::Skip, Fold::First))
+        ..cron_translation(written, (SkippedTimePolicy::Skip, RepeatedTimePolicy::First))
     })
 }
 

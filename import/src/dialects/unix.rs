@@ -5,7 +5,7 @@ use crate::expression::{ScheduleForm, Translation, TranslationError, cron_transl
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SyntaxRules, WEEKDAY, WEEKDAY_7,
 };
-use sched_core::schedule::{Fold, Gap};
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
 /// Reads an expression of Debian's cron or cronie. cronie takes `CRON_TZ=Zone` before it, for the variable of the lines above.
 pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation, TranslationError> {
@@ -17,7 +17,7 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
             return Ok(read);
         };
         return Ok(Translation {
-            form: ScheduleForm::Cron(written, (Gap::Skip, Fold::Both)),
+            form: ScheduleForm::Cron(written, (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)),
             zone: Some(zone.to_owned()),
             ..read
         });
@@ -48,9 +48,9 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
         )
     };
     let clock = if minute.starts_with('*') || hour.starts_with('*') {
-        (Gap::Skip, Fold::Both)
+        (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)
     } else {
-        (Gap::Shift, Fold::First)
+        (SkippedTimePolicy::Shift, RepeatedTimePolicy::First)
     };
     Ok(cron_translation(fields.to_native_cron()?, clock))
 }
@@ -100,7 +100,10 @@ pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationEr
             weekdays,
         )
     };
-    Ok(cron_translation(fields.to_native_cron()?, (Gap::Skip, Fold::Both)))
+    Ok(cron_translation(
+        fields.to_native_cron()?,
+        (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
+    ))
 }
 
 fn busybox_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {

@@ -12,13 +12,13 @@ use crate::leader::disk_guard;
 use crate::shared::OrStop;
 use crate::status::ApiError;
 use crate::{state, status};
-use sched_core::apply::{Position, apply_entry};
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::call::Call;
 use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{StagedView, View};
 use sched_core::task::{TaskSpec, TaskState};
-use sched_core::{Command, Entry, Item, Reject, Reply, TaskId, Timestamp};
+use sched_core::{Command, CommandWithOrigin, Entry, Rejection, Reply, TaskId, Timestamp};
 use sched_document::{Context, Document, Task, apply_merge_patch, differences, parse_field};
 use sched_proto::convert::{self, from_wire};
 use sched_proto::v1::apply_request::Definition;
@@ -31,7 +31,7 @@ struct Plan {
     /// The parts of the definition that differ.
     changed: Vec<String>,
     /// The last one carries the request key.
-    items: Vec<Item>,
+    items: Vec<CommandWithOrigin>,
 }
 
 pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
@@ -54,8 +54,8 @@ pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequ
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
             Ok(reply) => return describe(api, caller, &reply, is_created, plan.changed).await,
             // Another change was faster. The next plan decides.
-            Err(ProposeError::Reject(Reject::Conflict { .. })) => {}
-            Err(ProposeError::Reject(Reject::NameTaken { .. })) if is_created => {}
+            Err(ProposeError::Reject(Rejection::Conflict { .. })) => {}
+            Err(ProposeError::Reject(Rejection::NameTaken { .. })) if is_created => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -77,7 +77,7 @@ async fn plan(
             let task = TaskRef::Id(ended.id);
             let dequeue = asked.to_item(Command::Dequeue { task, kill: false });
             (
-                vec![Item {
+                vec![CommandWithOrigin {
                     request: None,
                     ..dequeue
                 }],
@@ -132,14 +132,14 @@ async fn wanted_and_stored(
     let read = move || match (definition, base) {
         (Definition::Spec(spec), _) => Task::from_message(spec, now),
         (Definition::Document(document), _) => {
-            Document::from_message(&document)?.to_task(&Context::remote(&*zones, now, DEFAULT_NAMESPACE))
+            Document::from_message(&document)?.to_task(&Context::for_network_document(&*zones, now, DEFAULT_NAMESPACE))
         }
         (Definition::Patch(patch), Some(base)) => apply_merge_patch(
             &base,
             &parse_field("patch", &patch)?,
-            &Context::remote(&*zones, now, &base.namespace),
+            &Context::for_network_document(&*zones, now, &base.namespace),
         ),
-        (Definition::Patch(_), None) => Err(Reject::invalid("task", "is absent; a patch needs one")),
+        (Definition::Patch(_), None) => Err(Rejection::invalid("task", "is absent; a patch needs one")),
     };
     let mut wanted = api.auth.effort.run(caller.principal, read).await??;
     wanted.late_ok |= call.late_ok;
@@ -243,7 +243,7 @@ async fn update_command(
     let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, stored.task.created_at);
     if state.is_ended() && !changed.is_empty() {
         let advice = format!("only a task that can still run can be changed; `schedcli dequeue {id}` frees its name");
-        return Err(Reject::wrong_state(format!("task {id}"), state.as_str(), advice).into());
+        return Err(Rejection::wrong_state(format!("task {id}"), state.as_str(), advice).into());
     }
     if !changed.contains(&"schedule") {
         // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
@@ -322,10 +322,21 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) 
 }
 
 /// Applies items without their request keys, and returns the task of the last one.
-fn apply_staged(tables: &mut StagedView<impl View>, now: Timestamp, items: Vec<Item>) -> Result<TaskId, ApiError> {
-    let items = items.into_iter().map(|item| Item { request: None, ..item }).collect();
+fn apply_staged(
+    tables: &mut StagedView<impl View>,
+    now: Timestamp,
+    items: Vec<CommandWithOrigin>,
+) -> Result<TaskId, ApiError> {
+    let items = items
+        .into_iter()
+        .map(|item| CommandWithOrigin { request: None, ..item })
+        .collect();
     // Any position will do: it only names attempts and lines of the audit log.
-    let outcomes = apply_entry(tables, Position { index: 1, term: 0 }, &Entry { term: 0, now, items });
+    let outcomes = apply_entry(
+        tables,
+        LogPosition { index: 1, term: 0 },
+        &Entry { term: 0, now, items },
+    );
     match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
         Some(Ok(Reply::Task { id, .. })) => Ok(id),
         Some(Err(reject)) => Err(reject.into()),

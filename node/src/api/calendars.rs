@@ -20,7 +20,7 @@ use sched_core::command::{Command, Reply};
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
 use sched_core::tables::{Key, Table, View, decode_calendar, decode_record, decode_trailing_task_id, read_record};
-use sched_core::{Reject, validate};
+use sched_core::{Rejection, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::{
     self, DeleteCalendarReply, DeleteCalendarRequest, GetCalendarReply, GetCalendarRequest, ListCalendarsReply,
@@ -44,14 +44,14 @@ pub(super) async fn set(
     let asked = RequestContext::from_request(caller, &mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
-    validate::calendar(&calendar)?;
+    validate::validate_calendar(&calendar)?;
     if let Some(source) = calendar.source.take() {
         if let Some(reply) = remembered(&api.replica.view(), &asked, Call::SetCalendar)? {
             return build_set_reply(api, (&namespace, &name), &reply, warnings);
         }
         FetchedCalendar { calendar, warnings } = fetch_source(api, caller, &namespace, (calendar, *source)).await?;
     }
-    ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Reject::Invalid {
+    ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Rejection::Invalid {
         field: "calendar.zone".into(),
         problem: e.to_string(),
     })?;
@@ -93,7 +93,7 @@ async fn fetch_source(
 ) -> Result<FetchedCalendar, ApiError> {
     if calendar.entry_count() > 0 {
         let problem = "come from the address; leave them out, or leave out the address";
-        return Err(Reject::invalid("days", format!("days and intervals {problem}")).into());
+        return Err(Rejection::invalid("days", format!("days and intervals {problem}")).into());
     }
     let rules = {
         let view = api.replica.view();

@@ -18,7 +18,7 @@ use sched_core::plan::{first_run, missed_during_pause, plan_backfill, run_time_o
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::{NextRun, Task, TaskStatus, compile_schedule};
-use sched_core::{Reject, Timestamp, validate};
+use sched_core::{Rejection, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::check_params_not_redacted;
 use sched_proto::v1::{
@@ -42,7 +42,7 @@ pub(super) async fn propose(api: &ApiContext, asked: &RequestContext, command: C
 
 /// Returns the stored reply to an earlier call with the same request key.
 pub(super) fn stored_reply(view: &impl View, asked: &RequestContext) -> Option<StoredReply> {
-    let key = Key::Request(asked.key.as_ref()?, asked.principal.request_owner());
+    let key = Key::Request(asked.key.as_ref()?, asked.principal.request_key_owner_id());
     read_record(view, &key, Kind::Reply).or_stop()
 }
 
@@ -66,7 +66,7 @@ fn run_reply(reply: &Reply) -> Result<RunReply, ApiError> {
 
 /// Returns the error for a request key whose stored reply belongs to another call.
 pub(super) fn key_reused_error() -> ApiError {
-    Reject::invalid("request", "this request key was used for another call; use a new one").into()
+    Rejection::invalid("request", "this request key was used for another call; use a new one").into()
 }
 
 pub(super) async fn dequeue(
@@ -83,8 +83,8 @@ pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: Trigger
     disk_guard::check(&api.leadership)?;
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let params = from_wire::params(call.params);
-    validate::params(&params).and_then(|()| check_params_not_redacted(&params))?;
+    let params = from_wire::trigger_params(call.params);
+    validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
     run_reply(&propose(api, &asked, Command::Trigger { task, params }).await?)
 }
 
@@ -98,7 +98,7 @@ pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequ
 pub(super) async fn resolve(api: &ApiContext, caller: &Caller, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
-    let resolution = from_wire::resolution(call.resolution)?;
+    let resolution = from_wire::lost_run_outcome(call.resolution)?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
     run_reply(&propose(api, &asked, Command::Resolve { run, resolution }).await?)
 }
@@ -111,7 +111,7 @@ pub(super) async fn reset_clock(
 ) -> Result<ResetClockReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let Some(to) = api.leadership.term().and_then(|term| term.rewind_target(api)) else {
-        return Err(Reject::wrong_state(
+        return Err(Rejection::wrong_state(
             "the time of the state",
             "not known to be ahead of the clocks of a majority",
             "nothing to reset; `schedcli check` shows which clocks differ",
@@ -152,7 +152,7 @@ pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequ
         .until_unix_ms
         .map(|ms| from_wire::instant("until", ms))
         .transpose()?;
-    validate::text("note", &call.note)?;
+    validate::validate_text("note", &call.note)?;
     let note = call.note;
     let reply = propose(api, &asked, Command::Pause { task, until, note }).await?;
     Ok(adjust_reply_for_pause(api, task_reply(&reply)?).await?)
@@ -164,7 +164,7 @@ pub(super) async fn shutdown(
     mut call: ShutdownRequest,
 ) -> Result<ShutdownReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
-    validate::text("message", &call.message)?;
+    validate::validate_text("message", &call.message)?;
     propose(api, &asked, Command::Shutdown { message: call.message }).await?;
     Ok(ShutdownReply {})
 }
@@ -181,8 +181,8 @@ pub(super) async fn drain_worker(
     mut call: DrainWorkerRequest,
 ) -> Result<DrainWorkerReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
-    validate::name("worker", &call.worker)?;
-    validate::text("note", &call.note)?;
+    validate::validate_name("worker", &call.worker)?;
+    validate::validate_text("note", &call.note)?;
     let (worker, note) = (call.worker, call.note);
     propose(api, &asked, Command::DrainWorker { worker, note }).await?;
     Ok(DrainWorkerReply {})
@@ -194,7 +194,7 @@ pub(super) async fn undrain_worker(
     mut call: UndrainWorkerRequest,
 ) -> Result<UndrainWorkerReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
-    validate::name("worker", &call.worker)?;
+    validate::validate_name("worker", &call.worker)?;
     propose(api, &asked, Command::UndrainWorker { worker: call.worker }).await?;
     Ok(UndrainWorkerReply {})
 }
@@ -256,7 +256,7 @@ pub(super) async fn propose_with_retry<T>(
     task: TaskRef,
     (call, pinned): (Call, bool),
     on_wire: fn(&Reply) -> Result<T, ApiError>,
-    compute: impl Fn(&SystemZones, TaskSnapshot, Timestamp) -> Result<Command, Reject> + Clone + Send + 'static,
+    compute: impl Fn(&SystemZones, TaskSnapshot, Timestamp) -> Result<Command, Rejection> + Clone + Send + 'static,
 ) -> Result<T, ApiError> {
     for _ in 0..CONFLICTS_MAX {
         if let Some(reply) = remembered(&api.replica.view(), asked, call)? {
@@ -268,7 +268,7 @@ pub(super) async fn propose_with_retry<T>(
         let work = move || compute(&zones, seen, now);
         let command = api.auth.effort.run(caller.principal, work).await??;
         match propose(api, asked, command).await {
-            Err(ProposeError::Reject(Reject::Conflict { .. })) if !pinned => {}
+            Err(ProposeError::Reject(Rejection::Conflict { .. })) if !pinned => {}
             result => return on_wire(&result?),
         }
     }
@@ -314,7 +314,7 @@ fn build_move_command(
     at: Timestamp,
     late_ok: bool,
     now: Timestamp,
-) -> Result<Command, Reject> {
+) -> Result<Command, Rejection> {
     let TaskSnapshot {
         id,
         mut task,
@@ -344,14 +344,14 @@ fn build_move_command(
             }
         }
         Schedule::Cron { .. } | Schedule::Manual | Schedule::After { each: true, .. } => {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "task",
                 format!("task {id} is {}, which has no start to move", task.spec.schedule),
             ));
         }
     };
     task.spec.schedule = schedule.clone();
-    validate::task_spec(&task.spec, &status.policy)?;
+    validate::validate_task_spec(&task.spec, &status.policy)?;
     let recurrence = compile_schedule(&task.spec, zones)?;
     // `apply` rejects the change if the task has ended or changed by then.
     let occurrences = Occurrences::new(&recurrence, &calendars);

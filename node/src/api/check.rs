@@ -15,10 +15,11 @@ use sched_core::codec::Kind;
 use sched_core::explain::describe_worker_requirements;
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{
-    Key, Meta, ReadyPosition, Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting, read_record,
+    Key, ReadyPosition, SchedulerMetadata, Table, View, WaitingEntry, decode_trailing_task_id,
+    decode_waiting_queue_key, read_record,
 };
 use sched_core::task::NextRun;
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use sched_proto::metadata::is_forwarded;
 use sched_proto::v1::{CheckReply, CheckRequest, Finding, Severity};
 use sched_raft::BootstrapState;
@@ -78,7 +79,7 @@ pub(super) async fn check(
             text.to_owned(),
             "see the leader's log; try again",
         );
-    } else if is_forwarded(metadata) && !api.replica.roles().borrow().leading {
+    } else if is_forwarded(metadata) && !api.replica.watch_role().borrow().leading {
         return Err(status::from_propose_error(&sched_raft::ProposeError::NotLeader {
             leader: None,
         }));
@@ -158,7 +159,7 @@ impl Findings {
 }
 
 async fn check_quorum(api: &ApiContext, findings: &mut Findings) {
-    match &*api.replica.bootstrap().borrow() {
+    match &*api.replica.watch_bootstrap_state().borrow() {
         BootstrapState::Done { .. } => {}
         BootstrapState::Waiting { waiting } => {
             let text = format!("the cluster is not formed yet: {}", waiting.join("; "));
@@ -223,7 +224,7 @@ fn check_members(api: &ApiContext, findings: &mut Findings) {
 
 /// Checks time zone data. If it differs between nodes, a new leader would compute other run times.
 fn check_zone_data(api: &ApiContext, now: Timestamp, findings: &mut Findings) {
-    let role = api.replica.roles().borrow().clone();
+    let role = api.replica.watch_role().borrow().clone();
     let nodes = overview::members(api, &role);
     let known = nodes.iter().filter(|node| !node.zone_data.is_empty());
     // Version and source, such as `2026b (system)`.
@@ -316,7 +317,7 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
     }
 }
 
-fn check_workers(api: &ApiContext, meta: &Meta, findings: &mut Findings) {
+fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Findings) {
     for (node, fault) in super::workers::worker_faults(api) {
         let text = format!(
             "worker {:?} of node {node} takes no runs: {}",
@@ -340,7 +341,7 @@ fn check_workers(api: &ApiContext, meta: &Meta, findings: &mut Findings) {
 }
 
 /// Repeats the alarms that a check does not find by itself.
-fn report_alarms(view: &impl View, findings: &mut Findings) -> Result<(), Fault> {
+fn report_alarms(view: &impl View, findings: &mut Findings) -> Result<(), StorageFault> {
     for alarm in leader::alarms::active_alarms(view)? {
         let kind = alarm.name.split(':').next().unwrap_or_default();
         if leader::alarms::KINDS_REPEATED_BY_CHECK.contains(&kind) {
@@ -354,10 +355,10 @@ fn report_alarms(view: &impl View, findings: &mut Findings) -> Result<(), Fault>
 /// Checks for runs that are stuck. Returns false if not all runs were checked.
 fn check_runs(
     (view, access): (&impl View, &Access),
-    meta: &Meta,
+    meta: &SchedulerMetadata,
     now: Timestamp,
     findings: &mut Findings,
-) -> Result<bool, Fault> {
+) -> Result<bool, StorageFault> {
     if let Some(message) = &meta.shutdown {
         let text = format!("the scheduler is shut down: {message:?}");
         findings.note("scheduler", text, "start it with `schedcli start`");
@@ -460,9 +461,9 @@ fn check_runs(
 /// Checks for tasks whose search for the next run time gave up. They do not run until a search succeeds.
 fn check_schedule_searches(
     (view, access): (&impl View, &Access),
-    meta: &Meta,
+    meta: &SchedulerMetadata,
     findings: &mut Findings,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     let waiting = meta.waiting + meta.delayed + meta.lost;
     if waiting > RECORDS_MAX {
         // There are too many to check. The finding about invariants says so.
@@ -471,7 +472,7 @@ fn check_schedule_searches(
     let limit = usize::try_from(waiting).unwrap_or(usize::MAX);
     let mut given_up = 0;
     for (key, _) in view.scan(Table::Waiting, &[], &END_KEY, limit)? {
-        let Some((_, WaitingEntry::Task(id))) = decode_waiting(&key) else {
+        let Some((_, WaitingEntry::Task(id))) = decode_waiting_queue_key(&key) else {
             continue;
         };
         let status = state::status(view, id)?.filter(|status| access.can_access_namespace(&status.namespace));
@@ -498,7 +499,7 @@ fn check_schedule_searches(
 }
 
 /// Checks for calendars that do not follow their sources any more.
-fn check_calendar_sources((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), Fault> {
+fn check_calendar_sources((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), StorageFault> {
     let failing = state::calendar_sources(view)?
         .into_iter()
         .filter(|(namespace, _, status)| status.is_failing() && access.can_access_namespace(namespace));
@@ -514,7 +515,7 @@ fn check_calendars(
     (view, access): (&impl View, &Access),
     now: Timestamp,
     findings: &mut Findings,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     let (mut from, to) = Key::all_calendar_uses_range();
     let mut used = BTreeSet::new();
     while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
@@ -558,7 +559,7 @@ fn check_calendars(
 }
 
 /// Checks the invariants of the state. Returns false if there are too many records.
-fn check_invariants(view: &impl View, meta: &Meta, findings: &mut Findings) -> Result<bool, Fault> {
+fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut Findings) -> Result<bool, StorageFault> {
     let runs = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
     if meta.tasks + runs > RECORDS_MAX {
         let text = format!("the invariants were not checked: more than {RECORDS_MAX} records");
@@ -589,7 +590,7 @@ mod tests {
     use super::*;
     use crate::testing::submit_command;
     use sched_core::access::Principal;
-    use sched_core::command::Item;
+    use sched_core::command::CommandWithOrigin;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
@@ -607,7 +608,8 @@ mod tests {
             searched_until: Timestamp::EPOCH,
         };
         let firsts = [NextRun::At(Timestamp::from_millis(1000)), gave_up, NextRun::Never];
-        let submit = |first: &NextRun| Item::internal(submit_command(spec.clone(), Default::default(), *first));
+        let submit =
+            |first: &NextRun| CommandWithOrigin::from_leader(submit_command(spec.clone(), Default::default(), *first));
         let items = firsts.iter().map(submit).collect();
         tables.apply(1, Timestamp::EPOCH, items).unwrap();
         let mut findings = Findings::default();

@@ -14,16 +14,16 @@ use crate::zones::SystemZones;
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
-use sched_core::config::{ALARMS, Config};
+use sched_core::config::{ALARM_RECEIVERS_KEY, Config};
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_core::limits::{ROUND_ITEMS_MAX, TASK_CALENDARS_MAX};
+use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
 use sched_core::plan::first_run;
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, Table, View, decode_u64};
 use sched_core::task::{Policy, RunOutcome, TaskSpec, compile_schedule};
-use sched_core::{Fault, Reject, Timestamp, validate};
+use sched_core::{Rejection, StorageFault, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::redact::HIDDEN;
+use sched_proto::redact::REDACTED_VALUE;
 use sched_proto::v1::{
     self, ConfigReply, DeleteHistoryReply, DeleteHistoryRequest, GetConfigRequest, RunState, SetConfigRequest,
     TaskReply, UpdateRequest,
@@ -37,7 +37,7 @@ pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRe
     let task = from_wire::task_ref(call.task.clone())?;
     if call.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
-        return Err(Reject::invalid("generation", problem).into());
+        return Err(Rejection::invalid("generation", problem).into());
     }
     let basis = UpdateContext::read(api, caller, call.spec.as_ref())?;
     let by = asked.clone();
@@ -90,7 +90,7 @@ impl UpdateContext {
         call: &UpdateRequest,
         asked: &RequestContext,
         now: Timestamp,
-    ) -> Result<Command, Reject> {
+    ) -> Result<Command, Rejection> {
         let stored = seen.task.spec;
         let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), &stored), now)?;
         if let Some(jitter) = &mut spec.bounds.jitter {
@@ -110,7 +110,8 @@ impl UpdateContext {
                 next: None,
             });
         }
-        let policy = validate::task_spec(&spec, &stored.defaults_for_update(&seen.status.policy, &self.defaults))?;
+        let policy =
+            validate::validate_task_spec(&spec, &stored.defaults_for_update(&seen.status.policy, &self.defaults))?;
         check_task(&self.rules, &spec, &policy)?;
         // `H` in a cron expression depends on the name.
         let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
@@ -205,7 +206,7 @@ fn outcomes_for_state(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
         Ok(RunState::Unspecified) => Ok(vec![RunOutcome::Finished, RunOutcome::Failed]),
         Ok(RunState::Finished) => Ok(vec![RunOutcome::Finished]),
         Ok(RunState::Failed) => Ok(vec![RunOutcome::Failed]),
-        _ => Err(Reject::invalid(
+        _ => Err(Rejection::invalid(
             "state",
             format!("{state} is not an end state; expected FINISHED, or FAILED, which includes TERMINATED"),
         )
@@ -225,7 +226,7 @@ struct HistoryScan {
 
 impl HistoryScan {
     /// Returns the numbers of the next runs to delete.
-    fn next_batch(&mut self, view: &impl View) -> Result<Vec<u64>, Fault> {
+    fn next_batch(&mut self, view: &impl View) -> Result<Vec<u64>, StorageFault> {
         let Some(outcome) = self.outcomes.last().copied() else {
             return Ok(Vec::new());
         };
@@ -233,12 +234,12 @@ impl HistoryScan {
         let from = self.from.take().unwrap_or(first);
         let (mut numbers, mut read, mut last) = (Vec::new(), 0, None);
         for (key, _) in view.scan(Table::Ended, &from, &to, INDEX_READS_PER_ROUND_MAX)? {
-            if numbers.len() == ROUND_ITEMS_MAX {
+            if numbers.len() == ITEMS_PER_COMMAND_MAX {
                 break;
             }
             read += 1;
             let number = key.get(10..).and_then(decode_u64);
-            let number = number.ok_or_else(|| Fault::Inconsistent("key of an ended run of a task".into()))?;
+            let number = number.ok_or_else(|| StorageFault::Inconsistent("key of an ended run of a task".into()))?;
             let run = state::run(view, RunId::new(self.task, number))?;
             if run.is_some_and(|run| run.ended_at.is_some_and(|at| at < self.before)) {
                 numbers.push(number);
@@ -246,7 +247,7 @@ impl HistoryScan {
             last = Some(key);
         }
         match last {
-            Some(mut last) if read == INDEX_READS_PER_ROUND_MAX || numbers.len() == ROUND_ITEMS_MAX => {
+            Some(mut last) if read == INDEX_READS_PER_ROUND_MAX || numbers.len() == ITEMS_PER_COMMAND_MAX => {
                 last.push(0);
                 self.from = Some(last);
             }
@@ -269,10 +270,10 @@ pub(super) async fn get_config(
         for setting in reply
             .settings
             .iter_mut()
-            .filter(|setting| setting.key == ALARMS && setting.set)
+            .filter(|setting| setting.key == ALARM_RECEIVERS_KEY && setting.set)
         {
             // Addresses of webhooks can contain secrets.
-            setting.value = HIDDEN.to_owned();
+            setting.value = REDACTED_VALUE.to_owned();
         }
     }
     Ok(reply)
@@ -292,7 +293,11 @@ pub(super) async fn set_config(
     let done = propose(api, &asked, command).await;
     let reply = to_wire::config_reply(&done?).ok_or_else(key_reused_error)?;
     for param in &call.set {
-        let value = if param.key == ALARMS { HIDDEN } else { &param.value };
+        let value = if param.key == ALARM_RECEIVERS_KEY {
+            REDACTED_VALUE
+        } else {
+            &param.value
+        };
         tracing::info!(setting = param.key, value, "setting changed");
     }
     for setting in &call.unset {

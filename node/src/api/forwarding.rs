@@ -8,11 +8,11 @@ use crate::auth::Caller;
 use crate::auth::origin::{self, CallSource};
 use crate::status;
 use http::{HeaderValue, Request, Response};
-use sched_core::call::{AnsweredBy, Call, Length};
+use sched_core::call::{AnsweredBy, Call, ExpectedCallDuration};
 use sched_proto::convert;
-use sched_proto::metadata::{FORWARDED_FOR, LEADER, LOCAL_READ, ORIGIN, UNCONFIRMED_READ};
+use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR, LEADER_ADDRESS_KEY, LOCAL_READ, UNCONFIRMED_READ};
 use sched_proto::v1::FailureKind;
-use sched_raft::{Leader, Origin, Role};
+use sched_raft::{CommandOrigin, Leader, Role};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const RETRY_AFTER_MS: u64 = 250;
 /// Whether the request of a call is a single message.
 pub(crate) fn has_one_message(path: &str) -> bool {
     let call = path.rsplit('/').next().and_then(Call::from_name);
-    call.is_none_or(|call| call.length() != Length::Stream)
+    call.is_none_or(|call| call.length() != ExpectedCallDuration::Stream)
 }
 
 /// Admits a call, and has it answered by `service` or by the leader. `calls` limits the short calls of all services together.
@@ -47,7 +47,7 @@ pub(super) async fn dispatch(
     if let Some(leader) = api.leader_address()
         && let Ok(value) = HeaderValue::try_from(leader)
     {
-        response.headers_mut().insert(LEADER, value);
+        response.headers_mut().insert(LEADER_ADDRESS_KEY, value);
     }
     response
 }
@@ -73,15 +73,15 @@ async fn admit_and_route(
     let origin = source.origin();
     let _admitted = match call.length() {
         // Long calls are limited where they are answered.
-        Length::Short | Length::Slow => Some(source.admit(calls).map_err(|problem| {
+        ExpectedCallDuration::Short | ExpectedCallDuration::Slow => Some(source.admit(calls).map_err(|problem| {
             api.counters.overloaded.add(1);
             status::overloaded(problem, RETRY_AFTER_MS)
         })?),
-        Length::Long | Length::Stream => None,
+        ExpectedCallDuration::Long | ExpectedCallDuration::Stream => None,
     };
     let elsewhere = match place {
         AnsweredBy::AnyNode => None,
-        AnsweredBy::Leader if api.replica.roles().borrow().leading => None,
+        AnsweredBy::Leader if api.replica.watch_role().borrow().leading => None,
         // Rare steps are boxed, because the state of each call is copied several times.
         AnsweredBy::Leader => Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?,
     };
@@ -96,7 +96,7 @@ async fn admit_and_route(
 /// Returns the leader to forward the call to, or `None` if this node leads. Waits for an election to end.
 async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>, Status> {
     let this = api.replica.node();
-    let mut roles = api.replica.roles();
+    let mut roles = api.replica.watch_role();
     let decided = |role: &Role| {
         // This node won an election and is still applying entries. It will lead soon.
         let soon = !role.leading && role.leader.as_ref().is_some_and(|leader| leader.node == this);
@@ -125,7 +125,7 @@ async fn forward(
     api: &ApiContext,
     mut request: Request<Body>,
     leader: Leader,
-    origin: Origin,
+    origin: CommandOrigin,
 ) -> Result<Response<Body>, Status> {
     api.counters.forwarded.add(1);
     let unknown = |text: String| status::failure(FailureKind::OutcomeUnknown, text);
@@ -138,16 +138,16 @@ async fn forward(
     let Some(channel) = channel else {
         return Err(unknown(format!("the leader's address {address:?} cannot be dialled")));
     };
-    let term = api.replica.roles().borrow().term;
+    let term = api.replica.watch_role().borrow().term;
     let mark = format!("{},{term}", api.replica.node());
     if let Ok(mark) = HeaderValue::try_from(mark) {
         request.headers_mut().insert(FORWARDED_FOR, mark);
     }
-    request.headers_mut().insert(ORIGIN, origin.0.into());
+    request.headers_mut().insert(CLIENT_ORIGIN_KEY, origin.0.into());
     let answer = channel.oneshot(request);
     tokio::select! {
         answer = answer => answer.map_err(|e| unknown(format!("the leader at {address} did not answer: {}", e.message()))),
-        () = wait_for_other_leader(api.replica.roles(), &address) => {
+        () = wait_for_other_leader(api.replica.watch_role(), &address) => {
             Err(unknown(format!("the leader at {address} was deposed before it answered")))
         }
     }

@@ -6,7 +6,7 @@ use super::reads::read_barrier;
 use super::task_lists::{decode_cursor, encode_cursor};
 use crate::auth::Caller;
 use crate::shared::OrStop;
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -29,7 +29,12 @@ pub(super) async fn list(
 }
 
 /// Returns the groups after a key, which is empty in the beginning.
-fn read_page(view: &impl View, access: &Access, mut after: Vec<u8>, limit: usize) -> Result<ListGroupsReply, Fault> {
+fn read_page(
+    view: &impl View,
+    access: &Access,
+    mut after: Vec<u8>,
+    limit: usize,
+) -> Result<ListGroupsReply, StorageFault> {
     let (first, to) = Key::groups_range();
     let mut page = Page::new(limit);
     loop {

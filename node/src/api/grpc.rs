@@ -12,7 +12,7 @@ use axum::Router;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
-use sched_proto::metadata::{FORWARDED_FOR, RELAY};
+use sched_proto::metadata::{FORWARDED_FOR, WORKER_RELAY_KEY};
 use sched_proto::v1::access_server::{self, AccessServer};
 use sched_proto::v1::maintenance_server::{self, MaintenanceServer};
 use sched_proto::v1::scheduler_server::{self, SchedulerServer};
@@ -103,7 +103,7 @@ impl GrpcServices {
         let admitted = |request: Request<Body>| async move {
             match service {
                 // Any node answers a worker, with a redirect if need be, unless it asks to be passed on.
-                Service::Workers if !request.headers().contains_key(RELAY) => {
+                Service::Workers if !request.headers().contains_key(WORKER_RELAY_KEY) => {
                     self.call(service, request).await.unwrap_or_else(|never| match never {})
                 }
                 Service::Workers if !request.headers().contains_key(FORWARDED_FOR) => {

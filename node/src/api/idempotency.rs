@@ -2,10 +2,10 @@
 
 use crate::auth::Caller;
 use sched_core::access::Principal;
-use sched_core::command::{Command, Item};
+use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::RequestKey;
 use sched_core::trace::TraceContext;
-use sched_core::{Reject, hash};
+use sched_core::{Rejection, hash};
 use sched_proto::convert::from_wire;
 use sched_proto::rpc::Rpc;
 use std::net::IpAddr;
@@ -27,7 +27,7 @@ impl RequestContext {
     ///
     /// # Errors
     /// There is no valid one.
-    pub(super) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Reject> {
+    pub(super) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
         Ok(Self {
             principal: caller.principal,
@@ -40,8 +40,8 @@ impl RequestContext {
     }
 
     /// Returns the command as it is proposed.
-    pub(super) fn to_item(&self, command: Command) -> Item {
-        Item {
+    pub(super) fn to_item(&self, command: Command) -> CommandWithOrigin {
+        CommandWithOrigin {
             request: self.key.clone(),
             content: self.content,
             principal: self.principal,

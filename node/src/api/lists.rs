@@ -14,7 +14,7 @@ use sched_core::ids::{RunId, TaskId};
 use sched_core::run::Run;
 use sched_core::tables::{Key, Table, View};
 use sched_core::task::RunOutcome;
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{CURSOR_BYTES_MAX, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX};
@@ -189,7 +189,7 @@ fn scan_latest_runs(
     states: &[RunState],
     (oldest, below): (&[u8], &[u8]),
     limit: usize,
-) -> Result<Vec<(Position, RunId)>, Fault> {
+) -> Result<Vec<(Position, RunId)>, StorageFault> {
     if !below.is_empty() && oldest >= below {
         return Ok(Vec::new());
     }
@@ -229,7 +229,7 @@ fn scan_latest_runs(
         };
         for (key, _) in view.scan_back(table, &[&prefix, oldest].concat(), &to, limit)? {
             let position = key.get(prefix.len()..prefix.len() + POSITION_BYTES);
-            let position = position.ok_or_else(|| Fault::Inconsistent("key of a run in a list".into()))?;
+            let position = position.ok_or_else(|| StorageFault::Inconsistent("key of a run in a list".into()))?;
             found.push((position.to_vec(), decode_run_id(position)?));
         }
     }
@@ -239,7 +239,7 @@ fn scan_latest_runs(
 }
 
 /// Returns the runs between two positions that a worker has, or had when it was lost.
-fn scan_held_runs(view: &impl View, (oldest, below): (&[u8], &[u8])) -> Result<Vec<(Position, RunId)>, Fault> {
+fn scan_held_runs(view: &impl View, (oldest, below): (&[u8], &[u8])) -> Result<Vec<(Position, RunId)>, StorageFault> {
     let (prefix, _) = Key::unfinished_runs_range();
     let mut found = Vec::new();
     for (from, to) in [Key::running_runs_range(), Key::lost_runs_range()] {
@@ -325,7 +325,7 @@ fn list_task_runs(
     below: u64,
     limit: usize,
     shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
-) -> Result<ListRunsReply, Fault> {
+) -> Result<ListRunsReply, StorageFault> {
     let mut tasks = HashMap::new();
     let of_task = cached_task_info(view, &mut tasks, task, &filter.tasks)?;
     let mut page = Page::new(limit);
@@ -367,7 +367,7 @@ fn list_all_runs(
     mut below: Position,
     limit: usize,
     shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
-) -> Result<ListRunsReply, Fault> {
+) -> Result<ListRunsReply, StorageFault> {
     let mut tasks = HashMap::new();
     let oldest = filter.since.map(position_at).unwrap_or_default();
     let mut page = Page::new(limit);
@@ -405,7 +405,7 @@ fn cached_task_info<'a>(
     known: &'a mut HashMap<TaskId, Option<RunTaskInfo>>,
     id: TaskId,
     filter: &Filter,
-) -> Result<Option<&'a RunTaskInfo>, Fault> {
+) -> Result<Option<&'a RunTaskInfo>, StorageFault> {
     let of_task = match known.entry(id) {
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(new) => new.insert(match state::task(view, id)? {
@@ -432,7 +432,7 @@ pub(super) async fn show_spool(
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }
 
-fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Result<ShowSpoolReply, Fault> {
+fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Result<ShowSpoolReply, StorageFault> {
     let meta = state::meta(view)?;
     let mut page: Page<v1::SpoolOp> = Page::new(limit);
     for seq in first.max(meta.spool_head)..meta.spool_tail {
@@ -471,7 +471,7 @@ pub(super) mod tests {
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
-    use sched_core::{AttemptToken, Item, SessionId, Timestamp};
+    use sched_core::{AttemptToken, CommandWithOrigin, SessionId, Timestamp};
 
     /// Returns a limit that is over as soon as possible.
     pub(in crate::api) fn expired_search_limit() -> SearchLimit {
@@ -496,7 +496,10 @@ pub(super) mod tests {
     /// Applies a command as an entry of its own.
     pub(crate) fn apply(tables: &mut MemTables, index: u64, second: i64, command: Command) {
         let now = Timestamp::from_millis(second * 1000);
-        for outcome in tables.apply(index, now, vec![Item::internal(command)]).unwrap() {
+        for outcome in tables
+            .apply(index, now, vec![CommandWithOrigin::from_leader(command)])
+            .unwrap()
+        {
             outcome.reply.unwrap();
         }
     }

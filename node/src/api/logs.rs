@@ -238,7 +238,7 @@ impl Reader {
             let run = self.load_run()?;
             let newest = attempt == run.attempts_count;
             // An attempt has ended if its run no longer has a holder.
-            let live = newest && run.state.holder().is_some();
+            let live = newest && run.state.current_attempt_and_session().is_some();
             match self.request_output(&run, attempt, offset, wait && live).await {
                 Ok(chunk) => match chunk.status() {
                     OutputStatus::Ok => return Ok(OutputPiece::Chunk(chunk)),

@@ -12,10 +12,10 @@ use crate::shared::OrStop;
 use crate::status::ApiError;
 use crate::{state, status};
 use futures::StreamExt;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::call::Call;
 use sched_core::command::Command;
-use sched_core::level::LEVEL;
+use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_proto::metadata::is_forwarded;
 use sched_proto::v1::maintenance_server::Maintenance;
 use sched_proto::v1::{BackupRequest, UpgradeReply, UpgradeRequest};
@@ -80,11 +80,11 @@ async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) ->
         raised: false,
     };
     // There is no higher level, whatever the members answer.
-    if current >= LEVEL {
+    if current >= SUPPORTED_FEATURE_LEVEL_MAX {
         return Ok(already);
     }
     let level = common_supported_level(api, &term).map_err(|silent| {
-        status::from_reject(&Reject::wrong_state(
+        status::from_reject(&Rejection::wrong_state(
             "the cluster",
             format!("waiting for nodes that do not answer: {}", silent.join(", ")),
             "start them with the new release, or remove them",

@@ -6,7 +6,7 @@ use crate::auth::Caller;
 use crate::status;
 use crate::voters::{HAND_OVER_TIMEOUT, check_can_vote, check_quorum};
 use sched_core::call::Call;
-use sched_core::{NodeId, Reject};
+use sched_core::{NodeId, Rejection};
 use sched_proto::convert;
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{ChangeMembersRequest, FailureKind, HandOver, ReplaceMember};
@@ -97,7 +97,7 @@ fn is_new_leader(api: &ApiContext) -> bool {
         Some(term) => term.began.elapsed() < MEMBER_CONTACT_TIMEOUT,
         // If it leads, its duties are about to start.
         None => {
-            let role = api.replica.roles().borrow().clone();
+            let role = api.replica.watch_role().borrow().clone();
             role.leader.is_some_and(|leader| leader.node == api.replica.node())
         }
     }
@@ -117,7 +117,7 @@ fn raft_error_status(error: &RaftError) -> Status {
 }
 
 /// Plans the steps, given the members as the leader `this` sees them.
-fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<MembershipPlan, Reject> {
+fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<MembershipPlan, Rejection> {
     let voters: BTreeSet<NodeId> = members.iter().filter(|m| m.voter).map(|m| m.node).collect();
     let mut after = voters.clone();
     let mut leaves = None;
@@ -137,7 +137,7 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
         }
         Change::Replace(ReplaceMember { old, new }) if old == new => {
             let problem = format!("node {old} is both the old and the new one; name two nodes");
-            return Err(Reject::invalid("change", problem));
+            return Err(Rejection::invalid("change", problem));
         }
         Change::Replace(ReplaceMember { old, new }) => {
             check_can_vote(find_member(members, new)?)?;
@@ -151,7 +151,7 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
         // A call that names no leader would move the leadership again when it is repeated.
         Change::HandOver(HandOver { from: 0 }) => {
             let problem = "is missing; expected the number of the node that leads now";
-            return Err(Reject::invalid("from", problem));
+            return Err(Rejection::invalid("from", problem));
         }
         Change::HandOver(HandOver { from }) => {
             return Ok(MembershipPlan {
@@ -170,7 +170,7 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
 }
 
 /// Checks that a learner replaces a voter. Swapped nodes would remove the healthy one for good.
-fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) -> Result<(), Reject> {
+fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) -> Result<(), Rejection> {
     let new = find_member(members, new)?;
     let old = match find_member(members, old) {
         Ok(old) if old.node != new.node => old,
@@ -187,12 +187,12 @@ fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) ->
         (true, true) => format!("{votes} votes already; for one voter less, use `schedcli cluster remove {leaves}`"),
         (false, false) => format!("{leaves} has no vote to pass on; use `schedcli cluster remove` or `promote`"),
     };
-    Err(Reject::invalid("change", problem))
+    Err(Rejection::invalid("change", problem))
 }
 
-fn find_member(members: &[Member], node: u64) -> Result<&Member, Reject> {
+fn find_member(members: &[Member], node: u64) -> Result<&Member, Rejection> {
     let found = members.iter().find(|member| member.node.0 == node);
-    found.ok_or_else(|| Reject::NotFound {
+    found.ok_or_else(|| Rejection::NotFound {
         what: format!("node {node}"),
     })
 }

@@ -17,7 +17,7 @@ use sched_core::ids::TaskId;
 use sched_core::minute::{LATENESS_BOUNDS_MS, MINUTE_MS, MinuteTotals, RETENTION_MS, start_of_minute};
 use sched_core::tables::{Key, Table, View, decode_minute, decode_record, decode_task};
 use sched_core::task::{NextRun, TaskStatus};
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use sched_proto::v1::{self, ExpectedMinute, MinutesReply, MinutesRequest};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,11 +85,11 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: MinutesRequest
 }
 
 /// Returns the totals of the minutes that have begun.
-fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minute>, Fault> {
+fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minute>, StorageFault> {
     let (first, end) = Key::minutes_range(start_of_minute(from), to);
     let mut minutes = Vec::new();
     for (key, value) in view.scan(Table::Meta, &first, &end, PAST_MINUTES_MAX)? {
-        let begins = decode_minute(&key).ok_or_else(|| Fault::Inconsistent("key of a minute".into()))?;
+        let begins = decode_minute(&key).ok_or_else(|| StorageFault::Inconsistent("key of a minute".into()))?;
         minutes.push(minute_to_wire(
             begins,
             &decode_record(Table::Meta, &key, Kind::Minute, &value)?,
@@ -139,7 +139,7 @@ fn compute_expected_starts(
     zones: &SystemZones,
     clock: &Clock,
     (now, to): (Timestamp, Timestamp),
-) -> Result<ExpectedStarts, Fault> {
+) -> Result<ExpectedStarts, StorageFault> {
     let look_until = clock.since_boot() + FORECAST_TIME_MAX;
     let all = state::meta(view)?.tasks;
     let tasks = sample_tasks(view, all)?;
@@ -188,9 +188,9 @@ fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, las
 }
 
 /// Returns all tasks, or if there are too many, an even sample of them by id.
-fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>, Fault> {
+fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>, StorageFault> {
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        let id = decode_task(key).ok_or_else(|| Fault::Inconsistent("key of a task".into()))?;
+        let id = decode_task(key).ok_or_else(|| StorageFault::Inconsistent("key of a task".into()))?;
         Ok((id, decode_record(Table::Status, key, Kind::TaskStatus, value)?))
     };
     if all <= FULL_SCAN_TASKS_MAX {
@@ -208,7 +208,7 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
         // Ids are far below 2^53, so the product fits.
         let first = TaskId((last * n / SAMPLE_SIZE).max(tasks.last().map_or(0, |(id, _)| id.0 + 1)));
         let next = view.scan(Table::Status, &Key::Status(first).encode(), &END_KEY, 1)?;
-        tasks.extend(next.iter().map(decode).collect::<Result<Vec<_>, Fault>>()?);
+        tasks.extend(next.iter().map(decode).collect::<Result<Vec<_>, StorageFault>>()?);
     }
     Ok(tasks)
 }

@@ -11,9 +11,9 @@ use crate::shared::{OrStop, cluster_id_hex};
 use crate::state;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::level::LEVEL;
+use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::tables::{self, View};
-use sched_proto::metadata::{ADDRESS, is_forwarded, set_forwarded_for};
+use sched_proto::metadata::{CLIENT_ADDRESS_KEY, is_forwarded, set_forwarded_for};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{
     ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest, ReplicaState, SchedulerState, StatusReply,
@@ -26,7 +26,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 /// Metadata with the caller's token and address.
-const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", ADDRESS];
+const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", CLIENT_ADDRESS_KEY];
 /// Timeout for the leader's answer, and for a quorum's. It is short enough for this node to answer in time without them.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -47,7 +47,7 @@ pub(super) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, mes
             request.metadata_mut().insert(name, value.clone());
         }
     }
-    let term = api.replica.roles().borrow().term;
+    let term = api.replica.watch_role().borrow().term;
     set_forwarded_for(request.metadata_mut(), api.replica.node().0, term);
     request
 }
@@ -72,7 +72,7 @@ async fn read_status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) 
         }
     }
     // A forwarded call asks for this node's own view, so do not wait for a quorum.
-    let confirmed = !is_forwarded(metadata) || api.replica.roles().borrow().leading;
+    let confirmed = !is_forwarded(metadata) || api.replica.watch_role().borrow().leading;
     let confirmed = confirmed && is_confirmed(api).await;
     wait_for_member_contact(api).await;
     let view = api.replica.view();
@@ -100,7 +100,7 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
 }
 
 fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
-    let role = api.replica.roles().borrow().clone();
+    let role = api.replica.watch_role().borrow().clone();
     let meta = state::meta(view).or_stop();
     let spooled = meta.spool_len();
     let state = if meta.shutdown.is_some() {
@@ -124,7 +124,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         node: api.replica.node().0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         zone_data: api.zones.version().to_string(),
-        cluster: cluster_id_hex(&api.replica.bootstrap().borrow()),
+        cluster: cluster_id_hex(&api.replica.watch_bootstrap_state().borrow()),
         now_unix_ms: api.clock.now().as_millis(),
         workers: u32::try_from(meta.sessions).unwrap_or(u32::MAX),
         slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
@@ -159,13 +159,13 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
 fn replica_state(view: &impl View) -> ReplicaState {
     let meta = state::meta(view).or_stop();
     let points = meta.compare.iter().filter(|point| point.index > 0);
-    let on_wire = |point: &tables::ComparePoint| ComparePoint {
+    let on_wire = |point: &tables::HashCheckpoint| ComparePoint {
         log_index: point.index,
         hash: point.hash,
     };
     ReplicaState {
         level: meta.level,
-        supported_level: LEVEL,
+        supported_level: SUPPORTED_FEATURE_LEVEL_MAX,
         compare: points.map(on_wire).collect(),
     }
 }
@@ -203,7 +203,7 @@ pub(super) async fn nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesRepl
     }
     let confirmed = is_confirmed(api).await;
     wait_for_member_contact(api).await;
-    let role = api.replica.roles().borrow().clone();
+    let role = api.replica.watch_role().borrow().clone();
     NodesReply {
         nodes: members(api, &role),
         confirmed,

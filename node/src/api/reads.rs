@@ -13,14 +13,14 @@ use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::explain::{self, NextRunOutlook};
+use sched_core::explain::{self, NextOccurrenceFacts};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::LEDGER_LINES_MAX;
 use sched_core::run::{LedgerLine, Run};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{Key, Table, View, decode_record};
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{Fault, Reject};
+use sched_core::{Rejection, StorageFault};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::WAIT_MS_MAX;
@@ -58,7 +58,7 @@ pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) ->
     };
     found
         .filter(sees)
-        .ok_or_else(|| status::from_reject(&Reject::unknown_task(task)))
+        .ok_or_else(|| status::from_reject(&Rejection::unknown_task(task)))
 }
 
 pub(super) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
@@ -73,13 +73,13 @@ pub(super) fn task_to_wire(
     access: &Access,
     id: TaskId,
     (task, status): (&Task, &TaskStatus),
-) -> Result<v1::Task, Fault> {
+) -> Result<v1::Task, StorageFault> {
     let mut shown = redact::redact_task(access, to_wire::task(id, task, status));
     if status.state == TaskState::Running {
         shown.waiting = true;
         for number in &status.live {
             let run = state::run(view, RunId::new(id, *number))?;
-            shown.waiting &= run.is_none_or(|run| run.state.holder().is_none());
+            shown.waiting &= run.is_none_or(|run| run.state.current_attempt_and_session().is_none());
         }
     }
     Ok(shown)
@@ -107,7 +107,7 @@ pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskI
     let mut shown = to_wire::run(run, task);
     let session = run
         .state
-        .holder()
+        .current_attempt_and_session()
         .and_then(|(_, id)| state::session(view, id).or_stop());
     if let Some(no_contact) = session.and_then(|session| session.no_contact_message()) {
         let separator = if shown.reason.is_empty() { "" } else { "; " };
@@ -118,7 +118,7 @@ pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskI
 
 /// Returns the latest progress of the current attempt, if this node leads.
 pub(super) fn progress(term: Option<&Term>, run: &Run) -> Option<v1::Progress> {
-    let (token, session) = run.state.holder()?;
+    let (token, session) = run.state.current_attempt_and_session()?;
     term?.registry.progress(run.id, token, session)
 }
 
@@ -170,7 +170,7 @@ pub(super) async fn explain(api: &ApiContext, caller: &Caller, call: ExplainRequ
             let task = from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))?;
             let id = resolve_task(&view, &access, &task)?;
             let ahead = load_next_occurrence(api, id).await?;
-            let lines = explain::task(&view, id, &ahead).or_stop();
+            let lines = explain::explain_task(&view, id, &ahead).or_stop();
             let lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
             let live = task_and_status(&view, id)?.1.live;
             let shown = live.iter().take(EXPLAINED_RUNS_MAX);
@@ -179,7 +179,7 @@ pub(super) async fn explain(api: &ApiContext, caller: &Caller, call: ExplainRequ
         Some(explain_request::Subject::Run(run)) => {
             let id = from_wire::run_id(Some(run)).map_err(|e| status::from_reject(&e))?;
             find_run(&view, &access, id)?;
-            let lines = explain::run(&view, id).or_stop();
+            let lines = explain::explain_run(&view, id).or_stop();
             (lines.ok_or_else(|| status::not_found(format!("run {id}")))?, vec![id])
         }
         None => return Err(status::invalid("subject", "is absent; expected a task or a run")),
@@ -199,14 +199,14 @@ pub(super) fn compute_next_occurrence(
     calendars: &mut CalendarCache,
     task: &Task,
     status: &TaskStatus,
-) -> Result<NextRunOutlook, Fault> {
+) -> Result<NextOccurrenceFacts, StorageFault> {
     if status.state.is_ended() || status.pause.is_none() && status.bounds.calendars.is_empty() {
-        return Ok(NextRunOutlook::default());
+        return Ok(NextOccurrenceFacts::default());
     }
     let calendars = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
     let look = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
-        Some(NextRunOutlook::compute(
+        Some(NextOccurrenceFacts::compute(
             status,
             &mut Occurrences::new(&recurrence, &calendars),
         ))
@@ -230,7 +230,7 @@ pub(super) fn task_on_wire(
     ))
 }
 
-async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextRunOutlook, Status> {
+async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurrenceFacts, Status> {
     let (view, zones) = (api.replica.view(), api.zones.clone());
     let (task, status) = task_and_status(&view, id)?;
     offload(move || compute_next_occurrence(&view, &zones, &mut CalendarCache::default(), &task, &status).or_stop())
@@ -238,7 +238,7 @@ async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextRunOut
 }
 
 /// Adds to a task what its pause and calendars make of its next occurrence.
-pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextRunOutlook) -> v1::Task {
+pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFacts) -> v1::Task {
     if let Some(next) = ahead.after_pause {
         task.next_run = Some(to_wire::next_run(next));
     }
@@ -292,7 +292,7 @@ pub(super) async fn wait(api: &ApiContext, caller: &Caller, call: WaitRequest) -
         WaitTarget::Run(run) => run.task,
     });
     // Its result may be waiting for an entry.
-    api.replica.flush();
+    api.replica.flush_delayed_proposals();
     let mut timer = pin!(sleep_until(until));
     let mut refused = pin!(wait_for_revocation(api, caller.principal, Call::Wait));
     loop {

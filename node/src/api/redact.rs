@@ -38,7 +38,7 @@ mod tests {
     use sched_proto::action::{
         Action, CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction, WorkerAction,
     };
-    use sched_proto::redact::HIDDEN;
+    use sched_proto::redact::REDACTED_VALUE;
 
     fn task_with_spec(spec: v1::TaskSpec) -> v1::Task {
         v1::Task {
@@ -96,7 +96,7 @@ mod tests {
                 let shown = redact_task(&access, task_with_spec(spec));
                 let text = format!("{shown:?}");
                 assert_eq!(text.contains("canary"), role == Role::Submitter, "{text}");
-                assert_eq!(text.contains(HIDDEN), role == Role::Viewer, "{text}");
+                assert_eq!(text.contains(REDACTED_VALUE), role == Role::Viewer, "{text}");
             }
             let policy = [
                 ("notify", "failure=https://hooks.example.org/canary#secret=hook"),

@@ -12,14 +12,14 @@ use crate::zones::SystemZones;
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
-use sched_core::command::{Command, Item, Reply};
+use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::config::Config;
 use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey};
 use sched_core::plan::{WorkerRequirements, first_run};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::View;
 use sched_core::task::{Policy, compile_schedule};
-use sched_core::{Reject, Timestamp, validate};
+use sched_core::{Rejection, Timestamp, validate};
 use sched_document::{Context, Document};
 use sched_proto::convert::{self, from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
@@ -189,7 +189,7 @@ async fn submit_batch(
         .as_ref()
         .and_then(|term| term.registry.reserve(&immediate_run_demands(items.first()?)?));
     let sessions = reservation.iter().map(|reservation| reservation.session);
-    items.extend(sessions.map(|session| Item::internal(Command::AssignSubmitted { session })));
+    items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
     let mut results = if items.is_empty() {
         Vec::new()
     } else {
@@ -211,7 +211,7 @@ async fn read_documents(
     api: &ApiContext,
     caller: &Caller,
     requests: Vec<SubmitRequest>,
-) -> Result<Vec<Result<SubmitRequest, Reject>>, Status> {
+) -> Result<Vec<Result<SubmitRequest, Rejection>>, Status> {
     if requests.iter().all(|request| request.document.is_none()) {
         return Ok(requests.into_iter().map(Ok).collect());
     }
@@ -219,12 +219,16 @@ async fn read_documents(
     let read = move |mut request: SubmitRequest| {
         if let Some(document) = request.document.take() {
             if request.task.is_some() {
-                return Err(Reject::invalid(
+                return Err(Rejection::invalid(
                     "document",
                     "is given beside `task`; expected one of them",
                 ));
             }
-            let task = Document::from_message(&document)?.to_task(&Context::remote(&*zones, now, DEFAULT_NAMESPACE))?;
+            let task = Document::from_message(&document)?.to_task(&Context::for_network_document(
+                &*zones,
+                now,
+                DEFAULT_NAMESPACE,
+            ))?;
             request.task = Some(task.to_message());
             request.late_ok |= task.late_ok;
         }
@@ -234,7 +238,7 @@ async fn read_documents(
 }
 
 /// Returns the demands of a task whose run is ready as soon as it is accepted.
-fn immediate_run_demands(item: &Item) -> Option<WorkerRequirements> {
+fn immediate_run_demands(item: &CommandWithOrigin) -> Option<WorkerRequirements> {
     let Command::Submit { spec, policy, .. } = &item.command else {
         return None;
     };
@@ -315,7 +319,11 @@ impl<V: View> SubmitContext<V> {
     }
 
     /// Converts a request into the item that is proposed.
-    fn prepare(&self, calendars: &mut CalendarCache, mut request: SubmitRequest) -> Result<Item, Reject> {
+    fn prepare(
+        &self,
+        calendars: &mut CalendarCache,
+        mut request: SubmitRequest,
+    ) -> Result<CommandWithOrigin, Rejection> {
         let asked = RequestContext::from_request(&self.caller, &mut request)?;
         Ok(asked.to_item(self.command(calendars, &asked, request)?))
     }
@@ -326,11 +334,11 @@ impl<V: View> SubmitContext<V> {
         calendars: &mut CalendarCache,
         asked: &RequestContext,
         request: SubmitRequest,
-    ) -> Result<Command, Reject> {
+    ) -> Result<Command, Rejection> {
         let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
         // Before anything of the namespace is read.
         self.caller.access.check_call(Call::Submit, Some(&spec.namespace))?;
-        let policy = validate::task_spec(&spec, &self.defaults)?;
+        let policy = validate::validate_task_spec(&spec, &self.defaults)?;
         let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();
         check_task(&rules, &spec, &policy)?;
         if let Some(jitter) = &mut spec.bounds.jitter {
@@ -398,7 +406,7 @@ mod tests {
         }
     }
 
-    fn prepare(request: SubmitRequest) -> Result<Item, String> {
+    fn prepare(request: SubmitRequest) -> Result<CommandWithOrigin, String> {
         let (view, principal) = (MemTables::new(), Principal::Key { epoch: 0 });
         let access = Access::read(&view, principal).unwrap().unwrap();
         let basis = SubmitContext {

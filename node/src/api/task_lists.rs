@@ -22,10 +22,10 @@ use sched_core::run::{Run, RunState};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{
     Key, Pair, Table, TaskList, View, WaitingEntry, decode_record, decode_task, decode_task_list_entry,
-    decode_trailing_task_id, decode_u64, decode_waiting, scan_waiting,
+    decode_trailing_task_id, decode_u64, decode_waiting_queue_key, scan_waiting_queue,
 };
 use sched_core::task::{NextRun, RunOutcome, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::CURSOR_BYTES_MAX;
@@ -153,14 +153,14 @@ impl Index {
     }
 
     /// Returns the task of an entry; `None` for entries that belong to something else.
-    fn decode_entry(self, key: &[u8], value: &[u8]) -> Result<Option<Entry>, Fault> {
-        let damaged = || Fault::Inconsistent(format!("key of a task in table {}", self.table().name()));
+    fn decode_entry(self, key: &[u8], value: &[u8]) -> Result<Option<Entry>, StorageFault> {
+        let damaged = || StorageFault::Inconsistent(format!("key of a task in table {}", self.table().name()));
         let task = match self {
             Index::Tasks => decode_task(key).ok_or_else(damaged)?,
             Index::Labels | Index::Ended => decode_trailing_task_id(key).ok_or_else(damaged)?,
             Index::Names => decode_record(Table::Names, key, Kind::NameEntry, value)?,
             Index::List => decode_task_list_entry(key).ok_or_else(damaged)?.1,
-            Index::Due => match decode_waiting(key).ok_or_else(damaged)?.1 {
+            Index::Due => match decode_waiting_queue_key(key).ok_or_else(damaged)?.1 {
                 WaitingEntry::Task(task) => task,
                 WaitingEntry::Run(_) => return Ok(None),
             },
@@ -207,7 +207,7 @@ impl IndexScan {
     }
 
     /// Returns the next entries after a key, which is empty in the beginning.
-    fn next_entries(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, Fault> {
+    fn next_entries(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
         if !self.prefix.is_empty() {
             return self.next_names(view, after);
         }
@@ -223,14 +223,14 @@ impl IndexScan {
             from.max(next.as_slice())
         };
         match self.index {
-            Index::Due => scan_waiting(view, begin, to, INDEX_PAGE_SIZE),
+            Index::Due => scan_waiting_queue(view, begin, to, INDEX_PAGE_SIZE),
             _ => view.scan(table, begin, to, INDEX_PAGE_SIZE),
         }
     }
 
     /// Returns the next names with the prefix, from one namespace after the other. The first name of each namespace is always included, because
     /// reading it is how the namespace is found.
-    fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, Fault> {
+    fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
         let (mut found, mut after) = (Vec::new(), after.to_vec());
         while found.len() < INDEX_PAGE_SIZE {
             let mut from = Vec::new();
@@ -426,7 +426,7 @@ fn read_page(
     (mut number, mut after): Position,
     limit: usize,
     search: &SearchLimit,
-) -> Result<ListTasksReply, Fault> {
+) -> Result<ListTasksReply, StorageFault> {
     let (walks, order) = (plan_scans(access, wanted), wanted.order());
     let mut calendars = CalendarCache::default();
     let (mut page, mut names, mut shown_count) = (Page::new(limit), 0, 0);
@@ -483,7 +483,7 @@ pub(super) fn find_by_name_prefix(
     filter: &Filter,
     text: &str,
     limit: usize,
-) -> Result<Vec<TaskId>, Fault> {
+) -> Result<Vec<TaskId>, StorageFault> {
     let wanted = TaskQuery {
         filter: Filter {
             namespace: filter.namespace.clone(),
@@ -527,7 +527,7 @@ fn last_failure(
     access: &Access,
     id: TaskId,
     (task, status): (&Task, &TaskStatus),
-) -> Result<Option<v1::Run>, Fault> {
+) -> Result<Option<v1::Run>, StorageFault> {
     let (from, to) = Key::task_ended_runs_range(id, RunOutcome::Failed);
     let ended = view.scan_back(Table::Ended, &from, &to, FAILURES_READ_MAX)?;
     let ended = ended.iter().filter_map(|(key, _)| decode_u64(key.get(10..)?));
@@ -550,7 +550,7 @@ fn missed_in_pause(
     calendars: &mut CalendarCache,
     (task, status): (&Task, &TaskStatus),
     now: Timestamp,
-) -> Result<Option<v1::LedgerMissed>, Fault> {
+) -> Result<Option<v1::LedgerMissed>, StorageFault> {
     let calendars = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
     let search = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;

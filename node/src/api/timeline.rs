@@ -17,11 +17,11 @@ use sched_core::plan::next_after_pause;
 use sched_core::run::{self, Run};
 use sched_core::schedule::{Calendars, NextOccurrence, Occurrences, Recurrence};
 use sched_core::tables::{
-    Key, Table, View, WaitingEntry, decode_due_time, decode_ended, decode_record, decode_run, decode_waiting,
-    scan_waiting,
+    Key, Table, View, WaitingEntry, decode_due_time, decode_ended_run_key, decode_record, decode_run,
+    decode_waiting_queue_key, scan_waiting_queue,
 };
 use sched_core::task::{NextRun, RunOutcome, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::from_wire;
 use sched_proto::v1::{RunState, TimelineReply, TimelineRequest, TimelineRun, TimelineTask};
 use std::collections::{HashMap, HashSet};
@@ -120,7 +120,7 @@ impl TimelineRows {
     }
 
     /// Reads the newest runs of one task.
-    fn read_task(view: &impl View, task: TaskId, (from, to): (Timestamp, Timestamp)) -> Result<Self, Fault> {
+    fn read_task(view: &impl View, task: TaskId, (from, to): (Timestamp, Timestamp)) -> Result<Self, StorageFault> {
         let mut past = Self::default();
         past.order.push((task, None));
         past.rows.insert(task, Row::default());
@@ -141,7 +141,11 @@ impl TimelineRows {
     }
 
     /// Reads the newest runs of all tasks.
-    fn read_all(view: &impl View, (from, to): (Timestamp, Timestamp), search: &SearchLimit) -> Result<Self, Fault> {
+    fn read_all(
+        view: &impl View,
+        (from, to): (Timestamp, Timestamp),
+        search: &SearchLimit,
+    ) -> Result<Self, StorageFault> {
         let mut past = Self::default();
         for (state, table, (prefix, _)) in [
             (
@@ -163,11 +167,11 @@ impl TimelineRows {
                 read += keys.len();
                 let is_last = keys.len() < INDEX_PAGE_SIZE;
                 for (key, _) in keys {
-                    let damaged = || Fault::Inconsistent("key of a run in a list".into());
+                    let damaged = || StorageFault::Inconsistent("key of a run in a list".into());
                     let due = decode_due_time(&key).ok_or_else(damaged)?;
                     let (ended_at, run) = match state {
                         RunState::Pending => (None, decode_run(&key).ok_or_else(damaged)?),
-                        _ => decode_ended(&key)
+                        _ => decode_ended_run_key(&key)
                             .map(|(at, run)| (Some(at), run))
                             .ok_or_else(damaged)?,
                     };
@@ -195,7 +199,7 @@ impl TimelineRows {
     }
 
     /// Adds the tasks that are due before an instant, from behind a key of the waiting queue on.
-    fn with_due_tasks(mut self, view: &impl View, to: Timestamp, after: &[u8]) -> Result<Self, Fault> {
+    fn with_due_tasks(mut self, view: &impl View, to: Timestamp, after: &[u8]) -> Result<Self, StorageFault> {
         let (mut first, end) = Key::waiting_range_until(to.plus_millis(-1));
         if !after.is_empty() {
             first = [after, &[0]].concat();
@@ -203,13 +207,13 @@ impl TimelineRows {
         if first >= end {
             return Ok(self);
         }
-        let waiting = scan_waiting(view, &first, &end, TASKS_READ_MAX)?;
+        let waiting = scan_waiting_queue(view, &first, &end, TASKS_READ_MAX)?;
         if waiting.len() == TASKS_READ_MAX {
             self.more = true;
             self.last = waiting.last().map(|(key, _)| key.clone());
         }
         for (key, _) in waiting {
-            if let Some((_, WaitingEntry::Task(task))) = decode_waiting(&key)
+            if let Some((_, WaitingEntry::Task(task))) = decode_waiting_queue_key(&key)
                 && !self.rows.contains_key(&task)
             {
                 self.order.push((task, Some(key)));
@@ -227,7 +231,7 @@ fn build_reply(
     range: (Timestamp, Timestamp),
     limit: usize,
     search: &SearchLimit,
-) -> Result<TimelineReply, Fault> {
+) -> Result<TimelineReply, StorageFault> {
     let mut calendars = CalendarCache::default();
     let mut tasks: Vec<TimelineTask> = Vec::new();
     let (mut last, mut read_last) = (past.last, None);
@@ -318,7 +322,7 @@ fn search_occurrences(
     let mut next = if is_open && first >= from {
         NextOccurrence::At(first)
     } else {
-        due.next_open(first.max(from).plus_millis(-1))
+        due.next_allowed_by_calendars(first.max(from).plus_millis(-1))
     };
     let mut found = Vec::new();
     while let NextOccurrence::At(at) = next {
@@ -329,7 +333,7 @@ fn search_occurrences(
             return (found, true);
         }
         found.push(at);
-        next = due.next_open(at);
+        next = due.next_allowed_by_calendars(at);
     }
     (found, false)
 }

@@ -5,7 +5,7 @@ use super::fair_semaphore::FairSemaphore;
 use crate::offload::offload;
 use crate::status;
 use sched_core::access::Principal;
-use sched_raft::Origin;
+use sched_raft::CommandOrigin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -49,8 +49,8 @@ impl WorkLimiter {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let flow = match caller {
-            Principal::Token(id) => Origin(id),
-            _ => Origin::default(),
+            Principal::Token(id) => CommandOrigin(id),
+            _ => CommandOrigin::default(),
         };
         let permit = FairSemaphore::acquire_with(self.threads.clone(), flow).await;
         offload(move || {
@@ -126,7 +126,7 @@ mod tests {
             assert!(poll!(Box::pin(effort.run(caller, move || ended.recv()))).is_pending());
             ends.push(end);
         }
-        assert!(poll!(Box::pin(effort.threads.acquire(Origin(2)))).is_pending());
+        assert!(poll!(Box::pin(effort.threads.acquire(CommandOrigin(2)))).is_pending());
         ends.pop();
         assert_eq!(
             effort.run_each(caller, vec![1, 2, 3], |n| 2 * n).await.unwrap(),

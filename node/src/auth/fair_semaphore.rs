@@ -5,7 +5,7 @@
 //! others wait for a permit, which costs next to nothing.
 
 use parking_lot::{Mutex, MutexGuard};
-use sched_raft::{FairQueue, Origin, Ticket};
+use sched_raft::{CommandOrigin, FairQueue, Ticket};
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::Pin;
@@ -22,7 +22,7 @@ pub(crate) struct FairSemaphore {
 struct State {
     /// Free permits; 0 while calls wait.
     free: usize,
-    waiting: FairQueue<Origin, oneshot::Sender<()>>,
+    waiting: FairQueue<CommandOrigin, oneshot::Sender<()>>,
 }
 
 impl Default for FairSemaphore {
@@ -47,12 +47,12 @@ impl FairSemaphore {
     }
 
     /// Waits for a permit.
-    pub(crate) async fn acquire(&self, flow: Origin) -> Permit<&Self> {
+    pub(crate) async fn acquire(&self, flow: CommandOrigin) -> Permit<&Self> {
         Self::acquire_with(self, flow).await
     }
 
     /// Waits for a permit that lives as long as `this` can.
-    pub(crate) async fn acquire_with<S: Deref<Target = Self>>(this: S, flow: Origin) -> Permit<S> {
+    pub(crate) async fn acquire_with<S: Deref<Target = Self>>(this: S, flow: CommandOrigin) -> Permit<S> {
         let (ticket, granted) = {
             let mut state = this.lock();
             if state.free > 0 {
@@ -119,8 +119,8 @@ mod tests {
     use futures::poll;
     use std::future::pending;
 
-    const FLOOD: Origin = Origin(1);
-    const OTHER: Origin = Origin(2);
+    const FLOOD: CommandOrigin = CommandOrigin(1);
+    const OTHER: CommandOrigin = CommandOrigin(2);
 
     #[tokio::test]
     async fn single_call_overtakes_a_flood_from_another_origin() {

@@ -31,12 +31,12 @@ use futures::{Stream, StreamExt, stream};
 use origin::{CallSource, Connection};
 use parking_lot::{Mutex, MutexGuard};
 use rate_limit::RateLimiter;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::access::{Access, AccessToken, Principal};
 use sched_core::call::Call;
 use sched_core::tables::View;
 use sched_core::trace::TraceContext;
-use sched_proto::metadata::{ADDRESS, FORWARDED_FOR, ORIGIN, TRACEPARENT};
+use sched_proto::metadata::{CLIENT_ADDRESS_KEY, CLIENT_ORIGIN_KEY, FORWARDED_FOR, TRACEPARENT};
 use sched_trust::{SecretHash, Token};
 use std::collections::HashMap;
 use std::future::Future;
@@ -90,14 +90,14 @@ impl Caller {
     }
 }
 
-fn check_permission(view: &impl View, principal: Principal, call: Call) -> Result<Access, Reject> {
+fn check_permission(view: &impl View, principal: Principal, call: Call) -> Result<Access, Rejection> {
     let access = Access::read(view, principal).or_stop()?;
     access.check_call(call, None)?;
     Ok(access)
 }
 
-fn unauthenticated(problem: impl Into<String>) -> Reject {
-    Reject::Unauthenticated {
+fn unauthenticated(problem: impl Into<String>) -> Rejection {
+    Rejection::Unauthenticated {
         problem: problem.into(),
     }
 }
@@ -215,7 +215,7 @@ pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, cal
 }
 
 /// Returns the token of a request.
-fn bearer_token(headers: &HeaderMap) -> Result<Token, Reject> {
+fn bearer_token(headers: &HeaderMap) -> Result<Token, Rejection> {
     let Some(value) = headers.get(header::AUTHORIZATION) else {
         let problem = "this call needs a token; run `schedcli login`, or set SCHED_TOKEN";
         return Err(unauthenticated(problem));
@@ -223,7 +223,7 @@ fn bearer_token(headers: &HeaderMap) -> Result<Token, Reject> {
     parse_bearer(value.to_str().unwrap_or_default())
 }
 
-fn parse_bearer(bearer: &str) -> Result<Token, Reject> {
+fn parse_bearer(bearer: &str) -> Result<Token, Rejection> {
     let token = if bearer.starts_with("sched_") {
         bearer.parse()
     } else {
@@ -232,7 +232,7 @@ fn parse_bearer(bearer: &str) -> Result<Token, Reject> {
     token.map_err(|problem| unauthenticated(problem.to_string()))
 }
 
-fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Identity, Reject> {
+fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Identity, Rejection> {
     if !token.is_admin() {
         return identify_token_holder(view, token);
     }
@@ -240,7 +240,7 @@ fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Identity, Re
     Ok(Identity { access, token: None })
 }
 
-fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Reject> {
+fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Rejection> {
     let record = state::access_token(view, token.id).or_stop();
     // First, because only the holder may know more about the token.
     if record
@@ -254,7 +254,7 @@ fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Re
 }
 
 /// Returns the principal of an admin token, which every holder of a valid cluster key can compute.
-fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Reject> {
+fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Rejection> {
     let newest_first = keys.all_cluster_keys().into_iter().rev();
     let mut keys = newest_first.map(|(_, key)| key);
     let Some(key) = keys.find(|key| key.is_admin_token(token)) else {
@@ -269,7 +269,10 @@ fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Princ
         None if trust.invalid.contains(&fingerprint) => {
             Err(unauthenticated("the cluster key was replaced; use the new one"))
         }
-        None => Err(Reject::overloaded("the cluster has not recorded its new key yet", 500)),
+        None => Err(Rejection::overloaded(
+            "the cluster has not recorded its new key yet",
+            500,
+        )),
     }
 }
 
@@ -315,13 +318,13 @@ pub(crate) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Resul
     Ok(())
 }
 
-fn internal_caller(shared: &Shared) -> Result<Caller, Reject> {
+fn internal_caller(shared: &Shared) -> Result<Caller, Rejection> {
     let access = cluster_key_access(&shared.replica.shared_view())?;
     Ok(Caller::from_access(access))
 }
 
 /// Returns the rights of those who have the newest cluster key.
-fn cluster_key_access(view: &impl View) -> Result<Access, Reject> {
+fn cluster_key_access(view: &impl View) -> Result<Access, Rejection> {
     let epoch = state::trust(view).or_stop().epoch();
     Access::read(view, Principal::Key { epoch }).or_stop()
 }
@@ -406,17 +409,17 @@ fn resolve_sender<B>(shared: &Shared, request: &mut Request<B>) -> RequestSender
         .is_some_and(|connection| connection.is_member(shared));
     let headers = request.headers_mut();
     if !on_member {
-        for name in [FORWARDED_FOR, ORIGIN, ADDRESS] {
+        for name in [FORWARDED_FOR, CLIENT_ORIGIN_KEY, CLIENT_ADDRESS_KEY] {
             headers.remove(name);
         }
     }
-    let of_client = headers.get(ADDRESS);
+    let of_client = headers.get(CLIENT_ADDRESS_KEY);
     let is_member = on_member && of_client.is_none();
     let of_client = of_client.and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
     let address = of_client.or_else(|| connection?.address());
     let value = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
     if let Some(value) = value.filter(|_| !is_member) {
-        headers.insert(ADDRESS, value);
+        headers.insert(CLIENT_ADDRESS_KEY, value);
     }
     RequestSender {
         address,
@@ -431,7 +434,7 @@ async fn admit(
     headers: &HeaderMap,
     call: Call,
     sender: &RequestSender,
-) -> Result<Caller, (Option<Principal>, Reject)> {
+) -> Result<Caller, (Option<Principal>, Rejection)> {
     let nobody = |refusal| (None, refusal);
     let token = bearer_token(headers).map_err(nobody)?;
     let Identity { access, token } = identify_with_catch_up(&auth.shared, &token, sender)
@@ -442,7 +445,7 @@ async fn admit(
     access.check_call(call, None).map_err(refused)?;
     if let (Principal::Token(id), Some(token)) = (principal, token) {
         auth.usage().record_token_use(id, &token, auth.shared.clock.now());
-        let is_limited = auth.shared.replica.roles().borrow().leading;
+        let is_limited = auth.shared.replica.watch_role().borrow().leading;
         if let Some(most) = token.calls_per_second_max.filter(|_| is_limited) {
             let mut rates = auth.rates.lock();
             rates
@@ -462,14 +465,14 @@ async fn admit(
 }
 
 /// Identifies the caller. A follower's tables may lack the newest tokens and keys, so it brings them up to date before it refuses one.
-async fn identify_with_catch_up(shared: &Shared, token: &Token, sender: &RequestSender) -> Result<Identity, Reject> {
+async fn identify_with_catch_up(shared: &Shared, token: &Token, sender: &RequestSender) -> Result<Identity, Rejection> {
     let look = || identify(&shared.replica.shared_view(), &shared.keys, token);
     let first = look();
     if first.is_err() && token.is_admin() && sender.is_member {
         let access = cluster_key_access(&shared.replica.shared_view())?;
         return Ok(Identity { access, token: None });
     }
-    if first.is_ok() || shared.replica.roles().borrow().leading {
+    if first.is_ok() || shared.replica.watch_role().borrow().leading {
         return first;
     }
     // Without a quorum, this node's own tables decide. Boxed, so that the state of all other calls stays small.

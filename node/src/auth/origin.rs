@@ -7,8 +7,8 @@ use crate::shared::Shared;
 use futures::task::AtomicWaker;
 use http::{HeaderMap, HeaderValue};
 use sched_core::hash;
-use sched_proto::metadata::{FORWARDED_FOR, ORIGIN};
-use sched_raft::Origin;
+use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR};
+use sched_raft::CommandOrigin;
 use sched_trust::Peer;
 use std::future::Future;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use std::task::Context;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 tokio::task_local! {
-    static CURRENT_ORIGIN: Origin;
+    static CURRENT_ORIGIN: CommandOrigin;
     /// Whether the current call reads the tables as they are.
     static UNCONFIRMED: bool;
 }
@@ -34,19 +34,19 @@ pub(crate) fn with_unconfirmed_reads<F: Future>(unconfirmed: bool, call: F) -> i
 }
 
 /// Returns the origin of the current call.
-pub(crate) fn current() -> Origin {
+pub(crate) fn current() -> CommandOrigin {
     CURRENT_ORIGIN.try_with(|origin| *origin).unwrap_or_default()
 }
 
 /// Runs a call with `origin` as its current origin.
-pub(crate) fn with_origin<F: Future>(origin: Origin, call: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_origin<F: Future>(origin: CommandOrigin, call: F) -> impl Future<Output = F::Output> {
     CURRENT_ORIGIN.scope(origin, call)
 }
 
 /// A client connection.
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
-    origin: Origin,
+    origin: CommandOrigin,
     /// Address of the client.
     address: Option<IpAddr>,
     /// Unique in this process, in the order of opening.
@@ -67,7 +67,7 @@ impl Connection {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         Arc::new(Self {
-            origin: Origin(shared.replica.node().0.wrapping_add(number)),
+            origin: CommandOrigin(shared.replica.node().0.wrapping_add(number)),
             address: Some(address),
             number,
             peer,
@@ -78,7 +78,7 @@ impl Connection {
     /// Returns what stands for all connections of a token. Its origin is the same on each node.
     pub(crate) fn for_token(id: u64) -> Self {
         Self {
-            origin: Origin(hash::stable_hash(&id.to_be_bytes())),
+            origin: CommandOrigin(hash::stable_hash(&id.to_be_bytes())),
             ..Self::default()
         }
     }
@@ -140,7 +140,7 @@ impl Drop for RequestGuard {
 /// Source of a call.
 pub(crate) enum CallSource {
     /// Forwarded by another node, which has admitted it.
-    Elsewhere(Origin),
+    Elsewhere(CommandOrigin),
     /// Received on a connection of this node.
     Here(Arc<Connection>),
     /// Made within this process, without a connection.
@@ -150,8 +150,8 @@ pub(crate) enum CallSource {
 impl CallSource {
     pub(crate) fn from_request(headers: &HeaderMap, connection: Option<&Arc<Connection>>) -> Self {
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
-        match headers.get(ORIGIN).and_then(number) {
-            Some(origin) if headers.contains_key(FORWARDED_FOR) => Self::Elsewhere(Origin(origin)),
+        match headers.get(CLIENT_ORIGIN_KEY).and_then(number) {
+            Some(origin) if headers.contains_key(FORWARDED_FOR) => Self::Elsewhere(CommandOrigin(origin)),
             _ => connection.cloned().map_or(Self::Nowhere, Self::Here),
         }
     }
@@ -164,11 +164,11 @@ impl CallSource {
         }
     }
 
-    pub(crate) fn origin(&self) -> Origin {
+    pub(crate) fn origin(&self) -> CommandOrigin {
         match self {
             Self::Elsewhere(origin) => *origin,
             Self::Here(connection) => connection.origin,
-            Self::Nowhere => Origin::default(),
+            Self::Nowhere => CommandOrigin::default(),
         }
     }
 
@@ -215,7 +215,7 @@ mod tests {
 
     fn connection(origin: u64) -> Arc<Connection> {
         Arc::new(Connection {
-            origin: Origin(origin),
+            origin: CommandOrigin(origin),
             ..Connection::default()
         })
     }
@@ -252,23 +252,35 @@ mod tests {
         let origin = |connection, flow| CallSource::Here(connection).with_flow(flow).origin();
         assert_eq!(origin(connection(1), flow()), origin(connection(2), flow()));
         assert_ne!(origin(connection(1), None), origin(connection(2), None));
-        assert_eq!(CallSource::Elsewhere(Origin(9)).with_flow(flow()).origin(), Origin(9));
+        assert_eq!(
+            CallSource::Elsewhere(CommandOrigin(9)).with_flow(flow()).origin(),
+            CommandOrigin(9)
+        );
     }
 
     #[test]
     fn a_forwarded_call_keeps_its_origin() {
         let here = connection(7);
         let mut headers = HeaderMap::new();
-        headers.insert(ORIGIN, HeaderValue::from_static("9"));
+        headers.insert(CLIENT_ORIGIN_KEY, HeaderValue::from_static("9"));
         assert_eq!(
             CallSource::from_request(&headers, Some(&here)).origin(),
-            Origin(7),
+            CommandOrigin(7),
             "the header counts only in forwarded calls"
         );
         headers.insert(FORWARDED_FOR, HeaderValue::from_static("1,1"));
-        assert_eq!(CallSource::from_request(&headers, Some(&here)).origin(), Origin(9));
-        headers.insert(ORIGIN, HeaderValue::from_static("nonsense"));
-        assert_eq!(CallSource::from_request(&headers, Some(&here)).origin(), Origin(7));
-        assert_eq!(CallSource::from_request(&HeaderMap::new(), None).origin(), Origin(0));
+        assert_eq!(
+            CallSource::from_request(&headers, Some(&here)).origin(),
+            CommandOrigin(9)
+        );
+        headers.insert(CLIENT_ORIGIN_KEY, HeaderValue::from_static("nonsense"));
+        assert_eq!(
+            CallSource::from_request(&headers, Some(&here)).origin(),
+            CommandOrigin(7)
+        );
+        assert_eq!(
+            CallSource::from_request(&HeaderMap::new(), None).origin(),
+            CommandOrigin(0)
+        );
     }
 }

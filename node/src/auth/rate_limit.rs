@@ -1,6 +1,6 @@
 //! Limits the calls of a token per second. The leader counts them in its memory, so a new leader begins anew.
 
-use sched_core::Reject;
+use sched_core::Rejection;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ impl RateLimiter {
     ///
     /// # Errors
     /// The token has reached its maximum for this second.
-    pub(crate) fn try_acquire(&mut self, token: u64, most: u32, boot: Duration) -> Result<(), Reject> {
+    pub(crate) fn try_acquire(&mut self, token: u64, most: u32, boot: Duration) -> Result<(), Rejection> {
         if self.second != boot.as_secs() {
             self.second = boot.as_secs();
             self.calls.clear();
@@ -27,7 +27,7 @@ impl RateLimiter {
             *calls += 1;
             return Ok(());
         }
-        Err(Reject::overloaded(
+        Err(Rejection::overloaded(
             format!("token {token} may make {most} calls per second"),
             1000 - u64::from(boot.subsec_millis()),
         ))

@@ -1,6 +1,6 @@
 use super::*;
 use sched_core::access::{AllowList, NewToken, Rights, Role};
-use sched_core::command::{AccessChange, Command, Item, Reply};
+use sched_core::command::{AccessChange, Command, CommandWithOrigin, Reply};
 use sched_core::tables::MemTables;
 use sched_core::{NodeId, Timestamp};
 use sched_trust::{ClusterKey, Fingerprint, Secret};
@@ -16,7 +16,7 @@ struct State {
 impl State {
     fn apply_change(&mut self, change: AccessChange) -> Reply {
         self.index += 1;
-        let items = vec![Item::internal(Command::Access(Box::new(change)))];
+        let items = vec![CommandWithOrigin::from_leader(Command::Access(Box::new(change)))];
         let outcomes = self.tables.apply(self.index, Timestamp::from_millis(self.now), items);
         outcomes.unwrap().remove(0).reply.unwrap()
     }
@@ -41,7 +41,7 @@ impl State {
     /// Returns the problem of a token that is not valid.
     fn refusal_message(&self, token: &Token) -> String {
         match identify_token_holder(&self.tables, token) {
-            Err(Reject::Unauthenticated { problem }) => problem,
+            Err(Rejection::Unauthenticated { problem }) => problem,
             Err(other) => panic!("{other:?}"),
             Ok(_) => panic!("{token:?} is valid"),
         }
@@ -90,7 +90,7 @@ fn each_valid_cluster_key_has_an_admin_token() {
         alone: false,
     });
     keys.add(1, new).unwrap();
-    assert!(matches!(principal(&state, &of_new), Err(Reject::Overloaded { .. })));
+    assert!(matches!(principal(&state, &of_new), Err(Rejection::Overloaded { .. })));
     state.apply_change(AccessChange::AddKey {
         fingerprint: new_is,
         alone: false,
@@ -104,7 +104,7 @@ fn each_valid_cluster_key_has_an_admin_token() {
     assert_eq!(principal(&state, &of_new), epoch(1));
     for token in [&of_old, &of_other] {
         let refusal = principal(&state, token);
-        assert!(matches!(refusal, Err(Reject::Unauthenticated { .. })), "{refusal:?}");
+        assert!(matches!(refusal, Err(Rejection::Unauthenticated { .. })), "{refusal:?}");
     }
 }
 
@@ -112,7 +112,7 @@ fn each_valid_cluster_key_has_an_admin_token() {
 fn malformed_authorization_headers_are_refused() {
     for bearer in ["", "Bearer", "Bearer x", "Basic eDp5", "sched_", "Bearer sched_x_1_y"] {
         assert!(
-            matches!(parse_bearer(bearer), Err(Reject::Unauthenticated { .. })),
+            matches!(parse_bearer(bearer), Err(Rejection::Unauthenticated { .. })),
             "{bearer:?}"
         );
     }

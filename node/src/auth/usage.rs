@@ -4,7 +4,7 @@ use sched_core::Timestamp;
 use sched_core::access::{AccessToken, Principal, Refusal, RefusalCounter};
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
-use sched_core::limits::ROUND_ITEMS_MAX;
+use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -26,7 +26,7 @@ impl UsageLog {
     /// Notes the use of a token, unless one is recorded today. So each token costs at most one write a day.
     pub(crate) fn record_token_use(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
         let day = |at: Timestamp| at.as_millis().div_euclid(DAY_MS);
-        if token.last_used.map(day) != Some(day(now)) && self.tokens_used.len() < ROUND_ITEMS_MAX {
+        if token.last_used.map(day) != Some(day(now)) && self.tokens_used.len() < ITEMS_PER_COMMAND_MAX {
             self.tokens_used.insert(id);
         }
     }

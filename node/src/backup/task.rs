@@ -13,7 +13,7 @@ use crate::shared::{OrStop, Shared, cluster_id_hex, offload};
 use crate::state;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use sched_client::worker::stop::{StopSignal, Urgency};
+use sched_client::worker::stop::{StopSignal, StopUrgency};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::Job;
 use sched_proto::v1::{BackupEnd, BackupRequest};
@@ -71,7 +71,7 @@ impl Executor for NodeTasks {
                     }
                     Err(problem) => Outcome::failure(problem),
                 },
-                () = stop.wait_for_urgency(Urgency::Terminate) => Outcome::stopped(),
+                () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
             }
         })
     }
@@ -85,7 +85,7 @@ async fn back_up(shared: &Arc<Shared>, order: &BackupPayload) -> Result<String, 
     };
     let (to, cluster) = (
         order.backup.clone(),
-        cluster_id_hex(&shared.replica.bootstrap().borrow()),
+        cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()),
     );
     // A folder on a file server that does not answer blocks its thread.
     let store = offload(move || Store::open(&to, &cluster)).await;

@@ -14,13 +14,13 @@ use crate::kubernetes;
 use clap::Args as _;
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::text::is_http_url;
-use sched_trust::{WebFiles, is_loopback};
+use sched_trust::{WebCertificateFiles, is_loopback};
 use sched_worker::config::{
     ADDRESS_BYTES_MAX, MailConfig, OwnerRules, SLOTS_DEFAULT, check_at_most, check_http_url, check_log_filter,
     check_member_address, check_member_addresses, check_name, check_nonzero, invalid_setting, parse_labels, print,
     read_toml,
 };
-use sched_worker::supervisor::Containment;
+use sched_worker::supervisor::ProcessContainment;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -77,10 +77,10 @@ pub struct Config {
     /// See [`Settings::slots`].
     pub slots: u32,
     /// See [`Settings::labels`].
-    #[serde(serialize_with = "print::labels")]
+    #[serde(serialize_with = "print::serialize_labels")]
     pub labels: BTreeMap<String, String>,
     /// See [`CommonSettings::containment`].
-    pub containment: Containment,
+    pub containment: ProcessContainment,
     /// See [`CommonSettings::drain_ms`].
     pub drain_ms: u64,
     /// See [`CommonSettings::task_user`] and what follows it.
@@ -289,8 +289,8 @@ impl Config {
     }
 
     /// Returns the operator's own certificate for browsers, if one is set.
-    pub fn web_files(&self) -> Option<WebFiles> {
-        (!self.tls_cert.as_os_str().is_empty()).then(|| WebFiles {
+    pub fn web_files(&self) -> Option<WebCertificateFiles> {
+        (!self.tls_cert.as_os_str().is_empty()).then(|| WebCertificateFiles {
             certificate: self.tls_cert.clone(),
             key: self.tls_key.clone(),
         })

@@ -163,7 +163,7 @@ impl Settings {
             tls_key: self.tls_key.or(less.tls_key),
             slots: self.slots.or(less.slots),
             labels: self.labels.or(less.labels),
-            common: self.common.or(less.common),
+            common: self.common.with_fallback(less.common),
             heartbeat_ms: self.heartbeat_ms.or(less.heartbeat_ms),
             election_timeout_ms_min: self.election_timeout_ms_min.or(less.election_timeout_ms_min),
             election_timeout_ms_max: self.election_timeout_ms_max.or(less.election_timeout_ms_max),

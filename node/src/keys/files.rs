@@ -34,7 +34,7 @@ impl KeyFolder {
 
     /// Returns the node's own key, which is created at the first start.
     pub(super) fn node_key(&self) -> Result<NodeKey, TrustError> {
-        NodeKey::read_or_create(&paths::node_key(&self.data))
+        NodeKey::read_or_create(&paths::node_key_path(&self.data))
     }
 
     /// Reads the cluster keys, the newest last. There are none at the first start, or if they were lost.
@@ -43,7 +43,7 @@ impl KeyFolder {
         for path in self.older_key_files().map_err(|source| self.error("list", source))? {
             keys.extend(ClusterKey::read(&path)?);
         }
-        keys.extend(ClusterKey::read(&paths::cluster_key(&self.data))?);
+        keys.extend(ClusterKey::read(&paths::cluster_key_path(&self.data))?);
         Ok((0..).zip(keys.into_iter().map(Arc::new)).collect())
     }
 
@@ -66,7 +66,7 @@ impl KeyFolder {
 
     /// Replaces the newest key in one step.
     fn store_newest(&self, key: &ClusterKey) -> Result<(), TrustError> {
-        let path = paths::cluster_key(&self.data);
+        let path = paths::cluster_key_path(&self.data);
         if ClusterKey::read(&path)?.is_none_or(|old| old.fingerprint() != key.fingerprint()) {
             let new = self.key_path(key);
             key.save(&new)?;

@@ -147,7 +147,7 @@ fn log_waiting(round: u32, error: &EnrollError) {
 /// Returns the key that all nodes and clients of this user on this machine share. A single node without a home folder has a key of its own.
 fn load_user_key(config: &Config) -> Result<ClusterKey, KeyError> {
     let is_alone = config.join.is_empty() && config.initial_cluster.len() <= 1;
-    match paths::user_key(&|name| std::env::var_os(name)) {
+    match paths::user_cluster_key_path(&|name| std::env::var_os(name)) {
         Some(path) => match ClusterKey::read_or_create(&path) {
             Err(error) if is_alone && !path.exists() => {
                 tracing::warn!(%error, "no cluster key for this user, the node gets one of its own; clients need SCHED_DATA_DIR");

@@ -11,12 +11,12 @@ use sched_core::codec::Kind;
 use sched_core::command::Command;
 use sched_core::config::Config;
 use sched_core::explain::describe_worker_requirements;
-use sched_core::limits::{ALARMS_MAX, ROUND_ITEMS_MAX};
+use sched_core::limits::{ALARMS_MAX, ITEMS_PER_COMMAND_MAX};
 use sched_core::notice::Alarm;
 use sched_core::plan::WorkerRequirements;
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{Key, ReadyPosition, Table, View, decode_record};
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,8 +125,8 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         // A panic is logged.
         let Ok((found, known)) = looked.await else { continue };
         let (mut raised, mut over) = watch.update(&found, &known, Instant::now());
-        raised.truncate(ROUND_ITEMS_MAX);
-        over.truncate(ROUND_ITEMS_MAX);
+        raised.truncate(ITEMS_PER_COMMAND_MAX);
+        over.truncate(ITEMS_PER_COMMAND_MAX);
         if raised.is_empty() && over.is_empty() {
             continue;
         }
@@ -143,7 +143,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Returns the current alarms.
-pub(crate) fn active_alarms(view: &impl View) -> Result<Vec<Alarm>, Fault> {
+pub(crate) fn active_alarms(view: &impl View) -> Result<Vec<Alarm>, StorageFault> {
     let (from, to) = Key::alarms_range();
     let pairs = view.scan(
         Table::Notices,
@@ -155,11 +155,11 @@ pub(crate) fn active_alarms(view: &impl View) -> Result<Vec<Alarm>, Fault> {
     pairs.iter().map(decode).collect()
 }
 
-fn active_alarm_names(view: &impl View) -> Result<BTreeSet<String>, Fault> {
+fn active_alarm_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {
     Ok(active_alarms(view)?.into_iter().map(|alarm| alarm.name).collect())
 }
 
-fn evaluate(shared: &Shared, term: &Term, view: &impl View) -> Result<Vec<Problem>, Fault> {
+fn evaluate(shared: &Shared, term: &Term, view: &impl View) -> Result<Vec<Problem>, StorageFault> {
     let members = shared.replica.members();
     let mut found: Vec<Problem> = members.iter().filter_map(find_member_problem).collect();
     let name_of = |node: u64| {
@@ -245,7 +245,7 @@ pub(crate) const SNAPSHOT_ADVICE: &str =
     "the leader sends it by itself; if that takes long, check the network and the node's disk, and see both logs";
 
 /// Points at which replicas compare their hashes, by node id. Those of this node have the id 0.
-fn collect_compare_points(term: &Term, view: &impl View) -> Result<BTreeMap<u64, Vec<ComparePoint>>, Fault> {
+fn collect_compare_points(term: &Term, view: &impl View) -> Result<BTreeMap<u64, Vec<ComparePoint>>, StorageFault> {
     let own = state::meta(view)?.compare.map(|point| ComparePoint {
         log_index: point.index,
         hash: point.hash,
@@ -296,7 +296,7 @@ fn find_diverged_replicas(
 }
 
 /// Finds the oldest run that has waited for long, and that no connected worker can take, busy or not.
-fn find_unassignable_run(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Problem>, Fault> {
+fn find_unassignable_run(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Problem>, StorageFault> {
     if state::meta(view)?.shutdown.is_some() {
         return Ok(None);
     }
@@ -319,7 +319,7 @@ fn find_unassignable_run(term: &Term, view: &impl View, now: Timestamp) -> Resul
 }
 
 /// Finds namespaces that have used four fifths of their request keys.
-fn find_request_key_shortages(view: &impl View) -> Result<Vec<Problem>, Fault> {
+fn find_request_key_shortages(view: &impl View) -> Result<Vec<Problem>, StorageFault> {
     let most = Config::read(view)?.request_keys_max();
     let mut nearly_full = state::request_key_counts(view)?;
     nearly_full.retain(|(_, keys)| *keys >= most - most / 5);
@@ -339,7 +339,7 @@ fn find_request_key_shortages(view: &impl View) -> Result<Vec<Problem>, Fault> {
 }
 
 /// Finds calendars that have not followed their sources for a while.
-fn find_failing_sources(view: &impl View) -> Result<Vec<Problem>, Fault> {
+fn find_failing_sources(view: &impl View) -> Result<Vec<Problem>, StorageFault> {
     let mut failing = state::calendar_sources(view)?;
     failing.retain(|(.., status)| status.is_failing());
     // In the order in which they began to fail, so that a new one does not end the alarm of another.

@@ -15,7 +15,7 @@ use sched_core::codec::Kind;
 use sched_core::command::Command;
 use sched_core::limits::SOURCE_PROBLEM_CHARS_MAX;
 use sched_core::tables::{Key, View, read_record};
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -61,7 +61,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 
 /// Returns the calendar whose source has been due for longest. There is none before a restored cluster is started: the old cluster may still
 /// live.
-fn next_due_calendar(view: &impl View) -> Result<Option<DueCalendar>, Fault> {
+fn next_due_calendar(view: &impl View) -> Result<Option<DueCalendar>, StorageFault> {
     let meta = state::meta(view)?;
     if meta.restored_from.is_some() {
         return Ok(None);
@@ -78,7 +78,7 @@ fn next_due_calendar(view: &impl View) -> Result<Option<DueCalendar>, Fault> {
     let source = calendar.as_ref().and_then(|calendar| calendar.spec.source.as_deref());
     let source = source.cloned();
     let (Some(calendar), Some(source)) = (calendar, source) else {
-        return Err(Fault::Inconsistent(format!("calendar {name:?} has no source")));
+        return Err(StorageFault::Inconsistent(format!("calendar {name:?} has no source")));
     };
     Ok(Some(DueCalendar {
         rules: NamespaceRules::read(view, &namespace)?,
@@ -131,8 +131,8 @@ fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::calendar::SOURCE_PERIOD_MS;
-    use sched_core::command::{Item, Reply};
+    use sched_core::calendar::SOURCE_REFRESH_INTERVAL_MS;
+    use sched_core::command::{CommandWithOrigin, Reply};
     use sched_core::tables::MemTables;
 
     #[derive(Default)]
@@ -145,7 +145,7 @@ mod tests {
         /// Applies a command at an instant. Returns the new generation if the calendar has changed.
         fn apply(&mut self, at_ms: i64, command: Command) -> Option<u64> {
             self.index += 1;
-            let items = vec![Item::internal(command)];
+            let items = vec![CommandWithOrigin::from_leader(command)];
             let outcomes = self.tables.apply(self.index, Timestamp::from_millis(at_ms), items);
             match outcomes.unwrap().remove(0).reply.unwrap() {
                 Reply::Calendar { generation } => Some(generation),
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn source_is_read_daily_and_updates_the_calendar_only_on_change() {
-        const DAY: i64 = SOURCE_PERIOD_MS;
+        const DAY: i64 = SOURCE_REFRESH_INTERVAL_MS;
         const MINUTE: i64 = 60_000;
         let mut log = Log::default();
         log.set(
@@ -225,10 +225,10 @@ mod tests {
     fn a_change_made_while_a_source_is_read_wins() {
         let mut log = Log::default();
         log.set(0, "a", spec_with_source(&[1]));
-        log.due_calendar_name(SOURCE_PERIOD_MS);
+        log.due_calendar_name(SOURCE_REFRESH_INTERVAL_MS);
         let due = next_due_calendar(&log.tables).unwrap().unwrap();
         let by_hand = CalendarSpec::new(String::new(), "UTC".to_owned(), vec![9], Vec::new());
-        log.set(SOURCE_PERIOD_MS, "a", by_hand);
+        log.set(SOURCE_REFRESH_INTERVAL_MS, "a", by_hand);
         let Command::SetCalendar { generation, .. } = command_after_fetch(due, Ok(spec_with_source(&[2]))) else {
             panic!("not a change");
         };

@@ -313,7 +313,7 @@ pub(super) async fn fetch_member_status(shared: &Shared, member: &Member) -> Opt
         .ok()?
         .ok()?
         .into_inner();
-    let cluster = cluster_id_hex(&shared.replica.bootstrap().borrow());
+    let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     if reply.node != member.node.0 || reply.cluster != cluster {
         return None;
     }

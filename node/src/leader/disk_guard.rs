@@ -8,7 +8,7 @@ use crate::leader::clocks;
 use crate::shared::Shared;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_proto::v1::WorkerFault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,12 +64,12 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 ///
 /// # Errors
 /// A temporary error, because the call may repeat an earlier one with unknown outcome; a final one would say that nothing was done.
-pub(crate) fn check(leadership: &Leadership) -> Result<(), Reject> {
+pub(crate) fn check(leadership: &Leadership) -> Result<(), Rejection> {
     let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
         return Ok(());
     };
     let nodes: Vec<String> = term.low_disks().iter().map(ToString::to_string).collect();
-    Err(Reject::overloaded(
+    Err(Rejection::overloaded(
         format!(
             "too few nodes have free disk space for new work (below disk_reserve_mib: node {}); free up space, or delete tasks and runs",
             nodes.join(", node ")

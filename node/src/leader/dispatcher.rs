@@ -17,9 +17,9 @@ use crate::state;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use ready::{PlannedAssignment, ReadyList};
-use sched_core::command::{Command, Item, Reply};
+use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::tables::View;
-use sched_core::{Effect, Fault};
+use sched_core::{LeaderHint, StorageFault};
 use sched_raft::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the whole ready list is searched. Effects make that unnecessary; it limits the harm of a missing one.
 const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 
-type Effects = Receiver<Arc<[Effect]>>;
+type Effects = Receiver<Arc<[LeaderHint]>>;
 
 /// Records reports and assigns runs until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effects, mut queue: mpsc::Receiver<Report>) {
@@ -125,7 +125,7 @@ impl RoundPacer {
 }
 
 /// Whether anything waits for a round: a run, a worker, a watcher on this node, or a dependent task.
-fn is_awaited(shared: &Shared, round: &Round) -> Result<bool, Fault> {
+fn is_awaited(shared: &Shared, round: &Round) -> Result<bool, StorageFault> {
     if !round.planned.is_empty() {
         return Ok(true);
     }
@@ -139,7 +139,7 @@ fn is_awaited(shared: &Shared, round: &Round) -> Result<bool, Fault> {
     Ok(false)
 }
 
-fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, Fault> {
+fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageFault> {
     let status = state::status(view, report.run.task)?;
     Ok(status.is_some_and(|task| task.dependents > 0 || !task.deferred.is_empty() || task.policy.run.group.is_some()))
 }
@@ -149,7 +149,7 @@ fn apply_effects(
     shared: &Shared,
     slots: &mut Slots<'_>,
     list: &mut ReadyList,
-    mut first: Option<Result<Arc<[Effect]>, TryRecvError>>,
+    mut first: Option<Result<Arc<[LeaderHint]>, TryRecvError>>,
     effects: &mut Effects,
 ) {
     loop {
@@ -165,16 +165,16 @@ fn apply_effects(
     }
 }
 
-fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &Effect) {
+fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint) {
     match effect {
-        Effect::RunReady(place) => list.add(*place),
-        Effect::WakeDispatcher => list.start_search(),
-        Effect::StartAttempt { run, token, session } => {
+        LeaderHint::RunReady(place) => list.add(*place),
+        LeaderHint::WakeDispatcher => list.start_search(),
+        LeaderHint::StartAttempt { run, token, session } => {
             slots.hold(*session, *run, Some(*token));
             list.mark_assigned(*run);
         }
-        Effect::AttemptEnded { run, token, session } => slots.release(*session, *run, Some(*token)),
-        Effect::WorkerDrained { worker, drained } => slots.set_drained(worker, *drained),
+        LeaderHint::AttemptEnded { run, token, session } => slots.release(*session, *run, Some(*token)),
+        LeaderHint::WorkerDrained { worker, drained } => slots.set_drained(worker, *drained),
         _ => {}
     }
 }
@@ -220,13 +220,13 @@ async fn propose_round(
         rides,
     }: Round,
 ) -> Round {
-    let mut items: Vec<Item> = reports.iter().map(|report| report.item.clone()).collect();
+    let mut items: Vec<CommandWithOrigin> = reports.iter().map(|report| report.item.clone()).collect();
     if !planned.is_empty() {
         let assignments = planned.iter().map(|planned| planned.item).collect();
-        items.push(Item::internal(Command::Assign { items: assignments }));
+        items.push(CommandWithOrigin::from_leader(Command::Assign { items: assignments }));
     }
     let mut results = if rides {
-        shared.replica.propose_within(BATCH_INTERVAL, items).await
+        shared.replica.propose_within_delay(BATCH_INTERVAL, items).await
     } else {
         shared.replica.propose_internal(items).await
     };

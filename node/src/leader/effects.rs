@@ -9,7 +9,7 @@ use prost::Message as _;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::RunState;
 use sched_core::tables::View;
-use sched_core::{Effect, Fault};
+use sched_core::{LeaderHint, StorageFault};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::ToWorker;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 const MESSAGE_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// Forwards effects until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Receiver<Arc<[Effect]>>) {
+pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Receiver<Arc<[LeaderHint]>>) {
     loop {
         match effects.recv().await {
             Ok(batch) => forward(&shared, &term, &batch).or_stop(),
@@ -37,15 +37,15 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
     }
 }
 
-fn forward(shared: &Shared, term: &Term, batch: &[Effect]) -> Result<(), Fault> {
+fn forward(shared: &Shared, term: &Term, batch: &[LeaderHint]) -> Result<(), StorageFault> {
     let mut messages: BTreeMap<SessionId, ToWorker> = BTreeMap::new();
     let mut view = None;
     for effect in batch {
         match effect {
-            Effect::Due { priority, at } => term.ticker.notify_due(*priority, *at),
-            Effect::WakeTicker => term.ticker.request_full_scan(),
-            Effect::WakeDrain => term.drain.notify_one(),
-            Effect::StartAttempt { run, token, session } => {
+            LeaderHint::Due { priority, at } => term.ticker.notify_due(*priority, *at),
+            LeaderHint::WakeTicker => term.ticker.request_full_scan(),
+            LeaderHint::WakeDrain => term.drain.notify_one(),
+            LeaderHint::StartAttempt { run, token, session } => {
                 shared.counters.assigned.add(1);
                 let view = view.get_or_insert_with(|| shared.replica.shared_view());
                 let assigned = AssignedAttempt {
@@ -61,32 +61,32 @@ fn forward(shared: &Shared, term: &Term, batch: &[Effect]) -> Result<(), Fault> 
                     messages.entry(*session).or_default().runs.push(start);
                 }
             }
-            Effect::Kill { run, token, session } => {
+            LeaderHint::Kill { run, token, session } => {
                 messages
                     .entry(*session)
                     .or_default()
                     .kills
                     .push(attempt_to_wire(*run, *token));
             }
-            Effect::RunClosed { state, .. } => match state {
+            LeaderHint::RunClosed { state, .. } => match state {
                 RunState::Finished => shared.counters.finished.add(1),
                 RunState::Failed => shared.counters.failed.add(1),
                 // Cancelled.
                 _ => {}
             },
-            Effect::SessionEnded { session } => term.registry.remove(*session, "the session was closed"),
-            Effect::WakeNotifier => term.notify.notify_one(),
+            LeaderHint::SessionEnded { session } => term.registry.remove(*session, "the session was closed"),
+            LeaderHint::WakeNotifier => term.notify.notify_one(),
             // Handled by watchers, `dispatcher`, `events`, `heartbeats` and `traces`.
-            Effect::AccessChanged
-            | Effect::RunReady(_)
-            | Effect::WakeDispatcher
-            | Effect::AttemptEnded { .. }
-            | Effect::WorkerDrained { .. }
-            | Effect::RunChanged { .. }
-            | Effect::TaskChanged { .. }
-            | Effect::Heartbeat { .. }
-            | Effect::OccurrencesMissed { .. }
-            | Effect::Applied { .. } => {}
+            LeaderHint::AccessChanged
+            | LeaderHint::RunReady(_)
+            | LeaderHint::WakeDispatcher
+            | LeaderHint::AttemptEnded { .. }
+            | LeaderHint::WorkerDrained { .. }
+            | LeaderHint::RunChanged { .. }
+            | LeaderHint::TaskChanged { .. }
+            | LeaderHint::Heartbeat { .. }
+            | LeaderHint::OccurrencesMissed { .. }
+            | LeaderHint::Applied { .. } => {}
         }
     }
     for (session, message) in messages {
@@ -118,7 +118,7 @@ pub(super) fn send_in_parts(link: &Link, message: ToWorker) {
 }
 
 /// Sends all connected workers their runs again. This is safe because a worker starts each token only once.
-fn resend_held_runs(shared: &Shared, term: &Term) -> Result<(), Fault> {
+fn resend_held_runs(shared: &Shared, term: &Term) -> Result<(), StorageFault> {
     let view = shared.replica.view();
     for (session, link) in term.registry.connected_sessions() {
         let message = held_runs_message(shared, term, &view, session, |_, _| false)?;
@@ -134,11 +134,13 @@ pub(super) fn held_runs_message(
     view: &impl View,
     session: SessionId,
     knows: impl Fn(RunId, AttemptToken) -> bool,
-) -> Result<ToWorker, Fault> {
+) -> Result<ToWorker, StorageFault> {
     let mut message = ToWorker::default();
     for id in state::runs_held_by(view, session)? {
         let Some(run) = state::run(view, id)? else { continue };
-        let Some((token, _)) = run.state.holder() else { continue };
+        let Some((token, _)) = run.state.current_attempt_and_session() else {
+            continue;
+        };
         if knows(id, token) {
             continue;
         }

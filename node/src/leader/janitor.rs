@@ -8,9 +8,9 @@ use crate::state;
 use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
 use sched_core::ids::TaskId;
-use sched_core::limits::ROUND_ITEMS_MAX;
+use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::tables::{Key, Table, View, decode_trailing_task_id};
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -68,14 +68,14 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Returns the expired and the excess tasks of the next round, or `None` if it has nothing to do.
-fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[Vec<TaskId>; 2]>, Fault> {
+fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[Vec<TaskId>; 2]>, StorageFault> {
     let (from, to) = Key::task_expiries_range_until(now);
-    let keys = view.scan(Table::Ended, &from, &to, ROUND_ITEMS_MAX)?;
+    let keys = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
     let expired: Vec<_> = keys
         .iter()
         .map(|(key, _)| decode_task_id(key))
         .collect::<Result<_, _>>()?;
-    let oldest = excess_ended_tasks(view, now, ROUND_ITEMS_MAX - expired.len())?;
+    let oldest = excess_ended_tasks(view, now, ITEMS_PER_COMMAND_MAX - expired.len())?;
     let mut has_work = !expired.is_empty() || !oldest.is_empty();
     for (from, to) in [
         Key::client_requests_range_until(now),
@@ -87,7 +87,7 @@ fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[
 }
 
 /// Returns at most `limit` of the oldest ended tasks beyond the cluster's limit.
-fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, Fault> {
+fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, StorageFault> {
     let kept = Config::read(view)?.ended_tasks_max();
     let excess = state::meta(view)?.ended_tasks.saturating_sub(kept);
     let size = if excess > kept / 4 {
@@ -113,6 +113,6 @@ fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<
     Ok(tasks)
 }
 
-fn decode_task_id(key: &[u8]) -> Result<TaskId, Fault> {
-    decode_trailing_task_id(key).ok_or_else(|| Fault::Inconsistent("key of the index of ended tasks".into()))
+fn decode_task_id(key: &[u8]) -> Result<TaskId, StorageFault> {
+    decode_trailing_task_id(key).ok_or_else(|| StorageFault::Inconsistent("key of the index of ended tasks".into()))
 }

@@ -8,10 +8,10 @@ use crate::keys::Keys;
 use crate::secrets::{SecretId, key_for_epoch, newest_key, open, seal};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
-use sched_core::Fault;
-use sched_core::access::{SealedValue, Secret};
+use sched_core::StorageFault;
+use sched_core::access::{EncryptedValue, Secret};
 use sched_core::codec::Kind;
-use sched_core::command::{AccessChange, Command, Item};
+use sched_core::command::{AccessChange, Command, CommandWithOrigin};
 use sched_core::tables::{Key, Table, View, decode_record, decode_secret};
 use sched_raft::{ProposeError, enroll};
 use sched_trust::{ClusterKey, TrustAnchor};
@@ -137,15 +137,16 @@ pub(crate) async fn reencrypt_secrets(shared: &Shared) -> Result<(), ProposeErro
 fn reencrypt_page(
     view: &impl View,
     from: &[u8],
-    seal_anew: impl Fn(SecretId<'_>, &Secret) -> Option<SealedValue>,
-) -> Result<(Vec<Item>, Option<Vec<u8>>), Fault> {
+    seal_anew: impl Fn(SecretId<'_>, &Secret) -> Option<EncryptedValue>,
+) -> Result<(Vec<CommandWithOrigin>, Option<Vec<u8>>), StorageFault> {
     let newest = state::trust(view)?.epoch();
     let (_, to) = Key::all_secrets_range();
     let pairs = view.scan(Table::Access, from, &to, SECRETS_PER_ROUND)?;
     let mut items = Vec::new();
     for (key, value) in &pairs {
         let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
-        let (namespace, name) = decode_secret(key).ok_or_else(|| Fault::Inconsistent("key of a secret".into()))?;
+        let (namespace, name) =
+            decode_secret(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
         let version = secret.version;
         let place = SecretId {
             namespace,
@@ -155,12 +156,14 @@ fn reencrypt_page(
         if secret.value.epoch != newest
             && let Some(value) = seal_anew(place, &secret)
         {
-            items.push(Item::internal(Command::Access(Box::new(AccessChange::SealAgain {
-                namespace: namespace.to_owned(),
-                name: name.to_owned(),
-                version,
-                value,
-            }))));
+            items.push(CommandWithOrigin::from_leader(Command::Access(Box::new(
+                AccessChange::SealAgain {
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                    version,
+                    value,
+                },
+            ))));
         }
     }
     let last = pairs.last().filter(|_| pairs.len() == SECRETS_PER_ROUND);

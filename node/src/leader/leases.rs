@@ -5,7 +5,7 @@ use super::{RETRY_DELAY, Term, propose_until_complete};
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use futures::{StreamExt, stream};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::command::Command;
 use sched_raft::ProposeError;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ async fn expire(shared: &Shared, term: &Term, expiry: Expiry) {
     // Any other rejection means that the session was opened again.
     let has_expired = matches!(
         propose_until_complete(shared, command).await,
-        Ok(()) | Err(ProposeError::Reject(Reject::NoSession { .. }))
+        Ok(()) | Err(ProposeError::Reject(Rejection::NoSession { .. }))
     );
     if has_expired && expiry.is_first {
         shared.counters.sessions_expired.add(1);

@@ -38,7 +38,7 @@ use crate::shared::{OrStop, Shared};
 use parking_lot::{Mutex, MutexGuard};
 use registry::Registry;
 use sched_core::Timestamp;
-use sched_core::command::{Command, Item, Reply};
+use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_proto::v1::{Node, ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,7 +159,7 @@ pub(crate) async fn supervise_duties(leadership: Arc<Leadership>, stop: Cancella
     let shared = &leadership.auth.shared;
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
     let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum::run(shared.clone())));
-    let mut roles = shared.replica.roles();
+    let mut roles = shared.replica.watch_role();
     let mut duties: Option<Duties> = None;
     loop {
         let wanted = {
@@ -210,7 +210,7 @@ impl Duties {
     fn start(leadership: &Leadership, number: u64) -> Self {
         let shared = &leadership.auth.shared;
         // Subscribe to effects before reading the tables, so that none is missed.
-        let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.effects());
+        let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.subscribe_to_effects());
         let (reports, queue) = reports::new_queue();
         let term = Arc::new(Term {
             number,
@@ -273,7 +273,7 @@ impl Duties {
 
 /// Proposes one internal command.
 async fn propose_one(shared: &Shared, command: Command) -> Result<Reply, ProposeError> {
-    propose_item(shared, Item::internal(command)).await
+    propose_item(shared, CommandWithOrigin::from_leader(command)).await
 }
 
 /// Proposes a command that may be repeated, until it is applied in full or rejected. The end of the term stops the caller.
@@ -292,7 +292,7 @@ async fn propose_until_complete(shared: &Shared, command: Command) -> Result<(),
 }
 
 /// Proposes a command, which may be a worker's, before those of clients.
-async fn propose_item(shared: &Shared, item: Item) -> Result<Reply, ProposeError> {
+async fn propose_item(shared: &Shared, item: CommandWithOrigin) -> Result<Reply, ProposeError> {
     let mut replies = shared.replica.propose_internal(vec![item]).await;
     replies.pop().unwrap_or(Err(ProposeError::Stopped))
 }

@@ -10,9 +10,9 @@ mod signal;
 use super::Term;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
-use sched_core::tables::{Key, View, scan_waiting};
+use sched_core::tables::{Key, View, scan_waiting_queue};
 use sched_core::text::format_error_chain;
-use sched_core::{Effect, Fault, Timestamp};
+use sched_core::{LeaderHint, StorageFault, Timestamp};
 use sched_worker::executors::egress_client;
 use signal::{Signal, SignalQueues, signal_for_run};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const IN_FLIGHT_MAX: usize = 32;
 
 /// Sends heartbeats until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, effects: Receiver<Arc<[Effect]>>) {
+pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, effects: Receiver<Arc<[LeaderHint]>>) {
     tokio::join!(
         send_cluster_pings(&shared, &term),
         send_run_pings(&shared, &term, effects)
@@ -83,12 +83,12 @@ async fn unhealthy_reason(shared: &Shared, term: &Term) -> Option<String> {
     overdue.then(|| "tasks are due for more than a minute".to_owned())
 }
 
-fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, Fault> {
+fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
     let (from, to) = Key::waiting_range_until(now.plus_millis(-OVERDUE_MS));
-    Ok(!scan_waiting(view, &from, &to, 1)?.is_empty())
+    Ok(!scan_waiting_queue(view, &from, &to, 1)?.is_empty())
 }
 
-async fn send_run_pings(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[Effect]>>) {
+async fn send_run_pings(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[LeaderHint]>>) {
     let (mut lines, mut in_flight) = (SignalQueues::default(), JoinSet::<String>::new());
     let places = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     loop {
@@ -124,10 +124,14 @@ async fn send_run_pings(shared: &Arc<Shared>, term: &Term, mut effects: Receiver
 }
 
 /// Returns the signals for committed effects that can be sent now. Those behind others to the same address wait.
-fn enqueue_signals(shared: &Shared, batch: &[Effect], lines: &mut SignalQueues) -> Result<Vec<Signal>, Fault> {
+fn enqueue_signals(
+    shared: &Shared,
+    batch: &[LeaderHint],
+    lines: &mut SignalQueues,
+) -> Result<Vec<Signal>, StorageFault> {
     let (mut view, mut now) = (None, Vec::new());
     for effect in batch {
-        let Effect::Heartbeat { run, ended } = effect else {
+        let LeaderHint::Heartbeat { run, ended } = effect else {
             continue;
         };
         let view = view.get_or_insert_with(|| shared.replica.view());

@@ -14,11 +14,11 @@ use crate::shared::{OrStop, Shared};
 use crate::state;
 use notice::{Notice, direct_alarm_notice, read_notice, read_notice_page};
 use queue::{PendingNotice, Queue};
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::access::NamespaceRules;
 use sched_core::command::Command;
 use sched_core::config::Config;
-use sched_core::limits::{NOTICE_AGE_MS_MAX, NOTICES_MAX, ROUND_ITEMS_MAX};
+use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX, PENDING_NOTIFICATIONS_MAX};
 use sched_core::notice::Alarm;
 use sched_core::tables::View;
 use sender::{SendOutcome, Sender};
@@ -45,7 +45,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         while let Some(waiting) = queue.take_sendable(Instant::now()) {
             let view = shared.replica.view();
             let Some(notice) = read_notice(&view, waiting.number).or_stop() else {
-                let problem = format!("it was dropped after {NOTICES_MAX} newer ones");
+                let problem = format!("it was dropped after {PENDING_NOTIFICATIONS_MAX} newer ones");
                 *term.last_undelivered_notice() = Some((Instant::now(), problem));
                 shared.counters.notices_dropped.add(1);
                 queue.release(&waiting);
@@ -120,7 +120,7 @@ async fn sleep_until_due(due: Option<Instant>) {
 }
 
 /// Adds new notifications to the queue, and returns how many it forgot. There are none before a restored cluster is started.
-fn fill_queue(view: &impl View, queue: &mut Queue) -> Result<u64, Fault> {
+fn fill_queue(view: &impl View, queue: &mut Queue) -> Result<u64, StorageFault> {
     let meta = state::meta(view)?;
     if meta.restored_from.is_some() {
         return Ok(0);
@@ -138,7 +138,7 @@ fn fill_queue(view: &impl View, queue: &mut Queue) -> Result<u64, Fault> {
 }
 
 /// Returns the rules that say where a notification may be sent. Alarms go to receivers that an operator of the whole cluster has named.
-fn rules_for_notice(view: &impl View, notice: &Notice) -> Result<NamespaceRules, Fault> {
+fn rules_for_notice(view: &impl View, notice: &Notice) -> Result<NamespaceRules, StorageFault> {
     if notice.namespace.is_empty() {
         return Ok(NamespaceRules::default());
     }
@@ -147,7 +147,7 @@ fn rules_for_notice(view: &impl View, notice: &Notice) -> Result<NamespaceRules,
 
 /// Deletes notifications. Returns those that must be deleted later.
 async fn delete_notices(shared: &Shared, mut numbers: Vec<u64>) -> Vec<u64> {
-    let rest = numbers.split_off(numbers.len().min(ROUND_ITEMS_MAX));
+    let rest = numbers.split_off(numbers.len().min(ITEMS_PER_COMMAND_MAX));
     let command = Command::NoticesDone {
         numbers: numbers.clone(),
     };

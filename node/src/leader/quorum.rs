@@ -24,7 +24,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let (mut since, mut told, mut next_try) = (None, None::<Alarm>, Instant::now());
     loop {
         sleep(CHECK_INTERVAL).await;
-        let belongs = matches!(&*shared.replica.bootstrap().borrow(), BootstrapState::Done { .. });
+        let belongs = matches!(
+            &*shared.replica.watch_bootstrap_state().borrow(),
+            BootstrapState::Done { .. }
+        );
         if !belongs || shared.replica.read_barrier().await.is_ok() {
             since = None;
             if let Some(alarm) = told.take() {

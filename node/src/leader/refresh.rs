@@ -8,14 +8,14 @@ use crate::calendars::CalendarCache;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::command::Command;
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_core::limits::ROUND_ITEMS_MAX;
-use sched_core::plan::{next_after_reset, recompute_next_run};
+use sched_core::limits::ITEMS_PER_COMMAND_MAX;
+use sched_core::plan::{next_run_after_clock_reset, recompute_next_run};
 use sched_core::schedule::{ClosedTimePolicy, Occurrences, Schedule};
 use sched_core::tables::{
-    Key, Table, View, WaitingEntry, decode_task, decode_trailing_task_id, decode_waiting, scan_waiting,
+    Key, Table, View, WaitingEntry, decode_task, decode_trailing_task_id, decode_waiting_queue_key, scan_waiting_queue,
 };
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Checks between reads of the system's zone data version.
 const CHECKS_PER_ZONE_DATA_REFRESH: u32 = 12;
 /// Tasks per round.
-const TASKS_PER_ROUND: usize = ROUND_ITEMS_MAX;
+const TASKS_PER_ROUND: usize = ITEMS_PER_COMMAND_MAX;
 /// Pause between rounds, because client calls have priority.
 const ROUND_DELAY: Duration = Duration::from_millis(20);
 
@@ -129,12 +129,12 @@ async fn end_delays(shared: &Arc<Shared>, term: &Term) {
 }
 
 /// Finds delayed runs whose last attempt ended in the future; returns where to go on, if there is more.
-fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), Fault> {
+fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), StorageFault> {
     let now = state::meta(view)?.now;
-    let keys = scan_waiting(view, from, &END_KEY, TASKS_PER_ROUND)?;
+    let keys = scan_waiting_queue(view, from, &END_KEY, TASKS_PER_ROUND)?;
     let mut runs = Vec::new();
     for (key, _) in &keys {
-        if let Some((_, WaitingEntry::Run(id))) = decode_waiting(key)
+        if let Some((_, WaitingEntry::Run(id))) = decode_waiting_queue_key(key)
             && state::run(view, id)?.is_some_and(|run| run.is_delayed_before_clock_reset(now))
         {
             runs.push(id);
@@ -163,7 +163,7 @@ fn recompute_page(
     zones: &SystemZones,
     which: TaskSelection,
     from: &[u8],
-) -> Result<(Vec<RunTimeChange>, Option<Vec<u8>>), Fault> {
+) -> Result<(Vec<RunTimeChange>, Option<Vec<u8>>), StorageFault> {
     let (table, (first, end)) = match which {
         TaskSelection::All | TaskSelection::Zoned => (Table::Status, (Vec::new(), END_KEY.to_vec())),
         TaskSelection::Moving => (Table::Calendars, Key::all_calendar_uses_range()),
@@ -178,7 +178,7 @@ fn recompute_page(
             TaskSelection::All | TaskSelection::Zoned => decode_task(key),
             TaskSelection::Moving => decode_trailing_task_id(key),
         };
-        let id = id.ok_or_else(|| Fault::Inconsistent("key of a task".into()))?;
+        let id = id.ok_or_else(|| StorageFault::Inconsistent("key of a task".into()))?;
         let Some(status) = state::status(view, id)? else {
             continue;
         };
@@ -206,7 +206,7 @@ fn recompute_page(
             let recurrence = compile_schedule(&task.spec, zones).ok()?;
             let occurrences = Occurrences::new(&recurrence, &closed);
             if which == TaskSelection::All {
-                next_after_reset(&status, &occurrences, now)
+                next_run_after_clock_reset(&status, &occurrences, now)
             } else {
                 recompute_next_run(&status, &occurrences)
             }
@@ -222,7 +222,7 @@ fn recompute_page(
 mod tests {
     use super::*;
     use crate::testing::submit_command;
-    use sched_core::command::Item;
+    use sched_core::command::CommandWithOrigin;
     use sched_core::schedule::DstPolicy;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
@@ -246,7 +246,7 @@ mod tests {
         ];
         let submit = |(zone, first): &(&str, NextRun)| {
             let spec = TaskSpec::new(daily(zone), EncodedAction::default());
-            Item::internal(submit_command(spec, Default::default(), *first))
+            CommandWithOrigin::from_leader(submit_command(spec, Default::default(), *first))
         };
         let mut tables = MemTables::new();
         let now = "2026-12-24T20:00:00Z".parse().unwrap();

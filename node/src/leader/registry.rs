@@ -13,9 +13,9 @@ use parking_lot::{Mutex, MutexGuard};
 use sched_core::access::AllowList;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::plan::WorkerRequirements;
-use sched_core::session::Silence;
+use sched_core::session::WorkerContactLoss;
 use sched_core::tables::View;
-use sched_core::{Fault, lease};
+use sched_core::{StorageFault, lease};
 use sched_proto::v1::Progress;
 use sched_proto::worker::{HeartbeatAck, Redirect, Refused, ToWorker};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -24,11 +24,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Lease of a session, as announced to workers.
-pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION_MS);
+pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION_LEASE_MS);
 /// Heartbeat interval of workers.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Lease as the leader counts it: longer, to allow for clocks that differ in rate by up to 1 %, plus a margin.
-const LEASE_WITH_MARGIN: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_MS));
+const LEASE_WITH_MARGIN: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_LEASE_MS));
 /// Time for each session that is added to all leases when all workers connect at once. A leader needs about half of it for a connection.
 const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
 /// A worker has missed a heartbeat after this time.
@@ -51,7 +51,7 @@ pub(crate) struct SessionContact {
     pub(crate) ago: Duration,
 }
 
-fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, Fault> {
+fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {
     Ok(state::drained_workers(view)?
         .into_iter()
         .map(|drained| drained.worker)
@@ -145,7 +145,7 @@ impl Lease {
     }
 
     /// Continues the count of an earlier leader.
-    fn from_recorded_silence(since: Duration, silence: Silence) -> Self {
+    fn from_recorded_silence(since: Duration, silence: WorkerContactLoss) -> Self {
         let before = Duration::from_millis(silence.ms);
         Self {
             since,
@@ -205,7 +205,7 @@ pub(crate) struct Registry {
 
 impl Registry {
     /// Reads the live sessions from the tables. Each gets a full lease, unless that has expired under an earlier leader.
-    pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, Fault> {
+    pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, StorageFault> {
         let now = clock.since_boot();
         let mut state = State {
             quorum_at: now,
@@ -256,7 +256,7 @@ impl Registry {
         opened: SessionParams,
         link: &Arc<Link>,
         view: impl FnOnce() -> V,
-    ) -> Result<bool, Fault> {
+    ) -> Result<bool, StorageFault> {
         let mut state = self.lock();
         if let Some(leader) = &state.closed {
             link.send_and_close(redirect_message(leader.clone()));
@@ -323,7 +323,7 @@ impl Registry {
     }
 
     /// Plans the next expiry of a session that stays for attempts with longer leases. Its worker must open it again.
-    pub(super) fn schedule_next_expiry(&self, id: SessionId, bound: AttemptToken, silence: Silence) {
+    pub(super) fn schedule_next_expiry(&self, id: SessionId, bound: AttemptToken, silence: WorkerContactLoss) {
         if let Some(entry) = self.lock().sessions.get_mut(&id)
             && entry.bound == bound
             && entry.lease.expired

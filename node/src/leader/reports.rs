@@ -5,8 +5,8 @@ use super::link::Link;
 use super::sessions::refuse_journal;
 use crate::shared::Shared;
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::Reject;
-use sched_core::command::{Item, Reply};
+use sched_core::Rejection;
+use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::ToWorker;
@@ -42,7 +42,7 @@ pub(super) struct Report {
     pub(super) run: RunId,
     pub(super) token: AttemptToken,
     /// Report as it is proposed.
-    pub(super) item: Item,
+    pub(super) item: CommandWithOrigin,
 }
 
 type ReportId = (ReportKind, RunId, AttemptToken);
@@ -109,7 +109,7 @@ fn is_retryable(e: &ProposeError) -> bool {
         e,
         ProposeError::Unknown { .. }
             | ProposeError::Overloaded { .. }
-            | ProposeError::Reject(Reject::WrongTerm { .. } | Reject::Overloaded { .. })
+            | ProposeError::Reject(Rejection::WrongTerm { .. } | Rejection::Overloaded { .. })
     )
 }
 
@@ -132,7 +132,7 @@ fn answer_report(
         .entry(report.session)
         .or_insert_with(|| (report.link.clone(), ToWorker::default()));
     match (report.kind, result) {
-        (_, Err(ProposeError::Reject(reject @ Reject::OtherJournal { .. }))) => {
+        (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
             // The rest of the batch no longer matters to this worker.
             report.link.send_and_close(refuse_journal(shared, &reject));
         }
@@ -153,7 +153,7 @@ fn answer_report(
             }
         }
         // The session has ended, or its token is no longer valid. The worker notices, opens a new session and reports there.
-        (_, Err(ProposeError::Reject(Reject::NoSession { .. } | Reject::Unauthenticated { .. }))) => {}
+        (_, Err(ProposeError::Reject(Rejection::NoSession { .. } | Rejection::Unauthenticated { .. }))) => {}
         // Answer it as recorded, or the worker would repeat it forever.
         (_, Err(e)) => {
             shared.counters.reports_refused.add(1);
@@ -169,9 +169,9 @@ mod tests {
 
     #[test]
     fn temporarily_rejected_report_is_retryable() {
-        let full = Reject::overloaded("too many changes in one entry", 100);
+        let full = Rejection::overloaded("too many changes in one entry", 100);
         assert!(is_retryable(&ProposeError::Reject(full)));
-        let ended = Reject::NoSession {
+        let ended = Rejection::NoSession {
             session: SessionId::default(),
         };
         assert!(!is_retryable(&ProposeError::Reject(ended)));

@@ -13,14 +13,15 @@ use crate::shared::{OrStop, Shared, cluster_id_hex};
 use crate::state;
 use sched_core::access::Principal;
 use sched_core::call::Call;
-use sched_core::command::{Command, Item, Reply};
+use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
-use sched_core::limits::HELD_TOKENS_MAX;
+use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
 use sched_core::run::truncate_reason;
-use sched_core::session::{Disposition, JournalPosition};
-use sched_core::{NodeId, Reject, validate};
+use sched_core::session::{HeldAttemptAction, JournalPosition};
+use sched_core::{NodeId, Rejection, validate};
 use sched_proto::convert::worker::{
-    attempt_from_wire, attempt_to_wire, position_from_wire, result_from_wire, session_open_from_wire, session_to_wire,
+    attempt_from_wire, attempt_to_wire, journal_position_from_wire, result_from_wire, session_open_from_wire,
+    session_to_wire,
 };
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
 use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, Refused, ToWorker, Welcome};
@@ -119,11 +120,11 @@ struct WorkerConnection {
 }
 
 /// Returns a worker's command as it is proposed.
-fn worker_item(caller: &Caller, command: Command) -> Item {
-    Item {
+fn worker_item(caller: &Caller, command: Command) -> CommandWithOrigin {
+    CommandWithOrigin {
         principal: caller.principal,
         address: caller.address,
-        ..Item::internal(command)
+        ..CommandWithOrigin::from_leader(command)
     }
 }
 
@@ -139,7 +140,7 @@ fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
 }
 
 /// Returns the last message to a worker with a restored or copied journal.
-pub(super) fn refuse_journal(shared: &Shared, reject: &Reject) -> ToWorker {
+pub(super) fn refuse_journal(shared: &Shared, reject: &Rejection) -> ToWorker {
     shared.counters.journals_refused.add(1);
     tracing::error!(error = %reject, "worker journal refused");
     let mut message = refusal_message(reject.to_string(), 1);
@@ -151,7 +152,7 @@ pub(super) fn refuse_journal(shared: &Shared, reject: &Reject) -> ToWorker {
 
 /// Returns the refusal for a worker of another cluster. Its journal may hold attempts with the same tokens, which it would never start.
 fn refuse_other_cluster(shared: &Shared, hello: &pb::Hello) -> Option<ToWorker> {
-    let own = cluster_id_hex(&shared.replica.bootstrap().borrow());
+    let own = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
     }
@@ -205,7 +206,7 @@ async fn open_session(
     else {
         return Err(refusal_message("the Hello is invalid", 0));
     };
-    validate::name("worker", worker).map_err(|e| refusal_message(e.to_string(), 0))?;
+    validate::validate_name("worker", worker).map_err(|e| refusal_message(e.to_string(), 0))?;
     if labels.len() > sched_core::limits::LABELS_MAX {
         return Err(refusal_message(
             format!(
@@ -217,11 +218,11 @@ async fn open_session(
         ));
     }
     for (label, value) in labels {
-        validate::name("labels", label).map_err(|e| refusal_message(e.to_string(), 0))?;
-        validate::text("labels", value).map_err(|e| refusal_message(e.to_string(), 0))?;
+        validate::validate_name("labels", label).map_err(|e| refusal_message(e.to_string(), 0))?;
+        validate::validate_text("labels", value).map_err(|e| refusal_message(e.to_string(), 0))?;
     }
     for queue in queues {
-        validate::name("queues", queue).map_err(|e| refusal_message(e.to_string(), 0))?;
+        validate::validate_name("queues", queue).map_err(|e| refusal_message(e.to_string(), 0))?;
     }
     if term.registry.is_name_taken(worker, *journal) {
         shared.counters.workers_refused.add(1);
@@ -248,9 +249,11 @@ async fn open_session(
                 leader.map(|leader| leader.client_address).unwrap_or_default(),
             ));
         }
-        Err(ProposeError::Reject(reject @ Reject::OtherJournal { .. })) => return Err(refuse_journal(shared, &reject)),
+        Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. })) => {
+            return Err(refuse_journal(shared, &reject));
+        }
         Err(ProposeError::Reject(reject)) => {
-            if matches!(reject, Reject::Denied { .. } | Reject::Unauthenticated { .. }) {
+            if matches!(reject, Rejection::Denied { .. } | Rejection::Unauthenticated { .. }) {
                 let (principal, address) = (Some(caller.principal), caller.address);
                 auth.usage().record_refusal(principal, address, Call::Connect);
             }
@@ -260,7 +263,7 @@ async fn open_session(
     };
     let session = state::session(&shared.replica.view(), id).or_stop();
     // Queue the welcome before registering the connection, so that no other message comes first.
-    let cluster = cluster_id_hex(&shared.replica.bootstrap().borrow());
+    let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     link.send(welcome_message(term, id, &dispositions, cluster));
     let opened = SessionParams {
         worker: worker.clone(),
@@ -299,10 +302,10 @@ async fn open_session(
 fn welcome_message(
     term: &Term,
     id: SessionId,
-    dispositions: &[(RunId, AttemptToken, Disposition)],
+    dispositions: &[(RunId, AttemptToken, HeldAttemptAction)],
     cluster: String,
 ) -> ToWorker {
-    let with = |kinds: &[Disposition]| {
+    let with = |kinds: &[HeldAttemptAction]| {
         let named = dispositions
             .iter()
             .filter(|(_, _, disposition)| kinds.contains(disposition));
@@ -316,8 +319,8 @@ fn welcome_message(
             heartbeat_ms: u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(u32::MAX),
             cluster,
         }),
-        recorded: with(&[Disposition::Recorded]),
-        kills: with(&[Disposition::Kill, Disposition::Stale]),
+        recorded: with(&[HeldAttemptAction::Recorded]),
+        kills: with(&[HeldAttemptAction::Kill, HeldAttemptAction::Stale]),
         ..ToWorker::default()
     }
 }
@@ -325,7 +328,7 @@ fn welcome_message(
 impl WorkerConnection {
     /// Handles one batch, in the order that the protocol defines.
     async fn handle_message(&self, shared: &Shared, term: &Term, message: FromWorker) {
-        let position = match position_from_wire(message.journal_position.as_ref()) {
+        let position = match journal_position_from_wire(message.journal_position.as_ref()) {
             Ok(position) => position,
             Err(e) => return tracing::warn!(worker = self.worker, error = %e, "invalid message from worker"),
         };
@@ -444,7 +447,7 @@ impl WorkerConnection {
     /// lease. Those that it has `kept` wait for its return.
     async fn close(&self, shared: &Shared, kept: &[Attempt]) {
         let (session, bound) = (self.session, self.bound);
-        let kept = kept.iter().take(HELD_TOKENS_MAX);
+        let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
         let kept: BTreeSet<RunId> = kept
             .filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0))
             .collect();

@@ -5,12 +5,12 @@ use super::{RETRY_DELAY, Term, propose_one};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
-use sched_core::command::{Command, DrainItem, SpoolAction};
+use sched_core::command::{Command, SpoolAction, SpoolReleaseItem};
 use sched_core::ids::TaskId;
 use sched_core::plan::run_time_on_resume;
 use sched_core::tables::View;
 use sched_core::task::{NextRun, catch_panic, compile_schedule};
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use std::sync::Arc;
 
 /// Operations per step. Each may need a search for the next run time.
@@ -43,7 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     }
 }
 
-fn plan(view: &impl View, zones: &SystemZones, now: Timestamp) -> Result<Vec<DrainItem>, Fault> {
+fn plan(view: &impl View, zones: &SystemZones, now: Timestamp) -> Result<Vec<SpoolReleaseItem>, StorageFault> {
     let meta = state::meta(view)?;
     if meta.shutdown.is_some() {
         return Ok(Vec::new());
@@ -55,7 +55,7 @@ fn plan(view: &impl View, zones: &SystemZones, now: Timestamp) -> Result<Vec<Dra
             Some(SpoolAction::Dequeue { .. } | SpoolAction::Trigger { .. }) => (0, NextRun::Never),
             None => break,
         };
-        items.push(DrainItem { seq, generation, next });
+        items.push(SpoolReleaseItem { seq, generation, next });
     }
     Ok(items)
 }
@@ -66,7 +66,7 @@ fn compute_run_time(
     zones: &SystemZones,
     id: TaskId,
     now: Timestamp,
-) -> Result<(u64, NextRun), Fault> {
+) -> Result<(u64, NextRun), StorageFault> {
     // An earlier operation in the spool may have deleted the task; `apply` reports that.
     let Some((task, status)) = state::task(view, id)?.zip(state::status(view, id)?) else {
         return Ok((0, NextRun::Never));

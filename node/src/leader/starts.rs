@@ -9,17 +9,17 @@ use crate::secrets::{self as sealed, SecretId};
 use crate::shared::Shared;
 use crate::state;
 use bytes::Bytes;
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::access::{ActionSummary, NamespaceRules, Secret};
 use sched_core::codec::Kind as Record;
-use sched_core::command::{Command, Item};
+use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::tables::{Key, View, read_record};
-use sched_core::task::Delivery;
-use sched_proto::action::{Action, secret_names, with_activity};
+use sched_core::task::DeliveryGuarantee;
+use sched_proto::action::{Action, secret_names, with_action_summary};
 use sched_proto::convert::access::rules_to_wire;
-use sched_proto::convert::to_wire::params;
+use sched_proto::convert::to_wire::trigger_params;
 use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, traceparent};
 use sched_proto::worker::Run;
 use std::collections::HashMap;
@@ -40,19 +40,21 @@ impl AssignedAttempt {
         shared: &Shared,
         term: &Term,
         view: &impl View,
-    ) -> Result<Option<Run>, Fault> {
+    ) -> Result<Option<Run>, StorageFault> {
         let Self {
             run: id,
             token,
             session,
         } = self;
-        let run = state::run(view, id)?.filter(|run| run.state.holder() == Some((token, session)));
+        let run = state::run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
         let Some(run) = run else { return Ok(None) };
         let Some(task) = state::task(view, id.task)? else {
-            return Err(Fault::Inconsistent(format!("running run {id} has no task")));
+            return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
         };
         let Some(attempt) = run.attempts.iter().find(|attempt| attempt.token == token) else {
-            return Err(Fault::Inconsistent(format!("running run {id} has no attempt {token}")));
+            return Err(StorageFault::Inconsistent(format!(
+                "running run {id} has no attempt {token}"
+            )));
         };
         let rules = NamespaceRules::read(view, &run.namespace)?;
         let secrets =
@@ -64,9 +66,9 @@ impl AssignedAttempt {
                 }
             };
         let delivery = if attempt.at_most_once {
-            Delivery::AtMostOnce
+            DeliveryGuarantee::AtMostOnce
         } else {
-            Delivery::AtLeastOnce
+            DeliveryGuarantee::AtLeastOnce
         };
         let trace = traces::attempt_trace_context(shared, &run, &task);
         Ok(Some(Run {
@@ -78,7 +80,7 @@ impl AssignedAttempt {
             action: task.spec.action.bytes.into(),
             // The policies at the time of the assignment: the task may have changed since.
             time_limit_ms: attempt.time_limit_ms,
-            params: params(&run.params),
+            params: trigger_params(&run.params),
             delivery: delivery_to_wire(delivery).into(),
             lease_ms: attempt.lease_ms,
             can_be_followed: attempt.can_be_followed,
@@ -119,7 +121,7 @@ impl AssignedAttempt {
             link,
             run,
             token,
-            item: Item::internal(command),
+            item: CommandWithOrigin::from_leader(command),
         });
     }
 }
@@ -133,12 +135,12 @@ fn check_rules_and_load_secrets(
     view: &impl View,
     (namespace, rules): (&str, &NamespaceRules),
     action: &[u8],
-) -> Result<Result<SecretValues, String>, Fault> {
+) -> Result<Result<SecretValues, String>, StorageFault> {
     let Ok(action) = Action::decode(action) else {
         // Only a newer release knows it. Its worker checks the rules.
         return Ok(Ok(SecretValues::new()));
     };
-    if let Err(refusal) = with_activity(&action, |activity| rules.check(activity)) {
+    if let Err(refusal) = with_action_summary(&action, |activity| rules.check(activity)) {
         return Ok(Err(refusal.to_string()));
     }
     let mut values = SecretValues::new();
@@ -159,7 +161,7 @@ pub(super) fn decrypt_secret(
     view: &impl View,
     (namespace, name): (&str, &str),
     may_get: impl Fn(&Secret) -> bool,
-) -> Result<Result<Bytes, String>, Fault> {
+) -> Result<Result<Bytes, String>, StorageFault> {
     let Some(secret) = read_record::<Secret>(view, &Key::Secret(namespace, name), Record::Secret)? else {
         return Ok(Err(format!(
             "does not exist in namespace {namespace:?}; create it with `schedcli secret set`"
@@ -184,7 +186,7 @@ pub(super) fn decrypt_secret(
 
 /// Whether the action may get a secret that is only for some hosts.
 fn may_use_secret(secret: &Secret, action: &Action) -> bool {
-    with_activity(action, |activity| match activity {
+    with_action_summary(action, |activity| match activity {
         ActionSummary::Http { host } => secret.hosts.allows(host),
         _ => secret.hosts.is_any(),
     })

@@ -14,16 +14,17 @@ use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::command::{AssignItem, Command, FireItem, Item, MissedRange, Reply};
+use sched_core::command::{AssignItem, Command, CommandWithOrigin, FireItem, MissedRange, Reply};
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_core::limits::{MISSED_THRESHOLD_MS, ROUND_ITEMS_MAX};
+use sched_core::limits::{ITEMS_PER_COMMAND_MAX, MISSED_THRESHOLD_MS};
 use sched_core::plan::{
-    WorkerRequirements, decision_time, missed_during_pause, next_run, plan_fire, plan_fire_single, run_time_on_resume,
+    WorkerRequirements, decision_time, missed_during_pause, next_run, plan_fire, plan_single_occurrence,
+    run_time_on_resume,
 };
 use sched_core::schedule::{Calendars, DECISION_STEPS_MAX, Occurrences, Recurrence};
-use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting};
-use sched_core::task::{NextRun, Overlap, ScheduleKind, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{Fault, Reject, Timestamp};
+use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key};
+use sched_core::task::{NextRun, OverlapPolicy, ScheduleKind, TaskStatus, catch_panic, compile_schedule};
+use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_raft::ProposeError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -199,7 +200,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 /// written to the database once, and never read from it, which saves a fifth of the cost. Once the workers are eight rounds behind, the burst goes on
 /// without pauses.
 async fn yield_to_workers(shared: &Shared, wake: &TickerWaker, priority: Option<i8>, ready_before: u64) {
-    const ROUND: u64 = ROUND_ITEMS_MAX as u64;
+    const ROUND: u64 = ITEMS_PER_COMMAND_MAX as u64;
     let until = Instant::now() + YIELD_MAX;
     while Instant::now() < until && highest_due_priority(&wake.heads(), shared.clock.now()) <= priority {
         let ready = state::meta(&shared.replica.shared_view()).or_stop().ready;
@@ -243,20 +244,22 @@ async fn propose_round(shared: &Shared, term: &Term, round: &Round) -> RoundOutc
             leader_since: term.since,
             items: round.fires.clone(),
         };
-        items.push(Item::internal(fire));
+        items.push(CommandWithOrigin::from_leader(fire));
         placed = reserve_slots(term, &round.first_runs);
         if !placed.is_empty() {
-            items.push(Item::internal(Command::Assign { items: placed.clone() }));
+            items.push(CommandWithOrigin::from_leader(Command::Assign {
+                items: placed.clone(),
+            }));
         }
     }
     if !round.dues.is_empty() {
-        items.push(Item::internal(Command::Due {
+        items.push(CommandWithOrigin::from_leader(Command::Due {
             runs: round.dues.clone(),
         }));
     }
-    items.extend(round.others.iter().cloned().map(Item::internal));
+    items.extend(round.others.iter().cloned().map(CommandWithOrigin::from_leader));
     let commands = items.len();
-    items.extend(round.burst_command().map(Item::internal));
+    items.extend(round.burst_command().map(CommandWithOrigin::from_leader));
     let (mut done, mut not_done) = (0, 0);
     let mut results = shared.replica.propose_internal(items).await.into_iter().take(commands);
     if !round.fires.is_empty() {
@@ -300,7 +303,7 @@ fn reserve_slots(term: &Term, runs: &[(RunId, WorkerRequirements)]) -> Vec<Assig
         slots.hold(session, run, None);
         Some(AssignItem::new(run, session))
     };
-    runs.iter().take(ROUND_ITEMS_MAX).filter_map(place).collect()
+    runs.iter().take(ITEMS_PER_COMMAND_MAX).filter_map(place).collect()
 }
 
 /// Counts what a fire of `due` items has recorded. Returns how many of them had no effect; they are planned again.
@@ -349,7 +352,13 @@ impl Planner {
         }
     }
 
-    fn plan(&mut self, view: &impl View, heads: HeadsByPriority, now: Timestamp, held: bool) -> Result<Round, Fault> {
+    fn plan(
+        &mut self,
+        view: &impl View,
+        heads: HeadsByPriority,
+        now: Timestamp,
+        held: bool,
+    ) -> Result<Round, StorageFault> {
         let meta = state::meta(view)?;
         if meta.zone_data != self.zone_data {
             (self.recurrences, self.calendars) = (RecurrenceCache::default(), CalendarCache::default());
@@ -365,7 +374,7 @@ impl Planner {
         if round.shut_down {
             return Ok(round);
         }
-        let firing_since = meta.burst_start_or_now(now);
+        let firing_since = meta.backlog_start_or_now(now);
         for (priority, head) in heads.into_iter().rev() {
             let head = self.plan_part(
                 view,
@@ -385,17 +394,17 @@ impl Planner {
         (mut low, high): (Vec<u8>, Vec<u8>),
         (firing_since, now): (Timestamp, Timestamp),
         round: &mut Round,
-    ) -> Result<Option<Timestamp>, Fault> {
+    ) -> Result<Option<Timestamp>, StorageFault> {
         let mut limit = FIRST_PAGE_ENTRIES;
         loop {
             let page = view.scan(Table::Waiting, &low, &high, limit)?;
             for (key, _) in &page {
-                let (due, what) =
-                    decode_waiting(key).ok_or_else(|| Fault::Inconsistent("key of the waiting queue".into()))?;
+                let (due, what) = decode_waiting_queue_key(key)
+                    .ok_or_else(|| StorageFault::Inconsistent("key of the waiting queue".into()))?;
                 if due > now {
                     return Ok(Some(due));
                 }
-                if round.len() >= ROUND_ITEMS_MAX || round.steps >= ROUND_STEPS_MAX {
+                if round.len() >= ITEMS_PER_COMMAND_MAX || round.steps >= ROUND_STEPS_MAX {
                     round.full = true;
                     return Ok(Some(due));
                 }
@@ -408,7 +417,7 @@ impl Planner {
                 Some((last, _)) if page.len() == limit => low = [last.as_slice(), &[0]].concat(),
                 _ => return Ok(None),
             }
-            limit = (4 * limit).min(ROUND_ITEMS_MAX + 1 - round.len());
+            limit = (4 * limit).min(ITEMS_PER_COMMAND_MAX + 1 - round.len());
         }
     }
 
@@ -419,9 +428,9 @@ impl Planner {
         firing_since: Timestamp,
         now: Timestamp,
         round: &mut Round,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StorageFault> {
         let Some(status) = state::status(view, id)? else {
-            return Err(Fault::Inconsistent(format!("waiting task {id} has no record")));
+            return Err(StorageFault::Inconsistent(format!("waiting task {id} has no record")));
         };
         if status.pause.is_some() {
             let (next, paused) = self.plan_resume(view, id, &status, now)?;
@@ -446,10 +455,10 @@ impl Planner {
             tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
             // Later occurrences are found once the search works again.
             let NextRun::At(cursor) = status.next else { return None };
-            plan_fire_single(id, &status, &calendars, retry_search_later(cursor, now), as_of)
+            plan_single_occurrence(id, &status, &calendars, retry_search_later(cursor, now), as_of)
         };
         let item = if status.kind != ScheduleKind::Periodic {
-            plan_fire_single(id, &status, &calendars, NextRun::Never, as_of)
+            plan_single_occurrence(id, &status, &calendars, NextRun::Never, as_of)
         } else {
             match self.recurrence(view, id, &status)? {
                 Ok(recurrence) => {
@@ -481,7 +490,7 @@ impl Planner {
         view: &impl View,
         id: TaskId,
         status: &TaskStatus,
-    ) -> Result<Result<Recurrence, Reject>, Fault> {
+    ) -> Result<Result<Recurrence, Rejection>, StorageFault> {
         let mut fault = None;
         let zones = self.zones.clone();
         let found = self
@@ -489,7 +498,9 @@ impl Planner {
             .get_or_compile((id, status.generation), || match state::task(view, id) {
                 Ok(Some(task)) => compile_schedule(&task.spec, &*zones).map_err(Some),
                 Ok(None) => {
-                    fault = Some(Fault::Inconsistent(format!("task {id} waits and has no definition")));
+                    fault = Some(StorageFault::Inconsistent(format!(
+                        "task {id} waits and has no definition"
+                    )));
                     Err(None)
                 }
                 Err(e) => {
@@ -501,7 +512,7 @@ impl Planner {
             (_, Some(fault)) => Err(fault),
             (Ok(recurrence), None) => Ok(Ok(recurrence)),
             (Err(reject), None) => {
-                let missing = || Reject::not_found(format!("schedule of task {id}"));
+                let missing = || Rejection::not_found(format!("schedule of task {id}"));
                 Ok(Err(reject.unwrap_or_else(missing)))
             }
         }
@@ -514,9 +525,11 @@ impl Planner {
         id: TaskId,
         status: &TaskStatus,
         now: Timestamp,
-    ) -> Result<(NextRun, Option<MissedRange>), Fault> {
+    ) -> Result<(NextRun, Option<MissedRange>), StorageFault> {
         let Some(task) = state::task(view, id)? else {
-            return Err(Fault::Inconsistent(format!("task {id} waits and has no definition")));
+            return Err(StorageFault::Inconsistent(format!(
+                "task {id} waits and has no definition"
+            )));
         };
         let compiled = self.recurrence(view, id, status)?.ok();
         let calendars = Calendars::default();
@@ -539,7 +552,7 @@ impl Planner {
         searched_until: Timestamp,
         now: Timestamp,
         round: &mut Round,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StorageFault> {
         let compiled = self.recurrence(view, id, status)?.ok();
         let next = compiled.and_then(|compiled| catch_panic(|| next_run(compiled.next_after(searched_until), now)));
         let next = next.unwrap_or_else(|| retry_search_later(searched_until, now));
@@ -576,7 +589,7 @@ fn immediately_assignable_runs(
     let caught_up = item.runs.iter().filter(missed).count();
     let count = match (status.policy.overlap, idle) {
         _ if policy.group.is_some() => 0,
-        (Overlap::Allow, _) if caught_up == 0 => item.runs.len(),
+        (OverlapPolicy::Allow, _) if caught_up == 0 => item.runs.len(),
         (_, true) if status.caught_up_at.is_none() || caught_up == 0 => item.runs.len().min(1),
         _ => 0,
     };

@@ -10,7 +10,7 @@ use sched_core::ids::RunId;
 use sched_core::run::{Run, RunState};
 use sched_core::task::{ScheduleKind, Task};
 use sched_core::trace::TraceContext;
-use sched_core::{Effect, Fault};
+use sched_core::{LeaderHint, StorageFault};
 use sched_worker::traces::{KeyValue, Span, SpanKind};
 use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
@@ -52,14 +52,21 @@ fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
 /// Returns the trace context for the attempts of a run. Without a collector, the caller's context is passed on as it is.
 pub(super) fn attempt_trace_context(shared: &Shared, run: &Run, task: &Task) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
-        Some(span_contexts(&cluster_id_hex(&shared.replica.bootstrap().borrow()), run, task).own)
+        Some(
+            span_contexts(
+                &cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()),
+                run,
+                task,
+            )
+            .own,
+        )
     } else {
         caller_trace(run, task)
     }
 }
 
 /// Records the spans of runs that end, until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Receiver<Arc<[Effect]>>) {
+pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Receiver<Arc<[LeaderHint]>>) {
     if !shared.tracer.is_enabled() {
         drop(effects);
         return std::future::pending().await;
@@ -76,14 +83,14 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
     }
 }
 
-fn record_spans(shared: &Shared, batch: &[Effect]) -> Result<(), Fault> {
+fn record_spans(shared: &Shared, batch: &[LeaderHint]) -> Result<(), StorageFault> {
     let mut ended = batch.iter().filter_map(|effect| match effect {
-        Effect::RunClosed { run, .. } => Some(*run),
+        LeaderHint::RunClosed { run, .. } => Some(*run),
         _ => None,
     });
     let Some(first) = ended.next() else { return Ok(()) };
     let view = shared.replica.view();
-    let cluster = cluster_id_hex(&shared.replica.bootstrap().borrow());
+    let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     for id in std::iter::once(first).chain(ended) {
         // It can be deleted or retried meanwhile.
         let (Some(run), Some(task)) = (state::run(&view, id)?, state::task(&view, id.task)?) else {
@@ -147,7 +154,7 @@ mod tests {
     use super::*;
     use crate::testing::submit_command;
     use sched_core::Timestamp;
-    use sched_core::command::{Command, Item};
+    use sched_core::command::{Command, CommandWithOrigin};
     use sched_core::ids::{TaskId, TaskRef};
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
@@ -173,9 +180,9 @@ mod tests {
         }
         commands.push((Command::Cancel { run }, None));
         for (index, (command, trace)) in (1..).zip(commands) {
-            let item = Item {
+            let item = CommandWithOrigin {
                 trace,
-                ..Item::internal(command)
+                ..CommandWithOrigin::from_leader(command)
             };
             let outcome = tables.apply(index, Timestamp::from_millis(5000), vec![item]);
             assert!(outcome.as_ref().unwrap()[0].reply.is_ok(), "{outcome:?}");

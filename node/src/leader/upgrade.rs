@@ -6,9 +6,9 @@ use crate::shared::{OrStop, Shared};
 use crate::state;
 use sched_core::Timestamp;
 use sched_core::command::Command;
-use sched_core::level::LEVEL;
+use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::UPGRADE_AFTER_MS;
-use sched_core::tables::Meta;
+use sched_core::tables::SchedulerMetadata;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -45,7 +45,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 /// The members that have not said which one they support.
 pub(crate) fn common_supported_level(shared: &Shared, term: &Term) -> Result<u32, Vec<String>> {
     let (replicas, this) = (term.replicas(), shared.replica.node());
-    let (mut lowest, mut silent) = (LEVEL, Vec::new());
+    let (mut lowest, mut silent) = (SUPPORTED_FEATURE_LEVEL_MAX, Vec::new());
     for member in shared
         .replica
         .members()
@@ -60,7 +60,7 @@ pub(crate) fn common_supported_level(shared: &Shared, term: &Term) -> Result<u32
     if silent.is_empty() { Ok(lowest) } else { Err(silent) }
 }
 
-fn plan(meta: &Meta, supported: u32, now: Timestamp) -> Option<Command> {
+fn plan(meta: &SchedulerMetadata, supported: u32, now: Timestamp) -> Option<Command> {
     let planned = meta.next_level.filter(|(level, _)| *level == supported);
     let is_due = planned.is_some_and(|(_, since)| now.millis_since(since) >= UPGRADE_AFTER_MS);
     // A new cluster has nothing that an older release would have to read.
@@ -83,10 +83,10 @@ mod tests {
     #[test]
     fn the_level_rises_a_day_after_all_members_support_it() {
         let day = Timestamp::from_millis(UPGRADE_AFTER_MS);
-        let meta = |level, next_level| Meta {
+        let meta = |level, next_level| SchedulerMetadata {
             level,
             next_level,
-            ..Meta::default()
+            ..SchedulerMetadata::default()
         };
         let soon = Some((2, Timestamp::from_millis(1)));
         let since = Some((2, Timestamp::EPOCH));

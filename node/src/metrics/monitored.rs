@@ -6,7 +6,7 @@
 use super::{Labels, MetricsPage};
 use crate::shared::{OrStop, Shared};
 use crate::state::{self, END_KEY};
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::ids::TaskId;
 use sched_core::schedule::parse_duration;
 use sched_core::tables::{Key, Table, View, decode_label};
@@ -45,7 +45,7 @@ pub(super) fn add_metrics(shared: &Shared, page: &mut MetricsPage) {
 }
 
 /// Returns tasks with the label and its value, in the order of their namespaces.
-fn find_monitored_tasks(view: &impl View, limit: usize) -> Result<Vec<(TaskId, String)>, Fault> {
+fn find_monitored_tasks(view: &impl View, limit: usize) -> Result<Vec<(TaskId, String)>, StorageFault> {
     let (mut found, mut from) = (Vec::new(), Vec::<u8>::new());
     // Keys begin with the namespace, so the label is looked up in one after the other.
     while found.len() < limit
@@ -62,12 +62,12 @@ fn find_monitored_tasks(view: &impl View, limit: usize) -> Result<Vec<(TaskId, S
     Ok(found)
 }
 
-fn bad_label_key() -> Fault {
-    Fault::Inconsistent("key of a label".into())
+fn bad_label_key() -> StorageFault {
+    StorageFault::Inconsistent("key of a label".into())
 }
 
 /// Returns the labels of a task's series and its last success, or `None` if it will not run again.
-fn last_success(view: &impl View, id: TaskId) -> Result<Option<(Labels, i64)>, Fault> {
+fn last_success(view: &impl View, id: TaskId) -> Result<Option<(Labels, i64)>, StorageFault> {
     let (Some(status), Some(task)) = (state::status(view, id)?, state::task(view, id)?) else {
         return Ok(None);
     };
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
     use crate::testing::submit_command;
     use sched_core::Timestamp;
-    use sched_core::command::Item;
+    use sched_core::command::CommandWithOrigin;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, TaskSpec};
@@ -110,7 +110,11 @@ mod tests {
                 ..TaskSpec::new(Schedule::Manual, EncodedAction::default())
             };
             let submit = submit_command(spec, Policy::default(), NextRun::Never);
-            let outcome = tables.apply(index, Timestamp::from_millis(5000), vec![Item::internal(submit)]);
+            let outcome = tables.apply(
+                index,
+                Timestamp::from_millis(5000),
+                vec![CommandWithOrigin::from_leader(submit)],
+            );
             assert!(outcome.as_ref().unwrap()[0].reply.is_ok(), "{outcome:?}");
         }
         let found = |limit| find_monitored_tasks(&tables, limit).unwrap();

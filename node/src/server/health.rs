@@ -61,11 +61,11 @@ pub(crate) fn plaintext_responder(shared: &Arc<Shared>) -> PlaintextHandler {
 /// Ready if the node can answer calls and others reach it: it belongs to a cluster, knows a leader, has caught up, and the members have
 /// its current addresses. Otherwise a rolling restart could stop the next node too early. An error says what is missing.
 fn readiness(shared: &Shared) -> Result<String, String> {
-    if let BootstrapState::Waiting { waiting } = &*shared.replica.bootstrap().borrow() {
+    if let BootstrapState::Waiting { waiting } = &*shared.replica.watch_bootstrap_state().borrow() {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
     }
     // A restarted node remembers its last leader, which may refuse it by now.
-    let leader = shared.replica.roles().borrow().leader.clone();
+    let leader = shared.replica.watch_role().borrow().leader.clone();
     match leader.filter(|leader| !shared.is_refused_by(leader.node)) {
         Some(_) if !shared.replica.is_own_address_published() => {
             Err("the other members have an old name or address of this node; it is telling the leader\n".to_owned())

@@ -32,21 +32,21 @@ impl Backend for WebBackend {
         auth::authenticate_http(&self.api.auth, request, calls).await
     }
 
-    async fn revoked(&self, caller: Principal) {
+    async fn wait_for_token_end(&self, caller: Principal) {
         auth::wait_for_revocation(&self.api, caller, Call::Status).await;
     }
 
-    async fn stopping(&self) {
+    async fn wait_for_shutdown(&self) {
         self.api.stopping.cancelled().await;
     }
 
-    async fn confirm(&self) -> bool {
+    async fn sync_with_quorum(&self) -> bool {
         self.api.replica.read_barrier().await.is_ok()
     }
 
-    fn changes(&self) -> BoxStream<'static, ()> {
-        let effects = BroadcastStream::new(self.api.replica.effects()).map(drop);
-        let roles = WatchStream::from_changes(self.api.replica.roles()).map(drop);
+    fn subscribe_to_changes(&self) -> BoxStream<'static, ()> {
+        let effects = BroadcastStream::new(self.api.replica.subscribe_to_effects()).map(drop);
+        let roles = WatchStream::from_changes(self.api.replica.watch_role()).map(drop);
         stream::select(effects, roles).boxed()
     }
 
@@ -62,7 +62,7 @@ impl Backend for WebBackend {
         self.api.clock.now()
     }
 
-    fn zones(&self) -> Arc<dyn Zones + Send + Sync> {
+    fn time_zones(&self) -> Arc<dyn Zones + Send + Sync> {
         self.api.zones.clone()
     }
 

@@ -223,7 +223,7 @@ fn nodes_of_a_user_on_one_machine_share_a_key() {
         wait_for_answer(&mut node, listen.parse().unwrap());
         node.kill().unwrap();
         node.wait().unwrap();
-        let path = sched_trust::paths::cluster_key(&dir.path().join(data));
+        let path = sched_trust::paths::cluster_key_path(&dir.path().join(data));
         found.push(sched_trust::ClusterKey::read(&path).unwrap().unwrap().fingerprint());
     }
     let own = sched_trust::ClusterKey::read(&home.join("sched/cluster.key"))

@@ -39,7 +39,7 @@ async fn single_use_join_token_admits_only_one_node() {
         .unwrap()
         .unwrap();
     timeout(WAIT_TIMEOUT, node.wait_until_ready()).await.unwrap();
-    let stored = ClusterKey::read(&paths::cluster_key(&node.config().data_dir)).unwrap();
+    let stored = ClusterKey::read(&paths::cluster_key_path(&node.config().data_dir)).unwrap();
     assert_eq!(stored.unwrap().fingerprint(), CLUSTER_KEY.fingerprint());
 
     let refused = timeout(WAIT_TIMEOUT, try_start_in(&second, joining)).await.unwrap();

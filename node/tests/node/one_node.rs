@@ -7,7 +7,7 @@ use rustls::pki_types::ServerName;
 use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form, wait_request};
-use sched_trust::{CLUSTER_NAME, ClusterKey, TrustAnchor};
+use sched_trust::{CLUSTER_TLS_SERVER_NAME, ClusterKey, TrustAnchor};
 use schednode::config::{Config, Settings};
 use schednode::node::{Listeners, Node, StartError};
 use std::sync::{Arc, LazyLock};
@@ -73,7 +73,7 @@ impl TestNode {
 
     /// Makes a call as the admin. Adds a new request key if the call takes one and has none.
     pub(crate) async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Status> {
-        let request = Request::new(request.with_key(|| new_request_key().unwrap()));
+        let request = Request::new(request.with_request_key(|| new_request_key().unwrap()));
         let reply = Stub::new(self.channel.clone()).unary(request).await;
         reply.map(|reply| reply.into_inner())
     }
@@ -141,7 +141,7 @@ pub(crate) async fn connect_tls(address: &str) -> TlsStream<TcpStream> {
         .with_custom_certificate_verifier(Arc::new(trusted))
         .with_no_client_auth();
     let stream = TcpStream::connect(address).await.unwrap();
-    let name = ServerName::try_from(CLUSTER_NAME).unwrap();
+    let name = ServerName::try_from(CLUSTER_TLS_SERVER_NAME).unwrap();
     TlsConnector::from(Arc::new(config))
         .connect(name, stream)
         .await

@@ -2,7 +2,7 @@
 
 use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, check_environment, check_secret_refs};
 use sched_core::text::truncate_for_message;
-use sched_core::{Reject, limits};
+use sched_core::{Rejection, limits};
 
 /// The network of the worker's machine itself.
 pub const HOST_NETWORK: &str = "host";
@@ -14,17 +14,17 @@ impl Volume {
     }
 }
 
-pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
+pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
     check_image_name("action.image", &action.image)?;
     let mut words = action.command.iter().chain(&action.entrypoint);
     if words.any(|word| word.contains('\0')) {
-        return Err(Reject::invalid("action.command", "contains a zero byte"));
+        return Err(Rejection::invalid("action.command", "contains a zero byte"));
     }
     check_environment(&action.env, &action.secret_env)?;
     check_secret_refs("action.secret_env", &action.secret_env, None, &[])?;
     if let Some(dir) = action.dir.as_ref().filter(|dir| !is_safe_absolute_path(dir)) {
         let problem = format!("{dir:?} is not an absolute path in the container");
-        return Err(Reject::invalid("action.dir", problem));
+        return Err(Rejection::invalid("action.dir", problem));
     }
     let is_plain = |text: &str| {
         (1..=limits::NAME_BYTES_MAX).contains(&text.len())
@@ -35,7 +35,7 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
             "{:?} is not a user; expected for example 1000:1000",
             truncate_for_message(user)
         );
-        return Err(Reject::invalid("action.user", problem));
+        return Err(Rejection::invalid("action.user", problem));
     }
     // `container:NAME` would join the network of any other container.
     let is_network = |name: &String| is_plain(name) && !name.contains(':');
@@ -44,12 +44,12 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
             "{:?} is not a network; expected none, host, or the name of one that the engine has",
             truncate_for_message(name)
         );
-        return Err(Reject::invalid("action.network", problem));
+        return Err(Rejection::invalid("action.network", problem));
     }
     let most = limits::VOLUMES_MAX;
     if action.volumes.len() > most {
         let problem = format!("{} given, at most {most}", action.volumes.len());
-        return Err(Reject::invalid("action.volume", problem));
+        return Err(Rejection::invalid("action.volume", problem));
     }
     action.volumes.iter().try_for_each(check_volume)?;
     if action.pull() == PullPolicy::Missing {
@@ -60,7 +60,7 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
 }
 
 /// Checks the name of an image, as far as it can be wrong for every engine.
-pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Reject> {
+pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Rejection> {
     let is_name = (1..=limits::NAME_BYTES_MAX).contains(&name.len())
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name
@@ -73,7 +73,7 @@ pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Reject> {
     }
     let name = truncate_for_message(name);
     let problem = format!("{name:?} is not the name of an image; expected for example ghcr.io/acme/backup:1.4");
-    Err(Reject::invalid(field, problem))
+    Err(Rejection::invalid(field, problem))
 }
 
 /// An absolute path that leads where it seems to lead. Engines take a colon for the end of a path.
@@ -81,7 +81,7 @@ fn is_safe_absolute_path(path: &str) -> bool {
     path.starts_with('/') && !path.contains(['\0', ':']) && !path.split('/').any(|part| part == "..")
 }
 
-fn check_volume(volume: &Volume) -> Result<(), Reject> {
+fn check_volume(volume: &Volume) -> Result<(), Rejection> {
     let is_name = |name: &str| {
         (2..=limits::NAME_BYTES_MAX).contains(&name.len())
             && name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -99,20 +99,20 @@ fn check_volume(volume: &Volume) -> Result<(), Reject> {
         "{:?} is not a volume; expected for example /srv/backup:/backup, cache:/var/cache or /etc/app:/etc/app:ro",
         truncate_for_message(&given)
     );
-    Err(Reject::invalid("action.volume", problem))
+    Err(Rejection::invalid("action.volume", problem))
 }
 
-fn check_container_limits(given: &ContainerLimits) -> Result<(), Reject> {
+fn check_container_limits(given: &ContainerLimits) -> Result<(), Rejection> {
     let least = limits::CONTAINER_MEMORY_BYTES_MIN;
     if let Some(bytes) = given.memory_bytes.filter(|bytes| *bytes < least) {
         let problem = format!("{bytes}; a container needs at least {least}, for example 67108864 for 64 MiB");
-        return Err(Reject::invalid("action.limit_memory", problem));
+        return Err(Rejection::invalid("action.limit_memory", problem));
     }
     let least = limits::CONTAINER_MILLICPUS_MIN;
     if let Some(millicpus) = given.millicpus.filter(|millicpus| *millicpus < least) {
         let problem =
             format!("{millicpus} thousandths of a processor; expected at least {least}, for example 0.5 processors");
-        return Err(Reject::invalid("action.cpus", problem));
+        return Err(Rejection::invalid("action.cpus", problem));
     }
     Ok(())
 }
@@ -184,7 +184,7 @@ mod tests {
         ] {
             match action.clone().check_and_encode() {
                 Ok(_) => assert_eq!(field, "", "{action:?}"),
-                Err(Reject::Invalid { field: named, .. }) => assert_eq!(named, field, "{action:?}"),
+                Err(Rejection::Invalid { field: named, .. }) => assert_eq!(named, field, "{action:?}"),
                 Err(other) => panic!("{action:?}: {other}"),
             }
         }

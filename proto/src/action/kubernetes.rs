@@ -4,7 +4,7 @@
 
 use super::KubernetesAction;
 use super::container::check_image_name;
-use sched_core::Reject;
+use sched_core::Rejection;
 use serde_json::Value;
 
 const FIELD: &str = "action.kubernetes";
@@ -13,8 +13,8 @@ const CONTAINER_LIST_FIELDS: [&str; 3] = ["containers", "initContainers", "ephem
 /// Kinds of volumes whose files have modes.
 const VOLUME_KINDS_WITH_MODES: [&str; 4] = ["secret", "configMap", "downwardAPI", "projected"];
 
-pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Reject> {
-    let invalid = |problem: String| Err(Reject::invalid(FIELD, problem));
+pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
+    let invalid = |problem: String| Err(Rejection::invalid(FIELD, problem));
     let Ok(mut job) = serde_json::from_slice::<Value>(&action.job) else {
         return invalid("is not JSON; expected the template of a Job, with metadata and spec".to_owned());
     };
@@ -98,7 +98,7 @@ fn list_images(job: &Value) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests {
-    use super::super::{Action, with_activity};
+    use super::super::{Action, with_action_summary};
     use super::*;
     use sched_core::access::{AllowList, NamespaceRules};
     use serde_json::json;
@@ -145,7 +145,7 @@ mod tests {
             images: AllowList::from_names(["alpine"]),
             ..NamespaceRules::default()
         };
-        let is_allowed = |action: &Action| with_activity(action, |activity| rules.check(activity)).is_ok();
+        let is_allowed = |action: &Action| with_action_summary(action, |activity| rules.check(activity)).is_ok();
         assert!(is_allowed(&job(|_| {})));
         for (list, entry) in [
             ("initContainers", json!({ "image": "evil" })),

@@ -3,13 +3,13 @@
 use crate::v1;
 use bytes::Bytes;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, ExchangeTerms, Namespace, NamespaceRules, NewToken, Principal,
-    Refusal, Rights, Role, Secret,
+    AccessToken, AllowList, AuditLine, AuditOutcome, Namespace, NamespaceRules, NewToken, Principal, Refusal, Rights,
+    Role, Secret, TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::egress::EgressRule;
-use sched_core::tables::AuditLog;
-use sched_core::{Reject, Timestamp, limits};
+use sched_core::tables::AuditLogPart;
+use sched_core::{Rejection, Timestamp, limits};
 
 /// Returns the wire form of an allow list.
 pub fn allow_list_to_wire(list: &AllowList) -> Option<v1::AllowList> {
@@ -21,14 +21,14 @@ pub fn allow_list_to_wire(list: &AllowList) -> Option<v1::AllowList> {
 ///
 /// # Errors
 /// It has too many names.
-pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<AllowList, Reject> {
+pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<AllowList, Rejection> {
     let Some(v1::AllowList { names }) = list else {
         return Ok(AllowList::ANY);
     };
     let most = limits::ALLOW_LIST_NAMES_MAX;
     if names.len() > most {
         let problem = format!("{} names given, at most {most}", names.len());
-        return Err(Reject::invalid(field, problem));
+        return Err(Rejection::invalid(field, problem));
     }
     Ok(AllowList::from_names(names))
 }
@@ -50,13 +50,13 @@ pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
 ///
 /// # Errors
 /// A list has too many names, or `http` is not understood.
-pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Reject> {
+pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Rejection> {
     let http = rules.http.map(|text| text.parse::<EgressRule>()).transpose();
     Ok(NamespaceRules {
         actions: allow_list_from_wire("actions", rules.actions)?,
         users: allow_list_from_wire("users", rules.users)?,
         programs: allow_list_from_wire("programs", rules.programs)?,
-        http: http.map_err(|problem| Reject::invalid("http", problem))?,
+        http: http.map_err(|problem| Rejection::invalid("http", problem))?,
         mail_domains: allow_list_from_wire("mail_domains", rules.mail_domains)?,
         tasks_max: rules.tasks_max,
         images: allow_list_from_wire("images", rules.images)?,
@@ -76,10 +76,10 @@ pub fn namespace_to_wire(name: &str, namespace: &Namespace) -> v1::Namespace {
 ///
 /// # Errors
 /// It does not have 32 bytes.
-pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Reject> {
+pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Rejection> {
     hash.try_into().map_err(|_| {
         let problem = format!("has {} bytes; expected the SHA-256 of the secret, 32 bytes", hash.len());
-        Reject::invalid("secret_sha256", problem)
+        Rejection::invalid("secret_sha256", problem)
     })
 }
 
@@ -87,14 +87,14 @@ pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Reject> {
 ///
 /// # Errors
 /// The role is unknown, the hash is invalid, or a list has too many names. `apply` checks the rest.
-pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, Reject> {
-    let exchange = request.uses.map(|uses_left| ExchangeTerms {
+pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, Rejection> {
+    let exchange = request.uses.map(|uses_left| TokenExchangeTerms {
         uses_left,
         lifetime_ms: request.personal_lifetime_ms,
     });
     if exchange.is_none() && request.personal_lifetime_ms.is_some() {
         let problem = "is only for tokens that are exchanged for personal ones; set uses, too";
-        return Err(Reject::invalid("personal_lifetime", problem));
+        return Err(Rejection::invalid("personal_lifetime", problem));
     }
     Ok(NewToken {
         name: request.name,
@@ -103,7 +103,7 @@ pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, 
             role: request
                 .role
                 .parse::<Role>()
-                .map_err(|problem| Reject::invalid("role", problem))?,
+                .map_err(|problem| Rejection::invalid("role", problem))?,
             namespaces: allow_list_from_wire("namespaces", request.namespaces)?,
             workers: allow_list_from_wire("workers", request.workers)?,
             queues: allow_list_from_wire("queues", request.queues)?,
@@ -149,10 +149,10 @@ pub fn secret_to_wire(namespace: &str, name: &str, secret: &Secret, locked: bool
 }
 
 /// Returns the wire form of a line of the audit log.
-pub fn audit_line_to_wire(log: AuditLog, number: u64, line: &AuditLine) -> v1::AuditLine {
+pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v1::AuditLine {
     let part = match log {
-        AuditLog::Cluster => v1::AuditPart::Cluster,
-        AuditLog::Tasks => v1::AuditPart::Tasks,
+        AuditLogPart::Cluster => v1::AuditPart::Cluster,
+        AuditLogPart::Tasks => v1::AuditPart::Tasks,
     };
     v1::AuditLine {
         part: part.into(),
@@ -257,7 +257,7 @@ mod tests {
             let mut request = request();
             spoil(&mut request);
             match new_token_from_wire(request) {
-                Err(Reject::Invalid { field, .. }) => assert_eq!(field, expected),
+                Err(Rejection::Invalid { field, .. }) => assert_eq!(field, expected),
                 other => panic!("{expected}: {other:?}"),
             }
         }

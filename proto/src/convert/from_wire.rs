@@ -2,26 +2,26 @@
 
 use crate::v1;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::command::Resolution;
+use sched_core::command::LostRunOutcome;
 use sched_core::config::{Config, check_setting_key};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::{NextRun, PolicySpec, TaskSpec, TaskState};
-use sched_core::{Reject, Timestamp};
+use sched_core::{Rejection, Timestamp};
 
 /// The namespace and the zone that an empty text stands for.
 const NAMESPACE_DEFAULT: &str = "default";
 const ZONE_DEFAULT: &str = "UTC";
 
-fn missing_field(field: &str, expected: &str) -> Reject {
-    Reject::invalid(field, format!("is missing; expected {expected}"))
+fn missing_field(field: &str, expected: &str) -> Rejection {
+    Rejection::invalid(field, format!("is missing; expected {expected}"))
 }
 
 /// Returns the value of an enumeration, refusing numbers this release does not know.
-fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Reject> {
+fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Rejection> {
     E::try_from(number).map_err(|_| {
-        Reject::invalid(
+        Rejection::invalid(
             field,
             format!("{number} is not a value this release knows; it may be too old"),
         )
@@ -29,12 +29,12 @@ fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Reject> {
 }
 
 /// Returns an instant, refusing one outside the years 1 to 9999.
-pub fn instant(field: &str, unix_ms: i64) -> Result<Timestamp, Reject> {
+pub fn instant(field: &str, unix_ms: i64) -> Result<Timestamp, Rejection> {
     let at = Timestamp::from_millis(unix_ms);
     if at.as_millis() == unix_ms {
         Ok(at)
     } else {
-        Err(Reject::invalid(
+        Err(Rejection::invalid(
             field,
             format!("{unix_ms} ms is outside the years 1 to 9999"),
         ))
@@ -50,7 +50,7 @@ fn or_default(text: String, default: &str) -> String {
 /// # Errors
 ///
 /// Names the field that is missing or not understood.
-pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec, Reject> {
+pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec, Rejection> {
     let action = wire.action.and_then(|action| action.kind);
     let action = action.ok_or_else(|| missing_field("action", "one of command, http, mail, queue, sample"))?;
     Ok(TaskSpec {
@@ -72,7 +72,7 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
 /// # Errors
 ///
 /// When an instant is out of range.
-pub fn bounds(wire: v1::Bounds) -> Result<Bounds, Reject> {
+pub fn bounds(wire: v1::Bounds) -> Result<Bounds, Rejection> {
     let instant = |field: &str, at: Option<i64>| at.map(|at| instant(field, at)).transpose();
     Ok(Bounds {
         not_before: instant("schedule.not_before", wire.not_before_unix_ms)?,
@@ -94,7 +94,7 @@ pub fn bounds(wire: v1::Bounds) -> Result<Bounds, Reject> {
 /// # Errors
 ///
 /// When it is absent or an instant is out of range.
-pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Reject> {
+pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Rejection> {
     let wire = wire.ok_or_else(|| missing_field("calendar", "days and intervals"))?;
     let interval = |wire: v1::ClosedInterval| {
         Ok(Interval {
@@ -109,7 +109,7 @@ pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Reject> {
         wire.intervals
             .into_iter()
             .map(interval)
-            .collect::<Result<_, Reject>>()?,
+            .collect::<Result<_, Rejection>>()?,
     );
     Ok(CalendarSpec {
         source: wire.source.map(|source| Box::new(calendar_source(source))),
@@ -135,10 +135,10 @@ fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
 /// # Errors
 ///
 /// When one of them is not a valid name.
-pub fn calendar_name(namespace: String, name: String) -> Result<(String, String), Reject> {
+pub fn calendar_name(namespace: String, name: String) -> Result<(String, String), Rejection> {
     let namespace = or_default(namespace, NAMESPACE_DEFAULT);
-    sched_core::validate::name("namespace", &namespace)?;
-    sched_core::validate::name("name", &name)?;
+    sched_core::validate::validate_name("namespace", &namespace)?;
+    sched_core::validate::validate_name("name", &name)?;
     Ok((namespace, name))
 }
 
@@ -148,7 +148,7 @@ pub fn calendar_name(namespace: String, name: String) -> Result<(String, String)
 /// # Errors
 ///
 /// When no form is given, or an instant or a policy is not understood. The rules themselves are checked when they are compiled.
-pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, Reject> {
+pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, Rejection> {
     use v1::schedule::Form;
     let form = wire.form.ok_or_else(|| {
         missing_field(
@@ -193,8 +193,8 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
     })
 }
 
-fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Reject> {
-    let instants = |field: &str, list: Vec<i64>| -> Result<Vec<Timestamp>, Reject> {
+fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Rejection> {
+    let instants = |field: &str, list: Vec<i64>| -> Result<Vec<Timestamp>, Rejection> {
         list.into_iter().map(|unix_ms| instant(field, unix_ms)).collect()
     };
     if wire.rules.is_empty() {
@@ -227,7 +227,7 @@ pub fn ceil_to_second(at: Timestamp) -> Timestamp {
     at.plus_millis((-at.as_millis()).rem_euclid(1000))
 }
 
-fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Reject> {
+fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Rejection> {
     let wire: v1::DstPolicy = decode_enum(field, number)?;
     let found = DstPolicy::ALL
         .into_iter()
@@ -240,17 +240,17 @@ fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Reject> {
 /// # Errors
 ///
 /// When it is absent or not known.
-pub fn resolution(number: i32) -> Result<Resolution, Reject> {
+pub fn lost_run_outcome(number: i32) -> Result<LostRunOutcome, Rejection> {
     Ok(match decode_enum("resolution", number)? {
         v1::Resolution::Unspecified => {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 "resolution",
                 "is missing; expected failed, finished or retry",
             ));
         }
-        v1::Resolution::Failed => Resolution::Failed,
-        v1::Resolution::Finished => Resolution::Finished,
-        v1::Resolution::Retry => Resolution::Retry,
+        v1::Resolution::Failed => LostRunOutcome::Failed,
+        v1::Resolution::Finished => LostRunOutcome::Finished,
+        v1::Resolution::Retry => LostRunOutcome::Retry,
     })
 }
 
@@ -259,14 +259,14 @@ pub fn resolution(number: i32) -> Result<Resolution, Reject> {
 /// # Errors
 ///
 /// When the task is not named at all, or the name is not valid.
-pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Reject> {
+pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Rejection> {
     use v1::task_ref::By;
     match wire.and_then(|task| task.by) {
         Some(By::Id(id)) => Ok(TaskRef::Id(TaskId(id))),
         Some(By::Named(named)) => {
             let namespace = or_default(named.namespace, NAMESPACE_DEFAULT);
-            sched_core::validate::name("namespace", &namespace)?;
-            sched_core::validate::name("task", &named.name)?;
+            sched_core::validate::validate_name("namespace", &namespace)?;
+            sched_core::validate::validate_name("task", &named.name)?;
             Ok(TaskRef::Name {
                 namespace,
                 name: named.name,
@@ -281,7 +281,7 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Reject> {
 /// # Errors
 ///
 /// When it is absent.
-pub fn run_id(wire: Option<v1::RunId>) -> Result<RunId, Reject> {
+pub fn run_id(wire: Option<v1::RunId>) -> Result<RunId, Rejection> {
     let id = wire.ok_or_else(|| missing_field("run", "a task id and a number"))?;
     Ok(RunId::new(TaskId(id.task), id.number))
 }
@@ -292,7 +292,7 @@ pub fn run_id(wire: Option<v1::RunId>) -> Result<RunId, Reject> {
 /// # Errors
 ///
 /// When it is absent, or the caller's text is empty or too long.
-pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Reject> {
+pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection> {
     use v1::request_key::Key;
     match wire.and_then(|request| request.key) {
         Some(Key::Client(client)) => Ok(RequestKey::Client {
@@ -301,11 +301,11 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Reject> {
         }),
         Some(Key::Caller(caller)) => {
             let namespace = or_default(caller.namespace, NAMESPACE_DEFAULT);
-            sched_core::validate::name("request.caller.namespace", &namespace)?;
+            sched_core::validate::validate_name("request.caller.namespace", &namespace)?;
             if caller.key.is_empty() || caller.key.len() > NAME_BYTES_MAX {
                 let size = caller.key.len();
                 let problem = format!("has {size} bytes, expected 1 to {NAME_BYTES_MAX}");
-                return Err(Reject::invalid("request.caller.key", problem));
+                return Err(Rejection::invalid("request.caller.key", problem));
             }
             Ok(RequestKey::Caller {
                 namespace,
@@ -320,7 +320,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Reject> {
 }
 
 /// The parameters of a trigger; their sizes are checked by [`sched_core::validate::params`].
-pub fn params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
+pub fn trigger_params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
     wire.into_iter().map(|param| (param.key, param.value)).collect()
 }
 
@@ -329,9 +329,9 @@ pub fn params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
 /// # Errors
 ///
 /// When nothing is changed, a key is not known or comes twice, or a value is not acceptable.
-pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec<String>), Reject> {
+pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec<String>), Rejection> {
     if set.is_empty() && unset.is_empty() {
-        return Err(Reject::invalid(
+        return Err(Rejection::invalid(
             "config",
             "names no setting; expected for example tries=3",
         ));
@@ -341,13 +341,13 @@ pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec
     for key in unset {
         check_setting_key(key)?;
         if cleared.contains(key) {
-            return Err(Reject::invalid(format!("config.{key}"), "is given twice"));
+            return Err(Rejection::invalid(format!("config.{key}"), "is given twice"));
         }
         cleared.push(key.clone());
     }
     for v1::Param { key, value } in set {
         if config.is_set(key) || cleared.contains(key) {
-            return Err(Reject::invalid(format!("config.{key}"), "is given twice"));
+            return Err(Rejection::invalid(format!("config.{key}"), "is given twice"));
         }
         config.set(key, value)?;
     }
@@ -359,7 +359,7 @@ pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec
 /// # Errors
 ///
 /// The number is not a state.
-pub fn task_state(number: i32) -> Result<TaskState, Reject> {
+pub fn task_state(number: i32) -> Result<TaskState, Rejection> {
     Ok(match decode_enum("state", number)? {
         v1::TaskState::Unspecified => return Err(missing_field("state", "a task state")),
         v1::TaskState::Spooled => TaskState::Spooled,
@@ -376,7 +376,7 @@ pub fn task_state(number: i32) -> Result<TaskState, Reject> {
 /// # Errors
 ///
 /// When it is absent or an instant is out of range.
-pub fn next_run(wire: Option<v1::NextRun>) -> Result<NextRun, Reject> {
+pub fn next_run(wire: Option<v1::NextRun>) -> Result<NextRun, Rejection> {
     use v1::next_run::Next;
     Ok(match wire.and_then(|next| next.next) {
         Some(Next::AtUnixMs(at)) => NextRun::At(instant("next_run.at", at)?),

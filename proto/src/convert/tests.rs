@@ -6,7 +6,7 @@ use crate::action::{
 use crate::v1;
 use sched_core::Timestamp;
 use sched_core::calendar::{CalendarSource, CalendarSpec, SourceStatus};
-use sched_core::command::Resolution;
+use sched_core::command::LostRunOutcome;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::{NextRun, POLICIES, Policy, PolicySpec, TaskSpec};
@@ -190,11 +190,11 @@ fn every_schedule_action_and_resolution_round_trips() {
         let task = to_wire::task_spec(&TaskSpec::new(Schedule::Now, encoded));
         assert_eq!(task.action, Some(v1::Action { kind: Some(action) }));
     }
-    for resolution in [Resolution::Failed, Resolution::Finished, Resolution::Retry] {
-        let wire = to_wire::resolution(resolution).into();
-        assert_eq!(from_wire::resolution(wire), Ok(resolution));
+    for resolution in [LostRunOutcome::Failed, LostRunOutcome::Finished, LostRunOutcome::Retry] {
+        let wire = to_wire::lost_run_outcome(resolution).into();
+        assert_eq!(from_wire::lost_run_outcome(wire), Ok(resolution));
     }
-    assert!(from_wire::resolution(0).is_err() && from_wire::resolution(9).is_err());
+    assert!(from_wire::lost_run_outcome(0).is_err() && from_wire::lost_run_outcome(9).is_err());
 }
 
 #[test]
@@ -337,7 +337,7 @@ fn invalid_task_error_names_the_field() {
         let mut wire = to_wire::task_spec(&full_task_spec());
         spoil(&mut wire);
         match from_wire::task_spec(wire, ACCEPTED_AT) {
-            Err(Reject::Invalid { field, problem }) => {
+            Err(Rejection::Invalid { field, problem }) => {
                 assert_eq!(field, expected);
                 assert!(!problem.is_empty());
             }
@@ -402,7 +402,7 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
         if let (Ok(_), Ok(task)) = (key, task) {
             understood += 1;
             // What is understood is also checked and written again without a panic.
-            let _ = sched_core::validate::task_spec(&task, &Policy::default());
+            let _ = sched_core::validate::validate_task_spec(&task, &Policy::default());
             assert_eq!(from_wire::task_spec(to_wire::task_spec(&task), ACCEPTED_AT), Ok(task));
         }
     }

@@ -10,10 +10,12 @@ use crate::action::Action;
 use crate::v1;
 use sched_core::Timestamp;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
-use sched_core::command::{Resolution, SpoolOp};
+use sched_core::command::{LostRunOutcome, SpoolOp};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::run::{Attempt, AttemptEnd, Run, RunOrigin, RunState};
-use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Fold, Gap, Interval, RequiredOutcome, Schedule};
+use sched_core::schedule::{
+    Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
+};
 use sched_core::task::{
     NextRun, OccurrenceOutcome, Policy, PolicyField, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
 };
@@ -185,15 +187,15 @@ pub(super) fn dst_policy(dst: DstPolicy) -> v1::DstPolicy {
     match dst {
         DstPolicy::Shift => v1::DstPolicy::Shift,
         DstPolicy::Skip => v1::DstPolicy::Skip,
-        DstPolicy::Exactly(Gap::Shift, Fold::First) => v1::DstPolicy::ShiftFirst,
-        DstPolicy::Exactly(Gap::Shift, Fold::Second) => v1::DstPolicy::ShiftSecond,
-        DstPolicy::Exactly(Gap::Shift, Fold::Both) => v1::DstPolicy::ShiftBoth,
-        DstPolicy::Exactly(Gap::Later, Fold::First) => v1::DstPolicy::LaterFirst,
-        DstPolicy::Exactly(Gap::Later, Fold::Second) => v1::DstPolicy::LaterSecond,
-        DstPolicy::Exactly(Gap::Later, Fold::Both) => v1::DstPolicy::LaterBoth,
-        DstPolicy::Exactly(Gap::Skip, Fold::First) => v1::DstPolicy::SkipFirst,
-        DstPolicy::Exactly(Gap::Skip, Fold::Second) => v1::DstPolicy::SkipSecond,
-        DstPolicy::Exactly(Gap::Skip, Fold::Both) => v1::DstPolicy::SkipBoth,
+        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::First) => v1::DstPolicy::ShiftFirst,
+        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Second) => v1::DstPolicy::ShiftSecond,
+        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Both) => v1::DstPolicy::ShiftBoth,
+        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First) => v1::DstPolicy::LaterFirst,
+        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second) => v1::DstPolicy::LaterSecond,
+        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both) => v1::DstPolicy::LaterBoth,
+        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::First) => v1::DstPolicy::SkipFirst,
+        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Second) => v1::DstPolicy::SkipSecond,
+        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both) => v1::DstPolicy::SkipBoth,
     }
 }
 
@@ -292,11 +294,11 @@ pub fn run_id(id: RunId) -> v1::RunId {
 }
 
 /// The outcome that an operator sets for a lost run.
-pub fn resolution(resolution: Resolution) -> v1::Resolution {
+pub fn lost_run_outcome(resolution: LostRunOutcome) -> v1::Resolution {
     match resolution {
-        Resolution::Failed => v1::Resolution::Failed,
-        Resolution::Finished => v1::Resolution::Finished,
-        Resolution::Retry => v1::Resolution::Retry,
+        LostRunOutcome::Failed => v1::Resolution::Failed,
+        LostRunOutcome::Finished => v1::Resolution::Finished,
+        LostRunOutcome::Retry => v1::Resolution::Retry,
     }
 }
 
@@ -382,7 +384,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         exit_code,
         reason: reason(run),
         priority: i32::from(run.policy.priority),
-        params: params(&run.params),
+        params: trigger_params(&run.params),
         cancelling: run.stopping.is_some(),
         losses: run.losses,
         stale_reports: run.stale_reports,
@@ -450,7 +452,7 @@ fn attempt(attempt: &Attempt) -> v1::Attempt {
 }
 
 /// The parameters of a trigger.
-pub fn params(params: &[(String, String)]) -> Vec<v1::Param> {
+pub fn trigger_params(params: &[(String, String)]) -> Vec<v1::Param> {
     params.iter().map(|(key, value)| v1::Param::new(key, value)).collect()
 }
 

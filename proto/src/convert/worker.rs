@@ -1,18 +1,18 @@
 //! Between the stream's messages and the types of `sched-core`, in both directions: the leader's end uses it too.
 
 use super::access::{rules_from_wire, rules_to_wire};
-use super::to_wire::{params, run_id};
+use super::to_wire::{run_id, trigger_params};
 use crate::action::Action;
 use crate::{v1, worker as pb};
 use bytes::Bytes;
 use sched_core::access::NamespaceRules;
 use sched_core::lease;
 use sched_core::limits::{
-    HELD_TOKENS_MAX, SESSION_OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX,
+    SESSION_ATTEMPT_TOKENS_MAX, SESSION_OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX,
 };
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_core::trace::TraceContext;
 use sched_core::{AttemptToken, Command, NodeId, RunId, SessionId, TaskId, Timestamp};
 use std::collections::BTreeMap;
@@ -76,7 +76,7 @@ pub struct Job {
     /// Parameters of a manual trigger.
     pub params: Vec<(String, String)>,
     /// Whether it may start again. An at-most-once attempt is never stopped for lack of contact.
-    pub delivery: Delivery,
+    pub delivery: DeliveryGuarantee,
     /// How long the cluster waits for it without contact.
     pub lease: Duration,
     /// Whether an earlier attempt may have started the action, which must not start again.
@@ -172,7 +172,7 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         attempt_number: job.attempt_number,
         action: job.action.clone().check_and_encode().unwrap_or_default().bytes.into(),
         time_limit_ms: job.time_limit.map(millis),
-        params: params(&job.params),
+        params: trigger_params(&job.params),
         delivery: delivery_to_wire(job.delivery).into(),
         lease_ms: millis(job.lease),
         can_be_followed: matches!(job.action, Action::Kubernetes(_)),
@@ -191,17 +191,17 @@ pub fn traceparent(trace: Option<TraceContext>) -> String {
 }
 
 /// Returns the wire form of a delivery.
-pub fn delivery_to_wire(delivery: Delivery) -> pb::Delivery {
+pub fn delivery_to_wire(delivery: DeliveryGuarantee) -> pb::Delivery {
     match delivery {
-        Delivery::AtLeastOnce => pb::Delivery::AtLeastOnce,
-        Delivery::AtMostOnce => pb::Delivery::AtMostOnce,
+        DeliveryGuarantee::AtLeastOnce => pb::Delivery::AtLeastOnce,
+        DeliveryGuarantee::AtMostOnce => pb::Delivery::AtMostOnce,
     }
 }
 
 /// Returns the lease of an attempt.
 pub fn lease_from_wire(run: &pb::Run) -> Duration {
     Duration::from_millis(match run.lease_ms {
-        0 => lease::SESSION_MS,
+        0 => lease::SESSION_LEASE_MS,
         ms => ms.min(lease::MAX_MS),
     })
 }
@@ -225,8 +225,8 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         time_limit: run.time_limit_ms.map(Duration::from_millis),
         params: run.params.into_iter().map(|p| (p.key, p.value)).collect(),
         delivery: match decode_enum::<pb::Delivery>("delivery", run.delivery)? {
-            pb::Delivery::Unspecified | pb::Delivery::AtLeastOnce => Delivery::AtLeastOnce,
-            pb::Delivery::AtMostOnce => Delivery::AtMostOnce,
+            pb::Delivery::Unspecified | pb::Delivery::AtLeastOnce => DeliveryGuarantee::AtLeastOnce,
+            pb::Delivery::AtMostOnce => DeliveryGuarantee::AtMostOnce,
         },
         last_result: run.last_result.into(),
         rules: match run.rules {
@@ -323,7 +323,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
     }
     for (field, given, most) in [
         ("prefetch", hello.prefetch as usize, WORKER_PREFETCH_MAX as usize),
-        ("held", hello.held.len(), HELD_TOKENS_MAX),
+        ("held", hello.held.len(), SESSION_ATTEMPT_TOKENS_MAX),
         ("queues", hello.queues.len(), WORKER_QUEUES_MAX),
         ("openings", hello.openings.len(), SESSION_OPENINGS_MAX),
     ] {
@@ -332,7 +332,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
         }
     }
     Ok(Command::SessionOpen {
-        position: position_from_wire(hello.journal_position.as_ref())?,
+        position: journal_position_from_wire(hello.journal_position.as_ref())?,
         openings: hello.openings,
         worker: hello.worker,
         journal: u128::from(hello.journal_high) << 64 | u128::from(hello.journal_low),
@@ -349,7 +349,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
 }
 
 /// Returns the wire form of the end of a journal.
-pub fn position_to_wire(position: JournalPosition) -> pb::JournalPosition {
+pub fn journal_position_to_wire(position: JournalPosition) -> pb::JournalPosition {
     pb::JournalPosition {
         length: position.length,
         head: Bytes::copy_from_slice(&position.head),
@@ -360,7 +360,9 @@ pub fn position_to_wire(position: JournalPosition) -> pb::JournalPosition {
 ///
 /// # Errors
 /// The hash does not have 16 bytes.
-pub fn position_from_wire(position: Option<&pb::JournalPosition>) -> Result<Option<JournalPosition>, WireError> {
+pub fn journal_position_from_wire(
+    position: Option<&pb::JournalPosition>,
+) -> Result<Option<JournalPosition>, WireError> {
     let Some(position) = position else { return Ok(None) };
     let head = position.head.as_ref().try_into().map_err(|_| {
         let size = position.head.len() as u64;
@@ -373,7 +375,7 @@ pub fn position_from_wire(position: Option<&pb::JournalPosition>) -> Result<Opti
 }
 
 /// Returns the two halves of a journal id, the high one first.
-pub fn journal_to_wire(journal: u128) -> (u64, u64) {
+pub fn journal_id_to_wire(journal: u128) -> (u64, u64) {
     // Both casts keep exactly the bits they are meant to keep.
     ((journal >> 64) as u64, journal as u64)
 }

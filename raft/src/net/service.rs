@@ -166,7 +166,7 @@ impl peer::peer_server::Peer for Service {
             client_address: core.options.client_advertise.clone(),
             name: core.options.name.clone(),
             leader: core.leader().map(|leader| to_leader_hint(&core, leader)),
-            key: core.options.network.key().0.to_vec().into(),
+            key: core.options.network.public_key_hash().0.to_vec().into(),
         }))
     }
 

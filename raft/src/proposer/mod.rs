@@ -25,9 +25,9 @@ use openraft::raft::ClientWriteResult;
 pub(crate) use queue::{Lane, Queue};
 use queue::{Proposal, ProposalGroup, RETRY_AFTER_MS};
 use sched_core::codec::{self, EncodedItem};
-use sched_core::command::{Item, Reply};
+use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
-use sched_core::{Reject, Timestamp};
+use sched_core::{Rejection, Timestamp};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub(crate) const COMMAND_BYTES_MAX: usize = sched_core::limits::RECORD_BYTES_MAX
 /// The source of commands, for fair queuing: commands of one origin delay each other before they delay those of others. The caller decides
 /// what it stands for, such as a connection or a user.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub struct Origin(pub u64);
+pub struct CommandOrigin(pub u64);
 
 fn reply_with_error(reply: oneshot::Sender<Vec<ProposeResult>>, items: usize, error: &ProposeError) {
     // The caller may have given up.
@@ -57,7 +57,7 @@ fn refuse_callers(callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, er
 }
 
 /// Proposes commands and waits for their answers, one per item, in order.
-pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<Item>) -> Vec<ProposeResult> {
+pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<CommandWithOrigin>) -> Vec<ProposeResult> {
     if !core.is_leader() {
         let error = if core.stop.is_cancelled() {
             ProposeError::Stopped
@@ -107,7 +107,7 @@ enum Part {
 /// own part.
 ///
 /// Commands are encoded here, in the callers' tasks; the proposer only concatenates them.
-fn split_into_parts(items: Vec<Item>, part_items_max: usize) -> Vec<(Vec<EncodedItem>, usize)> {
+fn split_into_parts(items: Vec<CommandWithOrigin>, part_items_max: usize) -> Vec<(Vec<EncodedItem>, usize)> {
     let mut parts: Vec<(Vec<EncodedItem>, usize)> = Vec::new();
     for item in items {
         let item = item.encoded();
@@ -286,7 +286,7 @@ fn answer_callers(
         let answers = replies
             .by_ref()
             .take(items)
-            .map(|reply: Result<Reply, Reject>| reply.map_err(ProposeError::from));
+            .map(|reply: Result<Reply, Rejection>| reply.map_err(ProposeError::from));
         // The caller may have given up.
         let _ = reply.send(answers.collect());
     }

@@ -1,7 +1,7 @@
 //! The proposal queue: one lane for the leader's own commands, one for those of clients.
 
 use super::fair::{FairQueue, Ticket};
-use super::{Origin, ProposeResult, reply_with_error};
+use super::{CommandOrigin, ProposeResult, reply_with_error};
 use crate::error::ProposeError;
 use crate::options::Options;
 use parking_lot::{Mutex, MutexGuard};
@@ -26,7 +26,7 @@ pub(crate) enum Lane {
     /// The same, for commands that wait for the next entry instead of causing one.
     Rider,
     /// A client.
-    Client(Origin),
+    Client(CommandOrigin),
 }
 
 /// Commands of one caller that go into the same entry.
@@ -39,7 +39,7 @@ pub(super) struct Proposal {
 /// Proposals by origin, with their total size. The leader counts as one origin.
 #[derive(Default)]
 struct LaneQueue {
-    proposals: FairQueue<Origin, Proposal>,
+    proposals: FairQueue<CommandOrigin, Proposal>,
     items: usize,
     bytes: usize,
 }
@@ -92,7 +92,7 @@ impl Queue {
             return Err(ProposeError::Stopped);
         }
         let (queue, origin) = match lane {
-            Lane::Internal | Lane::Rider => (&mut lanes.internal, Origin::default()),
+            Lane::Internal | Lane::Rider => (&mut lanes.internal, CommandOrigin::default()),
             Lane::Client(origin) => (&mut lanes.clients, origin),
         };
         let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
@@ -311,9 +311,9 @@ impl ProposalGroup {
 mod tests {
     use super::*;
     use sched_core::Command;
-    use sched_core::command::Item;
+    use sched_core::command::CommandWithOrigin;
 
-    const CLIENT: Lane = Lane::Client(Origin(1));
+    const CLIENT: Lane = Lane::Client(CommandOrigin(1));
 
     fn queue(items_max: usize) -> Queue {
         Queue {
@@ -332,7 +332,7 @@ mod tests {
         bytes: usize,
     ) -> Result<oneshot::Receiver<Vec<ProposeResult>>, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        let items = vec![Item::internal(Command::Start).encoded(); items];
+        let items = vec![CommandWithOrigin::from_leader(Command::Start).encoded(); items];
         queue.push(lane, Proposal { items, bytes, reply }).map(|_| answer)
     }
 
@@ -447,7 +447,7 @@ mod tests {
         let queue = queue(100);
         let mut waiting: Vec<_> = (0..200).filter_map(|_| push(&queue, CLIENT, 1, 10).ok()).collect();
         assert!((50..=51).contains(&waiting.len()), "{}", waiting.len());
-        waiting.push(push(&queue, Lane::Client(Origin(2)), 1, 10).unwrap());
+        waiting.push(push(&queue, Lane::Client(CommandOrigin(2)), 1, 10).unwrap());
         let (second, reply) = (queue.take_group(), waiting.pop().unwrap());
         assert_eq!(second.items.len(), waiting.len() + 1);
         drop(reply);
@@ -469,7 +469,7 @@ mod tests {
             "the limit does not apply to the leader"
         );
         // A new client is served before the rest of the flood.
-        let other = push(&queue, Lane::Client(Origin(2)), 1, 10).unwrap();
+        let other = push(&queue, Lane::Client(CommandOrigin(2)), 1, 10).unwrap();
         queue.release_in_flight(2);
         let mut next = queue.take_group();
         assert_eq!(next.client_items, 2);
@@ -505,7 +505,7 @@ mod tests {
         };
         let flood: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 10);
-        let other = Lane::Client(Origin(2));
+        let other = Lane::Client(CommandOrigin(2));
         let mut sparse: Vec<_> = (0..2).map(|_| push(&queue, other, 1, 10).unwrap()).collect();
         let group = queue.take_group();
         assert_eq!((group.items.len(), group.client_items), (1, 0));
@@ -518,7 +518,7 @@ mod tests {
             queue.take_group().items.is_empty(),
             "its second command waits for its turn"
         );
-        let large = push(&queue, Lane::Client(Origin(3)), SPARSE_ITEMS_MAX + 1, 10).unwrap();
+        let large = push(&queue, Lane::Client(CommandOrigin(3)), SPARSE_ITEMS_MAX + 1, 10).unwrap();
         assert!(queue.take_group().items.is_empty(), "so do many commands at once");
         drop((flood, sparse, large));
     }
@@ -540,7 +540,7 @@ mod tests {
         let queue = queue(10);
         let proposal = |items: usize| {
             let (reply, answer) = oneshot::channel();
-            let items = vec![Item::internal(Command::Start).encoded(); items];
+            let items = vec![CommandWithOrigin::from_leader(Command::Start).encoded(); items];
             (Proposal { items, bytes: 1, reply }, answer)
         };
         let (first, _first) = proposal(10);

@@ -15,7 +15,7 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         cluster.start(order[1]).await;
         let waiting = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.len() == 1);
         for node in &order[..2] {
-            let mut bootstrap = cluster.replica(*node).bootstrap();
+            let mut bootstrap = cluster.replica(*node).watch_bootstrap_state();
             wait_or_panic("two of three to wait for the third", bootstrap.wait_for(waiting))
                 .await
                 .unwrap();
@@ -27,7 +27,7 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         let results: Vec<_> = cluster
             .nodes
             .iter()
-            .map(|n| n.replica().bootstrap().borrow().clone())
+            .map(|n| n.replica().watch_bootstrap_state().borrow().clone())
             .collect();
         assert!(
             results
@@ -110,7 +110,7 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
         .start(|options| options.initial_cluster = vec![others.clone(), address.to_string()])
         .await;
     let replica = alone.start(|options| options.initial_cluster = list).await;
-    let mut bootstrap = replica.bootstrap();
+    let mut bootstrap = replica.watch_bootstrap_state();
     let waits = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.iter().any(|w| w.contains("other initial members")));
     wait_or_panic("the other list to be seen", bootstrap.wait_for(waits))
         .await
@@ -175,7 +175,7 @@ async fn bootstrap_fails_on_node_that_lost_its_log() {
     let mut cluster = Cluster::new(1, |_| {});
     crash_during_bootstrap(&cluster, 1, 1, true);
     let replica = cluster.start(0).await;
-    let mut bootstrap = replica.bootstrap();
+    let mut bootstrap = replica.watch_bootstrap_state();
     let refused =
         |f: &BootstrapState| matches!(f, BootstrapState::Failed { reason } if reason.contains("log is empty"));
     wait_or_panic("the refusal", bootstrap.wait_for(refused)).await.unwrap();
@@ -192,7 +192,7 @@ async fn member_that_lost_its_log_neither_votes_nor_follows() {
     std::fs::remove_dir_all(cluster.nodes[lost].dir.path().join("groups")).unwrap();
     // The leader sends it messages all the time.
     let replica = cluster.start(lost).await;
-    let mut bootstrap = replica.bootstrap();
+    let mut bootstrap = replica.watch_bootstrap_state();
     let refused =
         |f: &BootstrapState| matches!(f, BootstrapState::Failed { reason } if reason.contains("log is empty"));
     wait_or_panic("the refusal", bootstrap.wait_for(refused)).await.unwrap();

@@ -1,7 +1,7 @@
 //! Proposals, reads, elections, snapshots.
 
 use super::support::*;
-use crate::{Origin, ProposeError};
+use crate::{CommandOrigin, ProposeError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -64,7 +64,7 @@ async fn large_call_is_answered_in_order() {
     items[0] = submit_item(again.clone(), 10);
     items[2999] = submit_item(again, 10);
     let tasks: Vec<_> = replica
-        .propose(Origin::default(), items)
+        .propose(CommandOrigin::default(), items)
         .await
         .into_iter()
         .map(|a| task_id_from_reply(a).unwrap().0)
@@ -229,11 +229,15 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
 async fn effects_reach_every_node() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
-    let mut effects: Vec<_> = cluster.nodes.iter().map(|node| node.replica().effects()).collect();
+    let mut effects: Vec<_> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.replica().subscribe_to_effects())
+        .collect();
     let task = submit_one(cluster.replica(leader)).await.unwrap();
     for effects in &mut effects {
         wait_or_panic("the hint", async {
-            let changed = sched_core::Effect::TaskChanged { task };
+            let changed = sched_core::LeaderHint::TaskChanged { task };
             while !effects.recv().await.unwrap().contains(&changed) {}
         })
         .await;

@@ -97,10 +97,10 @@ async fn messages_from_unauthenticated_peers_are_refused() {
     let before = consensus_state(&replica);
 
     let other = ClusterKey::generate().unwrap();
-    let of_other_cluster = other.certify(&key, number(member)).unwrap();
+    let of_other_cluster = other.issue_node_certificate(&key, number(member)).unwrap();
     let unknown = NodeKey::generate().unwrap();
-    let own = CLUSTER_KEY.certify(&key, number(member)).unwrap();
-    let forged = CLUSTER_KEY.certify(&key, number(posed_as)).unwrap();
+    let own = CLUSTER_KEY.issue_node_certificate(&key, number(member)).unwrap();
+    let forged = CLUSTER_KEY.issue_node_certificate(&key, number(posed_as)).unwrap();
     for (what, certificate, from, expected) in [
         ("no certificate", None, number(member), "no node's certificate"),
         (
@@ -111,7 +111,7 @@ async fn messages_from_unauthenticated_peers_are_refused() {
         ),
         (
             "another cluster's certificate",
-            Some(other.certify(&unknown, 4711).unwrap()),
+            Some(other.issue_node_certificate(&unknown, 4711).unwrap()),
             4711,
             "no certificate of this cluster",
         ),
@@ -151,7 +151,7 @@ async fn removed_member_can_only_query_its_membership() {
     let replica = cluster.replica(leader).clone();
     let removed = cluster.replica(leaves).node();
     let certificate = CLUSTER_KEY
-        .certify(&node_key(cluster.nodes[leaves].dir.path()), removed.0)
+        .issue_node_certificate(&node_key(cluster.nodes[leaves].dir.path()), removed.0)
         .unwrap();
     let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
     client.hello(HelloRequest::default()).await.unwrap();
@@ -219,7 +219,7 @@ async fn members_agree_on_their_keys() {
 async fn client_refuses_server_with_another_cluster_key() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let (key, other) = (NodeKey::generate().unwrap(), ClusterKey::generate().unwrap());
-    let certificate = Arc::new(other.certify(&key, 5).unwrap());
+    let certificate = Arc::new(other.issue_node_certificate(&key, 5).unwrap());
     let identity = crate::Identity::new(key.hash(), certificate, &other, other.fingerprint()).unwrap();
     let mut client = client_with_identity(identity, cluster.nodes[0].address);
     let refused = client.hello(HelloRequest::default()).await.unwrap_err();
@@ -304,7 +304,7 @@ async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
     leader.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
     first.change_voters(vec![first.node(), leader.node()]).await.unwrap();
     first.transfer_leadership(Duration::from_secs(30)).await.unwrap();
-    let mut roles = leader.roles();
+    let mut roles = leader.watch_role();
     wait_or_panic("the second node to lead", roles.wait_for(|role| role.leading))
         .await
         .unwrap();

@@ -1,16 +1,16 @@
 //! Test clusters.
 
 use crate::role::Role;
-use crate::{Channel, FatalError, Identity, Network, Options, Origin, ProposeError, Replica, Tcp};
+use crate::{Channel, CommandOrigin, FatalError, Identity, Network, Options, ProposeError, Replica, Tcp};
 use sched_core::access::Principal;
 use sched_core::codec::Kind;
-use sched_core::command::{Command, Item, Reply};
+use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::schedule::Schedule;
-use sched_core::tables::{Key, Meta, View, read_record};
+use sched_core::tables::{Key, SchedulerMetadata, View, read_record};
 use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 use sched_core::{NodeId, RequestKey, TaskId, Timestamp};
 use sched_proto::peer::peer_client::PeerClient;
-use sched_storage::{DataDir, Group, Storage};
+use sched_storage::{DataDir, RaftGroupStorage, Storage};
 use sched_trust::{ClusterKey, NodeKey, paths};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -23,9 +23,9 @@ use tokio::sync::watch;
 /// Timeout of all waits; only a failing test waits this long.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) fn open_group(path: &Path) -> (DataDir, Group) {
+pub(super) fn open_group(path: &Path) -> (DataDir, RaftGroupStorage) {
     let data = DataDir::open(path).unwrap();
-    let group = data.group(0).unwrap();
+    let group = data.open_raft_group(0).unwrap();
     (data, group)
 }
 
@@ -53,12 +53,12 @@ pub(super) static CLUSTER_KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKe
 
 /// Returns the key of the node with this data folder.
 pub(super) fn node_key(dir: &Path) -> NodeKey {
-    NodeKey::read_or_create(&paths::node_key(dir)).unwrap()
+    NodeKey::read_or_create(&paths::node_key_path(dir)).unwrap()
 }
 
 /// Returns the identity of a node with a certificate of `cluster`, which trusts the test clusters.
 pub(super) fn identity(cluster: &ClusterKey, key: &NodeKey, node: u64) -> Identity {
-    let certificate = Arc::new(cluster.certify(key, node).unwrap());
+    let certificate = Arc::new(cluster.issue_node_certificate(key, node).unwrap());
     Identity::new(key.hash(), certificate, cluster, CLUSTER_KEY.fingerprint()).unwrap()
 }
 
@@ -202,7 +202,7 @@ impl Cluster {
         wait_or_panic("a leader", async {
             loop {
                 let running = (0..self.nodes.len()).filter(|n| self.nodes[*n].is_running());
-                let mut roles: Vec<_> = running.map(|n| (n, self.replica(n).roles())).collect();
+                let mut roles: Vec<_> = running.map(|n| (n, self.replica(n).watch_role())).collect();
                 let seen: Vec<Role> = roles
                     .iter_mut()
                     .map(|(_, role)| role.borrow_and_update().clone())
@@ -286,7 +286,7 @@ pub(super) fn new_request_key() -> RequestKey {
 }
 
 /// Returns a command that submits a task with `payload` bytes.
-pub(super) fn submit_item(request: RequestKey, payload: usize) -> Item {
+pub(super) fn submit_item(request: RequestKey, payload: usize) -> CommandWithOrigin {
     let action = EncodedAction {
         bytes: vec![7; payload],
         ..EncodedAction::default()
@@ -300,7 +300,7 @@ pub(super) fn submit_item(request: RequestKey, payload: usize) -> Item {
         policy: Box::default(),
         first: NextRun::Never,
     };
-    Item {
+    CommandWithOrigin {
         request: Some(request),
         content: 0,
         principal: Principal::Key { epoch: 0 },
@@ -311,8 +311,8 @@ pub(super) fn submit_item(request: RequestKey, payload: usize) -> Item {
 }
 
 /// Proposes one command and returns its answer.
-pub(super) async fn propose_one(replica: &Replica, item: Item) -> Result<Reply, ProposeError> {
-    replica.propose(Origin::default(), vec![item]).await.remove(0)
+pub(super) async fn propose_one(replica: &Replica, item: CommandWithOrigin) -> Result<Reply, ProposeError> {
+    replica.propose(CommandOrigin::default(), vec![item]).await.remove(0)
 }
 
 /// Submits one task and returns its id.
@@ -344,7 +344,7 @@ pub(super) async fn submit_until_done(cluster: &Cluster, key: RequestKey) -> Tas
 }
 
 /// Returns the metadata record of a node's tables.
-pub(super) fn meta(replica: &Replica) -> Meta {
+pub(super) fn meta(replica: &Replica) -> SchedulerMetadata {
     read_record(&replica.view(), &Key::Meta, Kind::Meta)
         .unwrap()
         .unwrap_or_default()

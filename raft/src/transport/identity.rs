@@ -54,14 +54,14 @@ impl Identity {
     ///
     /// # Errors
     /// The certificate cannot be used. Then nothing changes.
-    pub fn replace(
+    pub fn replace_certificate(
         &self,
         certificate: Arc<NodeCertificate>,
         cluster: &ClusterKey,
         trusted: Fingerprint,
     ) -> Result<(), TrustError> {
-        self.0.tls.replace(&certificate)?;
-        self.0.plain.replace(cluster);
+        self.0.tls.replace_certificate(&certificate)?;
+        self.0.plain.replace_certificate(cluster);
         *self.0.current.write() = CurrentCredentials {
             cluster: trusted,
             certificate,

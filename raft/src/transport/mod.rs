@@ -28,7 +28,7 @@ pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, Status>;
 #[tonic::async_trait]
 pub trait Network: Send + Sync {
     /// Returns the hash of this node's public key, by which its peers recognize it.
-    fn key(&self) -> KeyHash;
+    fn public_key_hash(&self) -> KeyHash;
 
     /// Returns a connection to an address, `host:port`. It is resolved and dialled on first use, and again after a failure.
     ///

@@ -62,7 +62,7 @@ impl Tcp {
 
 #[tonic::async_trait]
 impl Network for Tcp {
-    fn key(&self) -> KeyHash {
+    fn public_key_hash(&self) -> KeyHash {
         self.identity.key()
     }
 

@@ -8,14 +8,16 @@ use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use parking_lot::Mutex;
 use sched_client::worker::WorkerClock;
-use sched_client::worker::driver::{Host, drive, output_error_chunk};
-use sched_client::worker::link::{Connection, Dialer, Link};
+use sched_client::worker::driver::{WorkerHost, output_error_chunk, run_worker_loop};
+use sched_client::worker::link::{Connection, Dialer, OpenLeaderStream};
 use sched_core::Timestamp;
 use sched_core::ids::{AttemptToken, RunId};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::{ANY_QUEUE, JournalPosition};
-use sched_core::task::Delivery;
-use sched_engine::{Engine, Event, Identity, Journal, Order, Record, RecoveredState, StopCause, stop_times};
+use sched_core::task::DeliveryGuarantee;
+use sched_engine::{
+    Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState, StopCause, stop_and_kill_timeouts,
+};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{Job, job_from_wire};
 use sched_proto::worker as pb;
@@ -52,8 +54,8 @@ impl Disk {
         records.iter().for_each(|record| self.book.apply(record));
     }
 
-    fn state(&self) -> Journal {
-        Journal {
+    fn state(&self) -> JournalInfo {
+        JournalInfo {
             id: self.id,
             position: Some(self.position),
             openings: self.book.openings.clone(),
@@ -229,7 +231,7 @@ impl SimWorker {
         let actor = self.clone();
         let clock = WorkerClock::new(worker_uptime, move || actor.wall_time());
         let network = Network(port);
-        let mut worker = pin!(drive(engine, &clock, &network, &mut machine));
+        let mut worker = pin!(run_worker_loop(engine, &clock, &network, &mut machine));
         let mut frozen = self.frozen.subscribe();
         loop {
             // The sender lives as long as this task.
@@ -283,7 +285,7 @@ async fn run_journal_writer(
         if life.is_cancelled() && chance.chance_permille(500) {
             return;
         }
-        let marks = batch.iter().filter_map(Record::mark).collect();
+        let marks = batch.iter().filter_map(Record::awaited_record).collect();
         let state = {
             let mut disk = actor.disk.lock();
             disk.append(&batch);
@@ -318,14 +320,14 @@ impl Machine {
             token: job.token,
             worker: actor.name.clone(),
             scheduled_at_ms: job.scheduled_at.as_millis(),
-            at_most_once: job.delivery == Delivery::AtMostOnce,
+            at_most_once: job.delivery == DeliveryGuarantee::AtMostOnce,
             lease: job.lease,
         };
         actor.recorder.record_start(&self.env, &start);
         let kill = CancellationToken::new();
         let supervised = Process {
             kill: kill.clone(),
-            lease: (job.delivery == Delivery::AtLeastOnce).then_some(job.lease),
+            lease: (job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(job.lease),
             result: None,
         };
         actor.processes.lock().insert(job.token, supervised);
@@ -343,7 +345,7 @@ async fn run_process(actor: Arc<SimWorker>, job: Job, kill: CancellationToken) {
     let verdict = tokio::select! {
         biased;
         () = kill.cancelled() => StopCause::Cancelled.verdict(),
-        () = wait_for_lease_expiry(actor.contact.subscribe(), job.lease), if job.delivery == Delivery::AtLeastOnce => StopCause::ContactLost.verdict(),
+        () = wait_for_lease_expiry(actor.contact.subscribe(), job.lease), if job.delivery == DeliveryGuarantee::AtLeastOnce => StopCause::ContactLost.verdict(),
         () = sleep(duration) => match success {
             true => Verdict::Success,
             false => Verdict::Failure { reason: "exit code 1".to_owned() },
@@ -362,7 +364,7 @@ async fn run_process(actor: Arc<SimWorker>, job: Job, kill: CancellationToken) {
 /// Waits until a supervisor kills what needs contact.
 async fn wait_for_lease_expiry(mut contact: watch::Receiver<Duration>, lease: Duration) {
     loop {
-        let until = *contact.borrow_and_update() + stop_times(lease).1;
+        let until = *contact.borrow_and_update() + stop_and_kill_timeouts(lease).1;
         let left = until.saturating_sub(worker_uptime()) * clock_slowdown(&env());
         tokio::select! {
             () = sleep(left) => return,
@@ -371,34 +373,34 @@ async fn wait_for_lease_expiry(mut contact: watch::Receiver<Duration>, lease: Du
     }
 }
 
-impl Host for Machine {
-    fn execute_order(&mut self, order: Order) {
+impl WorkerHost for Machine {
+    fn execute_command(&mut self, order: EngineCommand) {
         match order {
-            Order::Write(record) => {
+            EngineCommand::Write(record) => {
                 if let Record::Recorded { token } = &record {
                     self.actor.processes.lock().remove(token);
                 }
                 self.write(record);
             }
-            Order::Opened => {
+            EngineCommand::Opened => {
                 if let Some(number) = self.actor.disk.lock().book.openings.last().copied() {
                     self.write(Record::Opened { number });
                 }
                 let number = self.env.with_rng(SeededRng::next_u64);
                 self.write(Record::Opening { number });
             }
-            Order::Renew => {
+            EngineCommand::Renew => {
                 let actor = &self.actor;
                 self.env
                     .record_finding(format!("{}: its journal is refused, and was never copied", actor.name));
             }
-            Order::Start(_, run) => match job_from_wire(*run) {
+            EngineCommand::Start(_, run) => match job_from_wire(*run) {
                 Ok(job) => self.start(job),
                 Err(e) => self
                     .env
                     .record_finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
             },
-            Order::Stop(token, _, cause) => {
+            EngineCommand::Stop(token, _, cause) => {
                 let processes = self.actor.processes.lock();
                 let Some(process) = processes.get(&token).filter(|process| process.result.is_none()) else {
                     return;
@@ -409,7 +411,7 @@ impl Host for Machine {
                 self.actor.recorder.check_stop_is_justified(&self.env, token, cause);
                 process.kill.cancel();
             }
-            Order::Dial(_) | Order::Hello(_) | Order::HangUp => {}
+            EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }
     }
 
@@ -455,7 +457,7 @@ impl Dialer for Network {
 }
 
 impl Connection for SimConnection {
-    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
+    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
         async move {
             let (tx, rx) = mpsc::channel(2);
             tx.try_send(hello).map_err(|e| e.to_string())?;
@@ -466,7 +468,7 @@ impl Connection for SimConnection {
                 .into_inner()
                 .map(|item| item.map_err(|e| e.to_string()))
                 .boxed();
-            Ok(Link { tx, rx })
+            Ok(OpenLeaderStream { tx, rx })
         }
         .boxed()
     }

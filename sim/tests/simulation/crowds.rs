@@ -3,8 +3,8 @@
 use crate::actor::{QUEUE, SimWorker};
 use crate::recorder::Recorder;
 use sched_core::codec::Kind;
-use sched_core::limits::ROUND_ITEMS_MAX;
-use sched_core::tables::{Key, Meta, read_record};
+use sched_core::limits::ITEMS_PER_COMMAND_MAX;
+use sched_core::tables::{Key, SchedulerMetadata, read_record};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form};
 use sched_sim::{ClusterSetup, Environment, Host, Port, client_address, env};
@@ -14,7 +14,7 @@ use tokio::runtime::{Builder, RngSeed};
 use tokio::time::{Instant, sleep};
 
 /// Objects of each kind.
-const TASKS_PER_KIND: u64 = 2 * ROUND_ITEMS_MAX as u64 + 1;
+const TASKS_PER_KIND: u64 = 2 * ITEMS_PER_COMMAND_MAX as u64 + 1;
 /// Interval between two looks at the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -25,12 +25,12 @@ struct Cluster {
 
 impl Cluster {
     /// Waits until the leader's counters meet a condition, and returns the leader.
-    async fn wait_until(&self, what: &str, seconds: u64, holds: impl Fn(&Meta) -> bool) -> &Host {
+    async fn wait_until(&self, what: &str, seconds: u64, holds: impl Fn(&SchedulerMetadata) -> bool) -> &Host {
         let end = Instant::now() + Duration::from_secs(seconds);
         loop {
             let leader = self.hosts.iter().find(|host| host.is_leader());
             let view = leader.and_then(|host| host.replica()).map(|replica| replica.view());
-            let meta: Option<Meta> =
+            let meta: Option<SchedulerMetadata> =
                 view.and_then(|view| read_record(&view, &Key::Meta, Kind::Meta).expect("readable"));
             if let (Some(leader), true) = (leader, meta.as_ref().is_some_and(&holds)) {
                 return leader;

@@ -4,7 +4,7 @@ use parking_lot::{Mutex, MutexGuard};
 use sched_core::codec::{self, Kind};
 use sched_core::ids::{AttemptToken, RunId};
 use sched_core::run::{AttemptEnd, Run};
-use sched_core::tables::{Change, Key, Meta, Table};
+use sched_core::tables::{Change, Key, SchedulerMetadata, Table};
 use sched_engine::StopCause;
 use sched_sim::Environment;
 use std::collections::{BTreeMap, BTreeSet};
@@ -176,7 +176,7 @@ impl Recorder {
                 key,
             } = change
                 && *key == Key::Meta.encode()
-                && let Ok(meta) = codec::decode::<Meta>(Kind::Meta, value)
+                && let Ok(meta) = codec::decode::<SchedulerMetadata>(Kind::Meta, value)
             {
                 let ahead = meta.now.as_millis() - env.now_ms();
                 if ahead > AHEAD_MS_MAX {

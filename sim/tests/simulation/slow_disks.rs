@@ -58,7 +58,7 @@ fn a_leader_stays_and_confirms_heartbeats_while_all_disks_are_slow() {
         let writer = replica.clone();
         let writes = tokio::spawn(async move {
             for _ in 0..15 {
-                let beat = sched_core::command::Item::internal(sched_core::Command::Beat);
+                let beat = sched_core::command::CommandWithOrigin::from_leader(sched_core::Command::Beat);
                 let answers = writer.propose_internal(vec![beat]).await;
                 assert!(answers.iter().all(Result::is_ok), "{answers:?}");
             }

@@ -5,13 +5,13 @@ use crate::client::{AcknowledgedTask, ClientHistory};
 use crate::recorder::Recorder;
 use sched_core::codec::Kind;
 use sched_core::ids::{RunId, TaskId};
-use sched_core::run::{LedgerFact, LedgerLine, Run, RunState};
+use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunState};
 use sched_core::tables::{
-    Key, Meta, Pair, ReadyPosition, Table, View, decode_ready, decode_record, decode_task, decode_waiting, read_record,
-    scan_waiting,
+    Key, Pair, ReadyPosition, SchedulerMetadata, Table, View, decode_ready_list_key, decode_record, decode_task,
+    decode_waiting_queue_key, read_record, scan_waiting_queue,
 };
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use sched_sim::{Environment, Host};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,8 +65,8 @@ pub(crate) fn find_pending_work(
 }
 
 /// Finds a task that has been due for too long without a run, or a run without a worker.
-fn find_overdue_work(env: &Environment, view: &impl View) -> Result<Option<String>, Fault> {
-    let state: Meta = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+fn find_overdue_work(env: &Environment, view: &impl View) -> Result<Option<String>, StorageFault> {
+    let state: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     if state.shutdown.is_some() {
         return Ok(Some("the scheduler is shut down".into()));
     }
@@ -74,12 +74,12 @@ fn find_overdue_work(env: &Environment, view: &impl View) -> Result<Option<Strin
         return Ok(Some(format!("{} operations are in the spool", state.spool_len())));
     }
     let late = Timestamp::from_millis(env.now_ms() - PROGRESS_TIMEOUT_MS);
-    let due = scan_waiting(view, &[], &Key::waiting_range_until(late).1, 1)?;
-    if let Some((due, what)) = due.first().and_then(|(key, _)| decode_waiting(key)) {
+    let due = scan_waiting_queue(view, &[], &Key::waiting_range_until(late).1, 1)?;
+    if let Some((due, what)) = due.first().and_then(|(key, _)| decode_waiting_queue_key(key)) {
         return Ok(Some(format!("{what:?} is due since {due}")));
     }
     for (key, _) in view.scan(Table::Ready, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
-        if let Some(ReadyPosition { due, run: id, .. }) = decode_ready(&key)
+        if let Some(ReadyPosition { due, run: id, .. }) = decode_ready_list_key(&key)
             && due < late
         {
             return Ok(Some(format!("{id} is ready since {due}")));
@@ -94,7 +94,7 @@ fn find_orphaned_run(
     recorder: &Recorder,
     actors: &[Arc<SimWorker>],
     env: &Environment,
-) -> Result<Option<String>, Fault> {
+) -> Result<Option<String>, StorageFault> {
     for (key, value) in view.scan(Table::Runs, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
         match run.state {
@@ -124,7 +124,7 @@ pub(crate) fn check_acknowledged_tasks(
     view: &impl View,
     answers: &ClientHistory,
     recorder: &Recorder,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     let mut marks: BTreeMap<String, Vec<TaskId>> = BTreeMap::new();
     for (key, value) in view.scan(Table::Tasks, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         let task: Task = decode_record(Table::Tasks, &key, Kind::Task, &value)?;
@@ -161,9 +161,9 @@ fn check_task(
     id: TaskId,
     cleared: bool,
     recorder: &Recorder,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     let Some(status) = read_record::<TaskStatus>(view, &Key::Status(id), Kind::TaskStatus)? else {
-        return Err(Fault::Inconsistent(format!("task {id} has no status")));
+        return Err(StorageFault::Inconsistent(format!("task {id} has no status")));
     };
     let mark = &told.mark;
     if let Some(spooled) = told.dequeued
@@ -180,7 +180,7 @@ fn check_task(
     for (_, value) in read_ledger(view, id)? {
         let line: LedgerLine = decode_record(Table::Ledger, &[], Kind::LedgerLine, &value)?;
         // A spooled trigger may fail because the previous run is still in progress.
-        if let LedgerFact::DrainFailed { reason } = line.fact
+        if let LedgerLineContent::DrainFailed { reason } = line.fact
             && !cleared
             && !(told.manual && reason.contains("overlap policy is skip"))
         {
@@ -204,7 +204,7 @@ fn check_first_due_time(
     told: &AcknowledgedTask,
     id: TaskId,
     status: &TaskStatus,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     let next = match status.next {
         NextRun::At(at) => Some(at.as_millis()),
         _ => None,
@@ -232,12 +232,12 @@ fn check_first_due_time(
     Ok(())
 }
 
-fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, Fault> {
+fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, StorageFault> {
     let (from, to) = Key::ledger_range(id, 0);
     view.scan(Table::Ledger, &from, &to, RECORDS_MAX)
 }
 
-fn read_runs(view: &impl View, id: TaskId) -> Result<Vec<Run>, Fault> {
+fn read_runs(view: &impl View, id: TaskId) -> Result<Vec<Run>, StorageFault> {
     let (from, to) = Key::task_runs_range(id, 0);
     let pairs = view.scan(Table::Runs, &from, &to, RECORDS_MAX)?;
     pairs
@@ -254,7 +254,7 @@ fn check_occurrences(
     id: TaskId,
     status: &TaskStatus,
     every_ms: u64,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     let mut times: Vec<i64> = read_runs(view, id)?
         .iter()
         .map(|run| run.scheduled_at.as_millis())
@@ -290,7 +290,7 @@ fn check_one_shot_task(
     id: TaskId,
     status: &TaskStatus,
     recorder: &Recorder,
-) -> Result<(), Fault> {
+) -> Result<(), StorageFault> {
     if told.every_ms.is_some() || told.manual || told.dequeued.is_some() {
         return Ok(());
     }

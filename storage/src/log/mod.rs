@@ -208,7 +208,7 @@ impl LogStore for RocksLog {
                 .purged
                 .is_some_and(|purged| from <= purged.index)
             {
-                return Err(StorageError::misuse(
+                return Err(StorageError::precondition_violated(
                     &folder,
                     format!("cannot remove entries from {from} on: they are already purged"),
                 ));
@@ -261,7 +261,7 @@ impl LogStore for RocksLog {
             .map(Bytes::from)
     }
 
-    fn purged(&self) -> Option<LogPosition> {
+    fn last_purged_position(&self) -> Option<LogPosition> {
         self.log().state.lock().inventory.summary().purged
     }
 
@@ -354,7 +354,7 @@ impl LogState {
                 return Ok(*first);
             }
         };
-        Err(StorageError::misuse(folder, problem))
+        Err(StorageError::precondition_violated(folder, problem))
     }
 }
 
@@ -368,7 +368,8 @@ impl PendingWrite {
     /// Waits until this write and all earlier ones are durable.
     async fn wait(self) -> Result<()> {
         // The writer answers every write, even if it panics (see `writer::CloseOnExit`), unless a callback panicked.
-        let gone = |_| StorageError::misuse(&self.folder, "the log's writer thread ended without a reply");
+        let gone =
+            |_| StorageError::precondition_violated(&self.folder, "the log's writer thread ended without a reply");
         self.reply?.await.unwrap_or_else(|e| Err(gone(e)))
     }
 }

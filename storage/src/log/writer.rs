@@ -195,7 +195,8 @@ impl Drop for CloseOnExit {
     fn drop(&mut self) {
         let (waiting, refusal) = {
             let mut state = self.log.state.lock();
-            let ended = || StorageError::misuse(&self.log.disk.folder, "the log's writer thread has ended");
+            let ended =
+                || StorageError::precondition_violated(&self.log.disk.folder, "the log's writer thread has ended");
             state.failure.get_or_insert_with(ended);
             (std::mem::take(&mut state.queue), state.closed_error())
         };
@@ -203,7 +204,7 @@ impl Drop for CloseOnExit {
             // Always `Some`, because the failure was just set.
             let refusal = refusal
                 .clone()
-                .unwrap_or_else(|| StorageError::misuse(&self.log.disk.folder, "the log is closed"));
+                .unwrap_or_else(|| StorageError::precondition_violated(&self.log.disk.folder, "the log is closed"));
             (write.done)(Err(refusal));
         }
     }

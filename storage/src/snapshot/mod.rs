@@ -78,7 +78,7 @@ impl RocksSnapshots {
             }
             Some(_) => {
                 let problem = format!("a different snapshot named {:?} already exists", manifest.id);
-                return Err(StorageError::misuse(&self.stored.folder(), problem));
+                return Err(StorageError::precondition_violated(&self.stored.folder(), problem));
             }
             None => {
                 let stored = self.stored.store(files, manifest)?;

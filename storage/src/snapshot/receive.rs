@@ -41,7 +41,7 @@ impl IncomingSnapshot {
         let ctx = snapshots.stored.context();
         manifest
             .check()
-            .map_err(|problem| StorageError::misuse(&snapshots.stored.folder(), problem))?;
+            .map_err(|problem| StorageError::precondition_violated(&snapshots.stored.folder(), problem))?;
         check_free_space(
             &ctx.tmp,
             manifest.total_bytes(),
@@ -78,7 +78,7 @@ fn check_free_space(folder: &Path, bytes: u64, reserve_bytes: u64) -> Result<()>
         free >> 20,
         reserve_bytes >> 20
     );
-    Err(StorageError::misuse(folder, problem))
+    Err(StorageError::precondition_violated(folder, problem))
 }
 
 impl SnapshotWriter for IncomingSnapshot {
@@ -87,7 +87,7 @@ impl SnapshotWriter for IncomingSnapshot {
         let Some(known) = self.manifest.file(file) else {
             // Report the folder, not the joined path: the peer chose the name, which may point anywhere.
             let problem = format!("received a chunk of {file:?}, which is not in the snapshot's manifest");
-            return Err(StorageError::misuse(self.scratch.path(), problem));
+            return Err(StorageError::precondition_violated(self.scratch.path(), problem));
         };
         if offset
             .checked_add(bytes.len() as u64)
@@ -98,7 +98,7 @@ impl SnapshotWriter for IncomingSnapshot {
                 bytes.len(),
                 known.size
             );
-            return Err(StorageError::misuse(&path, problem));
+            return Err(StorageError::precondition_violated(&path, problem));
         }
         let open = match self.open.take() {
             Some((name, open)) if name == file => open,

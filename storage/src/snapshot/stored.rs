@@ -180,7 +180,7 @@ impl StoredReader {
         }
         let Some(file) = self.manifest().file(name) else {
             let problem = format!("snapshot {:?} has no file {name:?}", self.manifest().id);
-            return Err(StorageError::misuse(&self.stored.folder, problem));
+            return Err(StorageError::precondition_violated(&self.stored.folder, problem));
         };
         file.verify(&self.stored.folder.join(name), remedy)?;
         self.mark_verified(name);

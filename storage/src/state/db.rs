@@ -86,7 +86,7 @@ impl StateDb {
         // Only `drop` takes it.
         self.db
             .as_ref()
-            .ok_or_else(|| StorageError::misuse(&self.folder, "the tables are closed"))
+            .ok_or_else(|| StorageError::precondition_violated(&self.folder, "the tables are closed"))
     }
 
     fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {

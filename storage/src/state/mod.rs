@@ -144,7 +144,7 @@ impl StateStore for RocksState {
         Ok(())
     }
 
-    fn applied(&self) -> Result<AppliedState> {
+    fn applied_state(&self) -> Result<AppliedState> {
         Ok(self.inner.layers.load().open.read().applied().clone())
     }
 

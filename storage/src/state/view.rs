@@ -4,11 +4,11 @@ use super::base::{BaseLayer, ReadScope};
 use super::buffer::{BatchNumber, Buffer, ScanQuery, ShadowPredicate};
 use crate::error::Result;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::tables::{Pair, Table, View};
 use std::sync::Arc;
 
-type ReadResult<T> = std::result::Result<T, Fault>;
+type ReadResult<T> = std::result::Result<T, StorageFault>;
 
 /// A buffer that views read while batches are added. No lock is held during a read of the disk.
 #[derive(Clone)]
@@ -78,7 +78,7 @@ impl LayeredView {
             is_descending,
         };
         let pairs = self.merge_layers(&self.buffers(), query, &|_| false);
-        pairs.map_err(|e| Fault::Storage(e.to_string()))
+        pairs.map_err(|e| StorageFault::Storage(e.to_string()))
     }
 
     /// Returns the pairs of the first of `buffers`, merged with those below it that it leaves unchanged.
@@ -128,7 +128,7 @@ impl View for LayeredView {
             }
         }
         let value = self.layers.base.get(table, key, self.reach);
-        value.map_err(|e| Fault::Storage(e.to_string()))
+        value.map_err(|e| StorageFault::Storage(e.to_string()))
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> ReadResult<Vec<Pair>> {

@@ -9,7 +9,7 @@ use crate::support::*;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use sched_storage::{Group, LogPosition, Manifest};
+use sched_storage::{LogPosition, Manifest, RaftGroupStorage};
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -97,9 +97,9 @@ impl Model {
 }
 
 /// Reads the log on disk.
-fn read_model(group: &Group) -> Model {
+fn read_model(group: &RaftGroupStorage) -> Model {
     let entries: VecDeque<_> = group.log.read(0, u64::MAX, usize::MAX).unwrap().into();
-    let (vote, purged) = (group.log.vote(), group.log.purged());
+    let (vote, purged) = (group.log.vote(), group.log.last_purged_position());
     Model {
         entries,
         vote,
@@ -109,15 +109,15 @@ fn read_model(group: &Group) -> Model {
 }
 
 /// Applies entries up to `last` to the tables, as the state machine would.
-fn catch_up(group: &Group, last: u64) {
-    let from = group.state.applied().unwrap().index().unwrap_or(0);
+fn catch_up(group: &RaftGroupStorage, last: u64) {
+    let from = group.state.applied_state().unwrap().index().unwrap_or(0);
     if from < last {
         apply(&group.state, from + 1..=last);
     }
 }
 
 /// Receives the newest snapshot under a different name and installs it.
-fn install(group: &Group, name: String) {
+fn install(group: &RaftGroupStorage, name: String) {
     let Some(reader) = group.snapshots.newest() else { return };
     let manifest = Manifest {
         id: name,
@@ -237,7 +237,7 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
             );
             model.apply(model.next_op(seed));
         }
-        let applied = group.state.applied().unwrap().index().unwrap_or(0);
+        let applied = group.state.applied_state().unwrap().index().unwrap_or(0);
         assert_eq!(
             dump(&group.state.view()),
             expected_tables(applied),

@@ -45,7 +45,7 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
         assert_eq!(formation, b"members");
     }
     assert_eq!(group.log.vote(), Some(Bytes::from_static(b"last vote")));
-    assert_eq!(group.log.purged(), Some(position(PURGED_INDEX)));
+    assert_eq!(group.log.last_purged_position(), Some(position(PURGED_INDEX)));
     let found = group.log.read(0, u64::MAX, usize::MAX)?;
     assert!(
         found == long_entries(PURGED_INDEX + 1..LOG_END_INDEX),
@@ -53,7 +53,7 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
         found.len()
     );
     let view = group.state.view();
-    let applied = group.state.applied()?.index().unwrap_or(0);
+    let applied = group.state.applied_state()?.index().unwrap_or(0);
     assert!(
         (PURGED_INDEX..LOG_END_INDEX).contains(&applied),
         "the log still has the entries missing from the tables: {applied}"

@@ -24,7 +24,7 @@ fn child() {
         ..small_options()
     };
     let dir = DataDir::open_with(Path::new(&path), options).unwrap();
-    let log = dir.group(0).unwrap().log;
+    let log = dir.open_raft_group(0).unwrap().log;
     for i in 0..1000 {
         let Err(first) = append(&log, large_entry(i)).recv().unwrap() else {
             println!("ack {i}");

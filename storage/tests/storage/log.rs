@@ -29,7 +29,7 @@ fn entries_are_readable_before_they_are_durable_and_after_reopening() {
     assert_eq!(log.read(0, 200, usize::MAX).unwrap(), entries(0..100));
     assert_eq!(log.vote(), Some(Bytes::from_static(b"vote 2")));
     assert_eq!(log.committed(), Some(position(42)));
-    assert_eq!(log.purged(), None);
+    assert_eq!(log.last_purged_position(), None);
 }
 
 #[test]
@@ -104,14 +104,17 @@ fn purged_entries_are_removed_and_the_log_continues() {
         assert_eq!(group.log.first_index(), Some(101), "at once");
         block_on(durable).unwrap();
         block_on(group.log.purge(position(50))).unwrap();
-        assert_eq!(group.log.purged(), Some(position(100)), "never backwards");
+        assert_eq!(group.log.last_purged_position(), Some(position(100)), "never backwards");
         assert!(block_on(group.log.truncate_after(Some(20))).is_err());
         assert_eq!(group.log.read(0, 400, usize::MAX).unwrap(), entries(101..300));
     }
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         let log = &group.log;
-        assert_eq!((log.first_index(), log.purged()), (Some(101), Some(position(100))));
+        assert_eq!(
+            (log.first_index(), log.last_purged_position()),
+            (Some(101), Some(position(100)))
+        );
         assert_eq!(log.read(0, 400, usize::MAX).unwrap(), entries(101..300));
         // A snapshot from a peer may end after the log.
         apply(&group.state, 101..=1000);
@@ -210,7 +213,7 @@ fn readers_never_see_mixed_entries_during_truncation() {
         ..small_options()
     };
     let dir = DataDir::open_with(tmp.path(), options).unwrap();
-    let log = dir.group(0).unwrap().log;
+    let log = dir.open_raft_group(0).unwrap().log;
     let text = |round: u64, i: u64| (i, Bytes::from(format!("{round:06} {i}")));
     append_and_wait(&log, (0..100).map(|i| text(0, i)).collect());
     let (rounds, readers) = (150, 3);

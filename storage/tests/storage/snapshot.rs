@@ -2,33 +2,39 @@
 
 use crate::support::*;
 use sched_core::tables::{Table, View};
-use sched_storage::{Group, Manifest, ManifestFile, ReceivedSnapshot, SnapshotInfo, SnapshotReader, StorageError};
+use sched_storage::{
+    Manifest, ManifestFile, RaftGroupStorage, ReceivedSnapshot, SnapshotInfo, SnapshotReader, StorageError,
+};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-fn build(group: &Group) -> SnapshotInfo {
+fn build(group: &RaftGroupStorage) -> SnapshotInfo {
     group.snapshots.build().unwrap().manifest().info()
 }
 
-fn newest(group: &Group) -> Option<SnapshotInfo> {
+fn newest(group: &RaftGroupStorage) -> Option<SnapshotInfo> {
     group.snapshots.newest().map(|reader| reader.manifest().info())
 }
 
 /// Returns the newest snapshot, which must have this id.
-fn snapshot_reader(group: &Group, id: &str) -> Arc<dyn SnapshotReader> {
+fn snapshot_reader(group: &RaftGroupStorage, id: &str) -> Arc<dyn SnapshotReader> {
     let reader = group.snapshots.newest().unwrap();
     assert_eq!(reader.manifest().id, id);
     reader
 }
 
-fn send(from: &Group, to: &Group, info: &SnapshotInfo) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
+fn send(
+    from: &RaftGroupStorage,
+    to: &RaftGroupStorage,
+    info: &SnapshotInfo,
+) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
     transfer(&*snapshot_reader(from, &info.id), to)
 }
 
 /// Sends a snapshot in chunks, out of order and with duplicates.
-fn transfer(reader: &dyn SnapshotReader, to: &Group) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
+fn transfer(reader: &dyn SnapshotReader, to: &RaftGroupStorage) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
     const CHUNK: u64 = 7001;
     let manifest = Manifest::decode(&reader.manifest().encode()).unwrap();
     let mut writer = to.snapshots.begin_receive(manifest.clone())?;
@@ -99,7 +105,7 @@ fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
         assert_eq!(dump(&third.state.view()), expected_tables(2000));
         // Installing it again is harmless.
         send(&from, &to, &info).unwrap().install().unwrap();
-        assert_eq!(to.state.applied().unwrap(), applied_at(2000));
+        assert_eq!(to.state.applied_state().unwrap(), applied_at(2000));
     }
     let (dir, again) = open(b.path()).unwrap();
     assert_eq!(newest(&again), Some(info));
@@ -115,7 +121,7 @@ fn a_snapshot_of_empty_tables_can_be_installed() {
     apply(&to.state, 1..=5);
     send(&from, &to, &info).unwrap().install().unwrap();
     assert_eq!(
-        (to.state.applied().unwrap().index(), dump(&to.state.view())),
+        (to.state.applied_state().unwrap().index(), dump(&to.state.view())),
         (None, expected_tables(0))
     );
 }
@@ -126,7 +132,7 @@ fn a_snapshot_taken_during_writes_matches_its_log_position() {
     let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
     let readers = std::thread::scope(|scope| {
         let build = |_| {
-            let before = from.state.applied().unwrap();
+            let before = from.state.applied_state().unwrap();
             let reader = from.snapshots.build().unwrap();
             assert!(reader.manifest().applied.index() >= before.index());
             reader
@@ -142,7 +148,7 @@ fn a_snapshot_taken_during_writes_matches_its_log_position() {
     for reader in readers {
         let applied = &reader.manifest().applied;
         transfer(&*reader, &to).unwrap().install().unwrap();
-        assert_eq!(to.state.applied().unwrap(), *applied);
+        assert_eq!(to.state.applied_state().unwrap(), *applied);
         assert_eq!(dump(&to.state.view()), expected_tables(applied.index().unwrap_or(0)));
     }
 }
@@ -241,7 +247,11 @@ fn invalid_data_from_a_peer_is_refused() {
     }
     let e = writer.finish().err().unwrap();
     assert!(e.to_string().contains("bytes, expected"), "{e}");
-    assert_eq!(to.state.applied().unwrap().index(), None, "the tables are unchanged");
+    assert_eq!(
+        to.state.applied_state().unwrap().index(),
+        None,
+        "the tables are unchanged"
+    );
 
     // Intact files, but the manifest claims a later log position.
     let mut boastful = manifest.clone();
@@ -252,7 +262,11 @@ fn invalid_data_from_a_peer_is_refused() {
     }
     let e = writer.finish().unwrap().install().err().unwrap();
     assert!(e.is_damage() && e.to_string().contains("manifest says"), "{e}");
-    assert_eq!(to.state.applied().unwrap().index(), None, "the tables are unchanged");
+    assert_eq!(
+        to.state.applied_state().unwrap().index(),
+        None,
+        "the tables are unchanged"
+    );
     apply(&to.state, 1..=3);
     assert_eq!(dump(&to.state.view()), expected_tables(3));
 }
@@ -360,7 +374,7 @@ fn lost_tables_are_rebuilt_from_the_snapshot_and_the_purged_log() {
     fs::remove_dir_all(&state).unwrap();
     {
         let (_dir, group) = open(tmp.path()).unwrap();
-        assert_eq!(group.state.applied().unwrap(), applied_at(120));
+        assert_eq!(group.state.applied_state().unwrap(), applied_at(120));
         apply(&group.state, 121..=199);
         assert_eq!(dump(&group.state.view()), expected_tables(199));
     }

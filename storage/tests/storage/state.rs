@@ -1,7 +1,7 @@
 //! The tables on disk: the conformance suite shared with the in-memory tables, and reopening.
 
 use crate::support::*;
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::tables::{Changes, Table, View, conformance};
 use sched_storage::{AppliedState, DataDir, StateView};
 use std::sync::Arc;
@@ -15,13 +15,13 @@ struct DiskStore {
 impl conformance::Store for DiskStore {
     type View = StateView;
 
-    fn write(&mut self, changes: Changes) -> Result<(), Fault> {
+    fn write(&mut self, changes: Changes) -> Result<(), StorageFault> {
         self.state
             .write(changes, &AppliedState::default())
-            .map_err(|e| Fault::Storage(e.to_string()))
+            .map_err(|e| StorageFault::Storage(e.to_string()))
     }
 
-    fn view(&self) -> Result<StateView, Fault> {
+    fn view(&self) -> Result<StateView, StorageFault> {
         Ok(self.state.view())
     }
 }
@@ -44,7 +44,7 @@ fn closing_keeps_all_changes_without_syncs() {
     let tmp = temp_folder();
     for last in [10, 500, 3000] {
         let (_dir, group) = open(tmp.path()).unwrap();
-        let from = group.state.applied().unwrap().index().unwrap_or(0);
+        let from = group.state.applied_state().unwrap().index().unwrap_or(0);
         assert_eq!(dump(&group.state.view()), expected_tables(from));
         apply(&group.state, from + 1..=last);
     }
@@ -106,7 +106,7 @@ fn missing_tables_are_rebuilt_from_an_unpurged_log() {
     std::fs::remove_dir_all(tmp.path().join("groups/0/state")).unwrap();
     let (_dir, group) = open(tmp.path()).unwrap();
     assert_eq!(
-        group.state.applied().unwrap(),
+        group.state.applied_state().unwrap(),
         AppliedState::default(),
         "all entries are to be applied again"
     );
@@ -121,6 +121,6 @@ fn leftover_table_folders_are_removed() {
     std::fs::create_dir(state.join("99")).unwrap();
     std::fs::write(state.join("99/half"), b"x").unwrap();
     let dir = DataDir::open_with(tmp.path(), small_options()).unwrap();
-    let _group = dir.group(0).unwrap();
+    let _group = dir.open_raft_group(0).unwrap();
     assert!(!state.join("99").exists());
 }

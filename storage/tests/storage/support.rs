@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use sched_core::tables::{Change, Changes, Pair, Table, View};
-use sched_storage::{AppliedState, DataDir, Group, LogPosition, LogStore, StateStore, StorageError, StorageOptions};
+use sched_storage::{
+    AppliedState, DataDir, LogPosition, LogStore, RaftGroupStorage, StateStore, StorageError, StorageOptions,
+};
 // Its methods are used in every file.
 pub(crate) use sched_storage::Storage;
 use std::path::Path;
@@ -36,9 +38,9 @@ pub(crate) fn temp_folder() -> tempfile::TempDir {
         .unwrap()
 }
 
-pub(crate) fn open(path: &Path) -> Result<(DataDir, Group), StorageError> {
+pub(crate) fn open(path: &Path) -> Result<(DataDir, RaftGroupStorage), StorageError> {
     let dir = DataDir::open_with(path, small_options())?;
-    let group = dir.group(0)?;
+    let group = dir.open_raft_group(0)?;
     Ok((dir, group))
 }
 
@@ -158,8 +160,8 @@ pub(crate) fn expected_tables(last: u64) -> Vec<Vec<Pair>> {
 
 /// Checks the log position and the contents of the tables.
 #[track_caller]
-pub(crate) fn assert_applied_up_to(group: &Group, last: u64) {
-    assert_eq!(group.state.applied().unwrap(), applied_at(last));
+pub(crate) fn assert_applied_up_to(group: &RaftGroupStorage, last: u64) {
+    assert_eq!(group.state.applied_state().unwrap(), applied_at(last));
     assert_eq!(dump(&group.state.view()), expected_tables(last));
 }
 

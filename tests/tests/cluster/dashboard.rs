@@ -3,7 +3,7 @@
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
-use sched_trust::{CLUSTER_NAME, Token};
+use sched_trust::{CLUSTER_TLS_SERVER_NAME, Token};
 
 /// The media type of forms.
 pub(crate) const FORM_CONTENT_TYPE: &str = "content-type: application/x-www-form-urlencoded";
@@ -75,7 +75,7 @@ pub(crate) fn field<'a>(page: &'a str, name: &str) -> Result<&'a str> {
 #[test]
 fn a_logout_ends_the_session_on_every_node() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (_, cookie) = log_in(cluster, CLUSTER_NAME).await?;
+        let (_, cookie) = log_in(cluster, CLUSTER_TLS_SERVER_NAME).await?;
         let page = browse(cluster, 2, ("GET", "/ui/now"), &[&cookie], "").await?;
         ensure!(page.status == 200, "{page:?}");
         let form = format!(
@@ -121,7 +121,7 @@ fn session_cookie_is_scoped_to_the_proxy_path() {
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
         for (host, name, path, first) in [
             ("example.org", "__Secure-sched=", "; Path=/sched/;", "/sched/ui/now"),
-            (CLUSTER_NAME, "__Host-sched=", "; Path=/;", "ui/now"),
+            (CLUSTER_TLS_SERVER_NAME, "__Host-sched=", "; Path=/;", "ui/now"),
         ] {
             let named = format!("host: {host}");
             let begin = browse(cluster, 0, ("GET", "/"), &[&named], "").await?;

@@ -2,7 +2,7 @@
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text, wait_for_explanation};
 use anyhow::{Context, Result, ensure};
-use sched_client::{Answer, Job, Worker};
+use sched_client::{HandlerResult, Job, Worker};
 use sched_tests::{Cluster, Plan, eventually, keys, scenario};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -30,22 +30,22 @@ fn worker(cluster: &Cluster, queue: &str, name: &str) -> Worker {
 }
 
 /// Job handler that does what the payload says.
-async fn handle_job(job: Job) -> Result<Answer> {
-    let order: Value = job.json()?;
+async fn handle_job(job: Job) -> Result<HandlerResult> {
+    let order: Value = job.payload_as_json()?;
     match order["do"].as_str() {
         Some("fail once") if job.attempt() == 1 => anyhow::bail!("not the first time"),
-        Some("delay once") if job.attempt() == 1 => Ok(Answer::snooze(Duration::from_millis(300), "busy")),
+        Some("delay once") if job.attempt() == 1 => Ok(HandlerResult::snooze(Duration::from_millis(300), "busy")),
         Some("hang once") if job.attempt() == 1 => {
-            job.progress(1, "begun");
+            job.report_progress(1, "begun");
             std::future::pending().await
         }
         Some("wait") => {
-            job.progress(40, "waiting");
-            let why = job.stopped().await;
+            job.report_progress(40, "waiting");
+            let why = job.wait_for_stop_request().await;
             job.log(format!("stopped: {}", why.describe()));
             anyhow::bail!("stopped: {}", why.describe())
         }
-        _ => Ok(Answer::json(&json!({"attempt": job.attempt(), "echo": order}))?),
+        _ => Ok(HandlerResult::json(&json!({"attempt": job.attempt(), "echo": order}))?),
     }
 }
 
@@ -167,11 +167,11 @@ fn job_continues_across_a_change_of_leader() {
         let worker = worker(cluster, "images", "sdk-1").run(move |job: Job| {
             let (tx, go_on) = (tx.clone(), go_on.clone());
             async move {
-                job.progress(10, "begun");
+                job.report_progress(10, "begun");
                 tx.send(job.attempt()).await?;
                 tokio::select! {
-                    () = go_on.notified() => Ok(Answer::done()),
-                    why = job.stopped() => Err(anyhow::anyhow!(why.describe())),
+                    () = go_on.notified() => Ok(HandlerResult::done()),
+                    why = job.wait_for_stop_request() => Err(anyhow::anyhow!(why.describe())),
                 }
             }
         });

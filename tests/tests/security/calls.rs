@@ -8,7 +8,7 @@ use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::keys::{self, Bearer, Link};
 use sched_tests::{Cluster, Node, Plan, binaries, eventually, http, scenario, tasks};
-use sched_trust::{CLUSTER_NAME, ClusterKey, Secret, Token};
+use sched_trust::{CLUSTER_TLS_SERVER_NAME, ClusterKey, Secret, Token};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::service::interceptor::InterceptedService;
@@ -123,7 +123,7 @@ async fn check_public_pages(node: &Node, admin: &Token) -> Result<()> {
         let (status, body) = http::get(&node.client, path).await?;
         ensure!(status == expected, "{path} without TLS: {status} {body}");
     }
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {CLUSTER_NAME}\r\nConnection: close\r\n\r\n");
+    let request = format!("GET /metrics HTTP/1.1\r\nHost: {CLUSTER_TLS_SERVER_NAME}\r\nConnection: close\r\n\r\n");
     let stream = http::connect(&node.client, admin.cluster).await?;
     let (status, body) = http::parse(&http::send(stream, &request).await?)?;
     ensure!(status == 401 && !body.contains("sched_tasks"), "{status} {body}");

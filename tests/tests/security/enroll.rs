@@ -29,9 +29,10 @@ fn a_join_token_admits_one_node() {
             Ok(())
         })
         .await?;
-        let key = ClusterKey::read(&paths::cluster_key(&cluster.nodes[joined].data))?.context("its cluster key")?;
+        let key =
+            ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[joined].data))?.context("its cluster key")?;
         ensure!(key.fingerprint() == cluster.keys.admin().cluster, "it has another key");
-        let none = ClusterKey::read(&paths::cluster_key(&cluster.nodes[refused].data))?;
+        let none = ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[refused].data))?;
         ensure!(none.is_none(), "the refused node got the cluster key");
         ensure!(member_count(cluster).await? == 4, "both joined");
         cluster.run_sample_task().await
@@ -51,7 +52,7 @@ fn join_with_expired_or_wrong_role_token_is_refused() {
             let index = add_node_with_token(cluster, token)?;
             cluster.start(index)?;
             cluster.nodes[index].wait_for_log(reason, EVENT_TIMEOUT).await?;
-            let key = ClusterKey::read(&paths::cluster_key(&cluster.nodes[index].data))?;
+            let key = ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[index].data))?;
             ensure!(key.is_none(), "it got the cluster key");
         }
         ensure!(member_count(cluster).await? == 1, "a node has joined");

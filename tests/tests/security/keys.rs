@@ -30,7 +30,7 @@ fn key_files_that_others_can_read_are_refused() {
         ensure!(fs::read_dir(&elsewhere)?.next().is_none(), "a key was written there");
         fs::remove_file(data.join("keys"))?;
         cluster.start_and_wait(0).await?;
-        for file in [paths::cluster_key(&data), paths::node_key(&data)] {
+        for file in [paths::cluster_key_path(&data), paths::node_key_path(&data)] {
             let mode = fs::metadata(&file)?.permissions().mode() & 0o777;
             ensure!(mode == 0o600, "{}: {mode:o}", file.display());
         }
@@ -43,7 +43,7 @@ fn a_node_without_its_cluster_key_gets_it_from_the_leader() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let node = cluster.follower().await?;
         cluster.sigterm(node).await?;
-        let file = paths::cluster_key(&cluster.nodes[node].data);
+        let file = paths::cluster_key_path(&cluster.nodes[node].data);
         fs::remove_file(&file)?;
         cluster.nodes[node].without_key();
         cluster.start_and_wait(node).await?;

@@ -133,7 +133,7 @@ fn contains_token(bytes: &[u8], token: &Token) -> bool {
 fn client_sends_no_token_to_untrusted_servers() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let token = token(cluster, "submitter", |_| {}).await?;
-        let other = ClusterKey::generate()?.certify(&NodeKey::generate()?, 1)?;
+        let other = ClusterKey::generate()?.issue_node_certificate(&NodeKey::generate()?, 1)?;
         let certificate = Answer::Certificate(ServerTls::new(&other)?);
         for (answer, is_plain) in [(Answer::Silence, true), (Answer::Plain, true), (certificate, false)] {
             let attacker = Eavesdropper::start(answer).await?;
@@ -178,7 +178,7 @@ async fn status(token: &Token, address: &str) -> Result<cli::CliOutput> {
 #[test]
 fn client_ignores_redirect_to_an_untrusted_server() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
-        let other = ClusterKey::generate()?.certify(&NodeKey::generate()?, 1)?;
+        let other = ClusterKey::generate()?.issue_node_certificate(&NodeKey::generate()?, 1)?;
         let attacker = Eavesdropper::start(Answer::Certificate(ServerTls::new(&other)?)).await?;
         cluster.add_initial_nodes(
             Plan::nodes(1)
@@ -212,7 +212,7 @@ fn forged_metadata_is_ignored() {
         let mut request = Request::new(tasks::submit_request(task));
         // A follower refuses a call that another node has passed on.
         metadata::set_forwarded_for(request.metadata_mut(), leader, 1);
-        request.metadata_mut().insert(metadata::ORIGIN, "7".parse()?);
+        request.metadata_mut().insert(metadata::CLIENT_ORIGIN_KEY, "7".parse()?);
         metadata::set_leader(request.metadata_mut(), "127.0.0.1:9");
         api.submit(request).await.context("the follower believes it")?;
         // So does one that is really a node.

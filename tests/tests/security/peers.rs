@@ -44,11 +44,11 @@ fn peer_messages_from_non_members_are_rejected() {
             ),
             stranger(
                 "a node of another cluster",
-                Some(other.certify(&NodeKey::generate()?, victim)?),
+                Some(other.issue_node_certificate(&NodeKey::generate()?, victim)?),
             ),
             stranger(
                 "a new node with a member's number",
-                Some(key.certify(&NodeKey::generate()?, victim)?),
+                Some(key.issue_node_certificate(&NodeKey::generate()?, victim)?),
             ),
             stranger("a member that poses as another", Some(ann.certificate()?)),
             removed,

@@ -85,7 +85,7 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
         let now = request_rotation(cluster, true).await?;
         ensure!(now.keys.len() == 1, "{now:?}");
         let newest = with_newest_fingerprint(&user, &now)?;
-        let file = paths::cluster_key(&cluster.nodes[0].data);
+        let file = paths::cluster_key_path(&cluster.nodes[0].data);
         let key = eventually("the node has stored the new key", ROTATION_TIMEOUT, async || {
             let key = ClusterKey::read(&file)?.context("there is no key")?;
             ensure!(key.fingerprint() == newest.cluster, "{key:?}");
@@ -109,7 +109,7 @@ fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
         set_secret(cluster).await?;
         for node in 0..3 {
             cluster.sigterm(node).await?;
-            std::fs::remove_file(paths::cluster_key(&cluster.nodes[node].data))?;
+            std::fs::remove_file(paths::cluster_key_path(&cluster.nodes[node].data))?;
         }
         let printed = Command::new(binaries::path("schednode")?).arg("key").output().await?;
         let key = ClusterKey::from_pem(&String::from_utf8(printed.stdout)?).context("`schednode key`")?;

@@ -14,7 +14,7 @@ fn derived_keys_never_change() {
     assert_eq!(key.fingerprint().to_string(), "wauxr24dnml3ahn3yh3gcymy7q");
     let admin = "sched_wauxr24dnml3ahn3yh3gcymy7q_0_tna2g7whcggpdvgdr7fac25prk23zz5ro7fglvxr5ncc4xpulywa";
     assert_eq!(*key.admin_token().to_text(), admin);
-    let secret = key.secret_key(b"salt", "default", "db", 1);
+    let secret = key.derive_secret_encryption_key(b"salt", "default", "db", 1);
     assert_eq!(
         Fingerprint::from_certificate(secret.as_ref()).to_string(),
         "aznnh72storz24nkjzqme5w2rq"
@@ -28,12 +28,12 @@ fn each_version_of_each_secret_has_its_own_key() {
         ClusterKey::generate().unwrap(),
     );
     let keys = [
-        key.secret_key(b"salt", "default", "db", 1),
-        key.secret_key(b"salt", "default", "db", 2),
-        key.secret_key(b"salt", "defaul", "tdb", 1),
-        key.secret_key(b"salt", "default", "", 1),
-        key.secret_key(b"", "default", "db", 1),
-        other.secret_key(b"salt", "default", "db", 1),
+        key.derive_secret_encryption_key(b"salt", "default", "db", 1),
+        key.derive_secret_encryption_key(b"salt", "default", "db", 2),
+        key.derive_secret_encryption_key(b"salt", "defaul", "tdb", 1),
+        key.derive_secret_encryption_key(b"salt", "default", "", 1),
+        key.derive_secret_encryption_key(b"", "default", "db", 1),
+        other.derive_secret_encryption_key(b"salt", "default", "db", 1),
     ];
     assert_eq!(keys.iter().map(|key| **key).collect::<BTreeSet<_>>().len(), keys.len());
 }

@@ -6,7 +6,7 @@ use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use sched_trust::{CLUSTER_NAME, ClusterKey, NodeCertificate, NodeKey, Peer, ServerTls, TrustAnchor};
+use sched_trust::{CLUSTER_TLS_SERVER_NAME, ClusterKey, NodeCertificate, NodeKey, Peer, ServerTls, TrustAnchor};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ impl Cluster {
     pub(crate) fn with_key(key: ClusterKey) -> Self {
         let node_key = NodeKey::generate().unwrap();
         Self {
-            certificate: key.certify(&node_key, 7).unwrap(),
+            certificate: key.issue_node_certificate(&node_key, 7).unwrap(),
             key: Arc::new(key),
             node_key,
         }
@@ -86,7 +86,7 @@ pub(crate) struct Client {
 
 impl Default for Client {
     fn default() -> Self {
-        Self::for_host(CLUSTER_NAME)
+        Self::for_host(CLUSTER_TLS_SERVER_NAME)
     }
 }
 

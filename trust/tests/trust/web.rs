@@ -7,7 +7,7 @@ use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
-use sched_trust::{UntrustedServerError, WebCertificate, WebFiles};
+use sched_trust::{UntrustedServerError, WebCertificate, WebCertificateFiles};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ async fn fetch_web_certificate(
     web: &Arc<WebCertificate>,
     now_unix_s: u64,
 ) -> Option<CertificateDer<'static>> {
-    let (address, _) = serve_one(cluster.tls().with_web(web.clone()), cluster).await;
+    let (address, _) = serve_one(cluster.tls().with_web_certificate(web.clone()), cluster).await;
     let authority = CertificateDer::from_pem_slice(cluster.key.certificates().as_bytes()).unwrap();
     let client = Client {
         name: "localhost",
@@ -53,13 +53,13 @@ async fn a_generated_certificate_is_renewed_in_time() {
     assert_ne!(last, first);
 
     // Without a name in the request: the address is checked.
-    let (address, _) = serve_one(cluster.tls().with_web(web.clone()), &cluster).await;
+    let (address, _) = serve_one(cluster.tls().with_web_certificate(web.clone()), &cluster).await;
     let authority = CertificateDer::from_pem_slice(cluster.key.certificates().as_bytes()).unwrap();
     let client = Client::for_host("127.0.0.1");
     client.connect_with(address, browser_verifier(authority)).await.unwrap();
 
     // It is no node's certificate.
-    let (address, _) = serve_one(cluster.tls().with_web(web), &cluster).await;
+    let (address, _) = serve_one(cluster.tls().with_web_certificate(web), &cluster).await;
     let client = Client::for_host("localhost");
     let error = client.connect(address, cluster.anchor()).await.unwrap_err();
     assert!(
@@ -79,14 +79,14 @@ fn write(path: &Path, text: &str) {
 async fn custom_certificate_files_are_reloaded_once_key_matches() {
     let (cluster, now, dir) = (Cluster::new(), now_unix_s(), tempfile::tempdir().unwrap());
     let (certificate, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
-    let files = WebFiles {
+    let files = WebCertificateFiles {
         certificate: certificate.clone(),
         key: key.clone(),
     };
     let names = vec!["localhost".to_owned()];
     let web = Arc::new(WebCertificate::new(cluster.key.clone(), names.clone(), Some(files), now).unwrap());
     let served = async |now| {
-        let (address, _) = serve_one(cluster.tls().with_web(web.clone()), &cluster).await;
+        let (address, _) = serve_one(cluster.tls().with_web_certificate(web.clone()), &cluster).await;
         let client = Client {
             name: "localhost",
             now_unix_s: now,

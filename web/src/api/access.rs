@@ -3,9 +3,11 @@
 use super::answer::{Page, json, page_response, with_generation};
 use super::route::{HandlerResult, Input, Namespace, Route, number, route};
 use crate::problem::Problem;
-use sched_core::Reject;
-use sched_document::request::{Duration, Past};
-use sched_document::view::{AuditLineView, NamespaceView, NewToken, SecretHandle, SecretView, TokenView, TrustView};
+use sched_core::Rejection;
+use sched_document::request::{Duration, InstantOrAge};
+use sched_document::view::{
+    AuditLineView, ChangedSecretView, NamespaceView, NewToken, SecretView, TokenView, TrustView,
+};
 use sched_proto::v1::{self, FailureKind};
 use sched_trust::{Secret, Token};
 use schemars::JsonSchema;
@@ -32,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
         route!(GET "/secrets" [ListSecrets] secrets => SecretView, "Lists secrets without their values")
             .namespace(Namespace::Filter)
             .with_paged_response("secrets"),
-        route!(PUT "/secrets/{secret}" [SetSecret] set_secret(body: SetSecret) => SecretHandle, "Sets a secret")
+        route!(PUT "/secrets/{secret}" [SetSecret] set_secret(body: SetSecret) => ChangedSecretView, "Sets a secret")
             .namespace(Namespace::OfNames),
         route!(DELETE "/secrets/{secret}" [DeleteSecret] delete_secret => Gone, "Deletes a secret")
             .namespace(Namespace::OfNames),
@@ -198,7 +200,7 @@ struct SetSecret {
 
 async fn set_secret(input: &Input, body: SetSecret) -> HandlerResult {
     if body.value.is_empty() {
-        return Err(Reject::invalid("value", "is empty").into());
+        return Err(Rejection::invalid("value", "is empty").into());
     }
     let (name, namespace) = (input.path_param("secret").to_owned(), input.namespace().to_owned());
     let request = v1::SetSecretRequest {
@@ -209,7 +211,7 @@ async fn set_secret(input: &Input, body: SetSecret) -> HandlerResult {
         hosts: read_allow_list(body.hosts),
     };
     let version = input.call(request).await?.version;
-    Ok(json(&SecretHandle {
+    Ok(json(&ChangedSecretView {
         name,
         namespace,
         version,
@@ -250,7 +252,7 @@ struct Audit {
     /// Part of the log; `cluster` by default
     part: Option<AuditPart>,
     /// Only lines since this instant
-    since: Option<Past>,
+    since: Option<InstantOrAge>,
     /// Wait for a new line: at most 1m
     wait: Option<Duration>,
 }
@@ -268,7 +270,8 @@ async fn audit(input: &Input, audit: Audit, Page { limit, cursor }: Page) -> Han
     let request = v1::AuditRequest {
         part: audit.part.unwrap_or(AuditPart::Cluster) as i32,
         from: from.unwrap_or(0),
-        since_unix_ms: Past::optional(&audit.since, "since", &input.scope())?.filter(|_| from.is_none()),
+        since_unix_ms: InstantOrAge::optional_unix_ms(&audit.since, "since", &input.scope())?
+            .filter(|_| from.is_none()),
         limit,
         wait_ms: u32::try_from(audit.wait.unwrap_or_default().ms).unwrap_or(u32::MAX),
     };

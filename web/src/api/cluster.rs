@@ -4,12 +4,12 @@ use super::access::Gone;
 use super::answer::{Page, json, page_response, with_generation};
 use super::route::{BodyKind, HandlerResult, Input, Namespace, Route, number, route};
 use crate::problem::Problem;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::text::truncate_for_message;
-use sched_document::request::{Scope, Time};
+use sched_document::request::{RequestScope, Time};
 use sched_document::view::{
-    CalendarHandle, CalendarSummary, CalendarView, CheckView, Cleared, ClockView, NodeView, SchedulerState,
-    SettingView, SpoolView, StatusView, Switched, WorkerView, format_instant, parse_epoch_day,
+    CalendarSummary, CalendarView, ChangedCalendarView, ClearedSpoolView, ClockView, ClusterCheckView, NodeView,
+    SchedulerState, SettingView, SpoolView, StatusView, WorkerDrainView, WorkerView, format_instant, parse_epoch_day,
 };
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{self, ReplaceMember};
@@ -20,7 +20,7 @@ use serde_json::Value;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/status" [Status] status => StatusView, "Describes the cluster, also without a quorum"),
-        route!(GET "/check" [Check] check => CheckView, "Checks for problems, and gives advice"),
+        route!(GET "/check" [Check] check => ClusterCheckView, "Checks for problems, and gives advice"),
         route!(GET "/nodes" [Nodes] nodes => NodeView, "Lists the nodes").with_paged_response("nodes"),
         route!(POST "/nodes/{node}/promote" [ChangeMembers] promote => NodeView, "Makes a node a voter")
             .with_paged_response("nodes"),
@@ -36,14 +36,14 @@ pub(super) fn routes() -> Vec<Route> {
         .with_paged_response("nodes"),
         route!(GET "/workers" [Workers] workers(query: Page) => WorkerView, "Lists workers by name")
             .with_paged_response("workers"),
-        route!(POST "/workers/{worker}/drain" [DrainWorker] drain(body: Drain) => Switched,
+        route!(POST "/workers/{worker}/drain" [DrainWorker] drain(body: Drain) => WorkerDrainView,
             "Stops assigning runs to a worker"),
-        route!(POST "/workers/{worker}/undrain" [UndrainWorker] undrain => Switched,
+        route!(POST "/workers/{worker}/undrain" [UndrainWorker] undrain => WorkerDrainView,
             "Assigns runs to a worker again"),
         route!(GET "/spool" [ShowSpool] spool(query: Page) => SpoolView,
             "Lists operations that are not in the queue yet")
         .with_paged_response("operations"),
-        route!(DELETE "/spool" [ClearSpool] clear_spool => Cleared, "Removes all operations from the spool"),
+        route!(DELETE "/spool" [ClearSpool] clear_spool => ClearedSpoolView, "Removes all operations from the spool"),
         route!(POST "/scheduler/shutdown" [Shutdown] shutdown(body: Shutdown) => SchedulerState,
             "Shuts the scheduler down: no task starts until it is started again"),
         route!(POST "/scheduler/start" [Start] start => SchedulerState, "Starts the scheduler again"),
@@ -60,7 +60,7 @@ pub(super) fn routes() -> Vec<Route> {
             .with_paged_response("calendars"),
         route!(GET "/calendars/{calendar}" [GetCalendar] calendar => CalendarView, "Reads a calendar")
             .namespace(Namespace::OfNames),
-        route!(PUT "/calendars/{calendar}" [SetCalendar] set_calendar(body: Calendar) => CalendarHandle,
+        route!(PUT "/calendars/{calendar}" [SetCalendar] set_calendar(body: Calendar) => ChangedCalendarView,
             "Creates or replaces a calendar: times in which tasks do not run")
         .namespace(Namespace::OfNames)
         .with_preconditions(),
@@ -78,7 +78,7 @@ async fn status(input: &Input) -> HandlerResult {
 
 async fn check(input: &Input) -> HandlerResult {
     let reply = input.call(v1::CheckRequest::default()).await?;
-    Ok(json(&CheckView::new(reply)))
+    Ok(json(&ClusterCheckView::new(reply)))
 }
 
 fn node_list(input: &Input, reply: v1::NodesReply) -> HandlerResult {
@@ -149,7 +149,7 @@ async fn drain(input: &Input, Drain { note }: Drain) -> HandlerResult {
         note,
     };
     input.call(request).await?;
-    Ok(json(&Switched { worker, drained: true }))
+    Ok(json(&WorkerDrainView { worker, drained: true }))
 }
 
 async fn undrain(input: &Input) -> HandlerResult {
@@ -159,7 +159,7 @@ async fn undrain(input: &Input) -> HandlerResult {
         worker: worker.clone(),
     };
     input.call(request).await?;
-    Ok(json(&Switched { worker, drained: false }))
+    Ok(json(&WorkerDrainView { worker, drained: false }))
 }
 
 async fn spool(input: &Input, page: Page) -> HandlerResult {
@@ -170,7 +170,7 @@ async fn spool(input: &Input, page: Page) -> HandlerResult {
 async fn clear_spool(input: &Input) -> HandlerResult {
     let request = v1::ClearSpoolRequest { request: None };
     let removed = input.call(request).await?.removed;
-    Ok(json(&Cleared { removed }))
+    Ok(json(&ClearedSpoolView { removed }))
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -222,7 +222,7 @@ fn setting_values(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
         value => text(value).map(|text| vec![text]),
     };
     let problem = || {
-        Reject::invalid(
+        Rejection::invalid(
             key,
             "is not a text, a number or a list of them; null returns to the built-in value",
         )
@@ -306,7 +306,7 @@ struct Interval {
 }
 
 impl Calendar {
-    fn into_message(self, scope: &Scope<'_>) -> Result<v1::Calendar, Reject> {
+    fn into_message(self, scope: &RequestScope<'_>) -> Result<v1::Calendar, Rejection> {
         let of_source = [
             ("only", !self.only.is_empty()),
             ("except", !self.except.is_empty()),
@@ -318,13 +318,13 @@ impl Calendar {
             .into_iter()
             .find(|(_, is_given)| *is_given && self.url.is_none())
         {
-            return Err(Reject::invalid(
+            return Err(Rejection::invalid(
                 field,
                 "applies only to a file; expected its address in url",
             ));
         }
         let not_a_date = |text: &str| {
-            Reject::invalid(
+            Rejection::invalid(
                 "days",
                 format!("{:?} is not a date, for example 2027-12-24", truncate_for_message(text)),
             )
@@ -339,7 +339,7 @@ impl Calendar {
                     from_unix_ms,
                     to_unix_ms,
                 }),
-                _ => Err(Reject::invalid("intervals", "one does not end after its beginning")),
+                _ => Err(Rejection::invalid("intervals", "one does not end after its beginning")),
             }
         });
         Ok(v1::Calendar {
@@ -373,7 +373,10 @@ async fn set_calendar(input: &Input, calendar: Calendar) -> HandlerResult {
     };
     let reply = input.call(request).await?;
     let generation = reply.generation;
-    Ok(with_generation(json(&CalendarHandle::new(&name, reply)), generation))
+    Ok(with_generation(
+        json(&ChangedCalendarView::new(&name, reply)),
+        generation,
+    ))
 }
 
 async fn delete_calendar(input: &Input) -> HandlerResult {

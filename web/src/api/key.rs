@@ -4,7 +4,7 @@ use crate::problem::Problem;
 use axum::http::{HeaderMap, HeaderValue};
 use rand::Rng as _;
 use sched_core::limits::REQUEST_TTL_MS;
-use sched_core::{Reject, Timestamp, hash};
+use sched_core::{Rejection, Timestamp, hash};
 use sched_proto::v1::{CallerKey, ClientKey, RequestKey, request_key};
 use std::fmt::Display;
 
@@ -42,7 +42,7 @@ impl IdempotencyKey {
         // Some clients send it as a quoted string.
         let text = text.map(|text| text.trim_matches('"')).filter(|text| !text.is_empty());
         let expected = || format!("expected 1 to {KEY_BYTES_MAX} printable ASCII characters");
-        let text = text.ok_or_else(|| Reject::invalid("Idempotency-Key", expected()))?;
+        let text = text.ok_or_else(|| Rejection::invalid("Idempotency-Key", expected()))?;
         Ok(parse_generated_key(text).unwrap_or_else(|| Self::Given(text.to_owned())))
     }
 

@@ -16,9 +16,9 @@ use sched_core::access::Principal;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
 use sched_core::text::truncate_for_message;
-use sched_core::{Reject, Timestamp};
+use sched_core::{Rejection, Timestamp};
 use sched_document::Document;
-use sched_document::request::Scope;
+use sched_document::request::RequestScope;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
 use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
 use schemars::{JsonSchema, SchemaGenerator};
@@ -347,7 +347,7 @@ fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem
             true => Problem::malformed("body", format!("is not JSON: {}", error.problem)),
             false => {
                 let field = if error.field.is_empty() { "body" } else { &error.field };
-                Reject::invalid(field, error.problem).into()
+                Rejection::invalid(field, error.problem).into()
             }
         });
     }
@@ -355,7 +355,8 @@ fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem
         return Err(content_type_error(kind, "application/json or application/yaml"));
     }
     let text = std::str::from_utf8(bytes).map_err(|error| Problem::malformed("body", error.to_string()))?;
-    sched_document::read_remote("body.yaml", text).map_err(|problem| Reject::invalid("body", problem).into())
+    sched_document::read_without_aliases("body.yaml", text)
+        .map_err(|problem| Rejection::invalid("body", problem).into())
 }
 
 /// A precondition of a change on the stored object.
@@ -383,7 +384,7 @@ impl Precondition {
             return Err(Problem::malformed("If-Match", "this request compares no generations"));
         }
         let text = |value: &HeaderValue| value.to_str().unwrap_or_default().trim().to_owned();
-        let problem = |name: &str, expected: &str| Err(Reject::invalid(name, format!("expected {expected}")).into());
+        let problem = |name: &str, expected: &str| Err(Rejection::invalid(name, format!("expected {expected}")).into());
         match (wanted.map(text).as_deref(), unwanted.map(text).as_deref()) {
             (Some("*"), None) => Ok(Self::Exists),
             (None, Some("*")) => Ok(Self::Absent),
@@ -407,7 +408,7 @@ impl Precondition {
             Self::Absent => Ok(Some(0)),
             Self::Exists => {
                 let problem = "* is not accepted here; expected the ETag of an answer, for example \"7\"";
-                Err(Reject::invalid("If-Match", problem).into())
+                Err(Rejection::invalid("If-Match", problem).into())
             }
         }
     }
@@ -440,7 +441,7 @@ impl Input {
         let is_empty = bytes.trim_ascii().is_empty();
         let object = || match parse_json(&self.parts, bytes)? {
             Value::Object(fields) => Ok(fields),
-            _ => Err(Problem::from(Reject::invalid(
+            _ => Err(Problem::from(Rejection::invalid(
                 "body",
                 "is not a JSON object; expected for example {}",
             ))),
@@ -478,7 +479,7 @@ impl Input {
 
     /// Makes a call. A change without a key of its own gets that of the HTTP request.
     pub(super) async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
-        let request = tonic::Request::new(request.with_key(|| self.key.to_request_key("")));
+        let request = tonic::Request::new(request.with_request_key(|| self.key.to_request_key("")));
         Ok(Stub::new(Transport::new(&self.node, &self.parts))
             .unary(request)
             .await?
@@ -508,8 +509,8 @@ impl Input {
     }
 
     /// Returns what the names and times of the request refer to.
-    pub(super) fn scope(&self) -> Scope<'_> {
-        Scope {
+    pub(super) fn scope(&self) -> RequestScope<'_> {
+        RequestScope {
             namespace: self.query.get(NAMESPACE).and_then(Value::as_str),
             now: self.now,
             zone: None,
@@ -525,7 +526,7 @@ impl Input {
 /// Reads a number that is sent as a text.
 pub(super) fn number(name: &str, text: &str) -> Result<u64, Problem> {
     let problem = || format!("{:?} is not a number, for example 7", truncate_for_message(text));
-    text.parse().map_err(|_| Reject::invalid(name, problem()).into())
+    text.parse().map_err(|_| Rejection::invalid(name, problem()).into())
 }
 
 #[cfg(test)]

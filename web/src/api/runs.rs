@@ -5,10 +5,10 @@ use super::route::{HandlerResult, Input, Namespace, Route, route};
 use super::wait::Wait;
 use crate::problem::Problem;
 use futures::{StreamExt, stream};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::ids::RunId;
-use sched_document::request::{ListRuns, Resolve};
-use sched_document::view::{RunDetails, RunHandle, RunView, format_run_id};
+use sched_document::request::{ListRuns, ResolveLostRun};
+use sched_document::view::{ChangedRunView, RunDetails, RunView, format_run_id};
 use sched_proto::convert::{is_retryable, to_wire};
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::rpc::UnaryRpc;
@@ -33,13 +33,13 @@ pub(super) fn routes() -> Vec<Route> {
         route!(GET "/runs/{run}" [GetRun, Wait] get(query: Wait) => RunDetails, "Reads a run, for example 42:3"),
         route!(GET "/runs/{run}/explain" [Explain] explain => String, "Explains the state of a run")
             .with_paged_response("lines"),
-        route!(POST "/runs/{run}/retry" [Retry] retry => RunHandle, "Gives a failed run new attempts"),
-        route!(POST "/runs/{run}/cancel" [Cancel] cancel => RunHandle, "Cancels a run that has not ended"),
-        route!(POST "/tasks/{task}/cancel" [CancelAll] cancel_of_task => RunHandle,
+        route!(POST "/runs/{run}/retry" [Retry] retry => ChangedRunView, "Gives a failed run new attempts"),
+        route!(POST "/runs/{run}/cancel" [Cancel] cancel => ChangedRunView, "Cancels a run that has not ended"),
+        route!(POST "/tasks/{task}/cancel" [CancelAll] cancel_of_task => ChangedRunView,
             "Cancels all runs of a task that have not ended; the task stays scheduled")
         .namespace(Namespace::OfNames)
         .with_paged_response("runs"),
-        route!(POST "/runs/{run}/resolve" [Resolve] resolve(body: Resolve) => RunHandle,
+        route!(POST "/runs/{run}/resolve" [Resolve] resolve(body: ResolveLostRun) => ChangedRunView,
             "Sets the outcome of a LOST run"),
         route!(POST "/runs/retry" [ListRuns, Retry] retry_all(query: ListRuns, query: Page) => Matching,
             "Gives all matching runs new attempts, up to 1000 at a time; failed ones by default")
@@ -54,7 +54,7 @@ pub(super) fn routes() -> Vec<Route> {
 pub(super) fn run_id_from_path(input: &Input) -> Result<v1::RunId, Problem> {
     let run: Result<RunId, _> = input.path_param("run").parse();
     run.map(to_wire::run_id)
-        .map_err(|error| Reject::invalid("run", error.to_string()).into())
+        .map_err(|error| Rejection::invalid("run", error.to_string()).into())
 }
 
 async fn list(input: &Input, mut filter: ListRuns, page: Page) -> HandlerResult {
@@ -82,26 +82,26 @@ async fn explain(input: &Input) -> HandlerResult {
 
 async fn retry(input: &Input) -> HandlerResult {
     let run = Some(run_id_from_path(input)?);
-    Ok(json(&RunHandle::from(
+    Ok(json(&ChangedRunView::from(
         input.call(v1::RetryRequest { request: None, run }).await?,
     )))
 }
 
 async fn cancel(input: &Input) -> HandlerResult {
     let run = Some(run_id_from_path(input)?);
-    Ok(json(&RunHandle::from(
+    Ok(json(&ChangedRunView::from(
         input.call(v1::CancelRequest { request: None, run }).await?,
     )))
 }
 
 async fn cancel_of_task(input: &Input) -> HandlerResult {
-    let task = input.scope().task(input.path_param("task"));
+    let task = input.scope().parse_task_ref(input.path_param("task"));
     let reply = input.call(v1::CancelAllRequest { request: None, task }).await?;
-    page_response(input, reply.runs.into_iter().map(RunHandle::from), "")
+    page_response(input, reply.runs.into_iter().map(ChangedRunView::from), "")
 }
 
-async fn resolve(input: &Input, request: Resolve) -> HandlerResult {
-    Ok(json(&RunHandle::from(
+async fn resolve(input: &Input, request: ResolveLostRun) -> HandlerResult {
+    Ok(json(&ChangedRunView::from(
         input.call(request.to_message(run_id_from_path(input)?)).await?,
     )))
 }

@@ -1,7 +1,7 @@
 //! Reads a query or a body into a request struct. The struct's JSON schema says which names exist, and what each accepts.
 
 use crate::problem::Problem;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::text::{closest_match, truncate_for_message};
 use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
@@ -71,7 +71,7 @@ impl Schema {
         values.retain(|_, value| !value.is_null());
         if let Some(name) = self.required.iter().find(|name| !values.contains_key(*name)) {
             let problem = format!("is missing; expected {}", expected(self.field(name)?));
-            return Err(Reject::invalid(name, problem).into());
+            return Err(Rejection::invalid(name, problem).into());
         }
         Ok(values)
     }
@@ -89,7 +89,7 @@ impl Schema {
                     wrong_value(&name, &value[index], &field["items"])
                 }
                 (Some((value, field)), _) => wrong_value(&name, value, field),
-                (None, _) => Reject::invalid("body", error.to_string()).into(),
+                (None, _) => Rejection::invalid("body", error.to_string()).into(),
             }
         })
     }
@@ -146,7 +146,7 @@ fn typed(field: &Value, text: &str) -> Value {
 }
 
 fn wrong_value(name: &str, value: &Value, field: &Value) -> Problem {
-    Reject::invalid(
+    Rejection::invalid(
         name,
         format!(
             "{} is not {}",
@@ -180,7 +180,7 @@ fn expected(field: &Value) -> String {
 mod tests {
     use super::*;
     use sched_core::Timestamp;
-    use sched_document::request::{Backfill, ListRuns, ListTasks, Scope};
+    use sched_document::request::{Backfill, ListRuns, ListTasks, RequestScope};
     use sched_proto::v1::{ListRunsRequest, RunState};
     use serde_json::json;
 
@@ -199,7 +199,7 @@ mod tests {
 
     fn runs(text: &str) -> Result<ListRunsRequest, Problem> {
         let now = Timestamp::from_millis(100_000_000);
-        Ok(query::<ListRuns>(text)?.to_message(&Scope {
+        Ok(query::<ListRuns>(text)?.to_message(&RequestScope {
             namespace: None,
             now,
             zone: None,

@@ -11,12 +11,13 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskSpec;
-use sched_core::{Reject, TaskId, Timestamp};
-use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListTasks, Move, Pause, Time};
+use sched_core::{Rejection, TaskId, Timestamp};
+use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListTasks, MoveTask, Pause, Time};
 use sched_document::view::{
-    Applied, Deleted, Handle, OccurrenceView, RunHandle, TaskDetails, TaskView, decode_task_spec, occurrences,
+    AppliedTaskView, ChangedRunView, ChangedTaskView, DeletedHistoryView, OccurrenceView, TaskDetails, TaskView,
+    decode_task_spec, list_occurrences_newest_first,
 };
-use sched_document::{Context, Document, Explained, Task};
+use sched_document::{Context, Document, ScheduleExplanation, Task};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::apply_request::Definition;
@@ -37,38 +38,38 @@ pub(super) fn routes() -> Vec<Route> {
             "Lists tasks by ascending id")
         .namespace(Namespace::Filter)
         .with_paged_response("tasks"),
-        route!(POST "/tasks" [Submit] submit => Handle, "Accepts a task")
+        route!(POST "/tasks" [Submit] submit => ChangedTaskView, "Accepts a task")
             .namespace(Namespace::OfNames)
             .content(BodyKind::Task),
         // Not below `/tasks`, where any word can be the name of a task.
-        route!(POST "/batch" [SubmitMany] submit_batch => Handle,
+        route!(POST "/batch" [SubmitMany] submit_batch => ChangedTaskView,
             "Accepts a list of up to 1000 tasks, each on its own")
         .namespace(Namespace::OfNames)
         .content(BodyKind::Tasks),
         route!(GET "/tasks/{task}" [GetTask, Wait] get(query: Wait) => TaskDetails, "Reads a task, by id or name")
             .namespace(Namespace::OfNames),
-        route!(PUT "/tasks/{task}" [Apply] put => Applied,
+        route!(PUT "/tasks/{task}" [Apply] put => AppliedTaskView,
             "Creates a task, changes it, or leaves it alone if it is equal")
         .namespace(Namespace::OfNames)
         .content(BodyKind::Task)
         .with_preconditions(),
-        route!(PATCH "/tasks/{task}" [Apply] patch => Applied,
+        route!(PATCH "/tasks/{task}" [Apply] patch => AppliedTaskView,
             "Changes the fields that the body names, and removes those that are null")
         .namespace(Namespace::OfNames)
         .content(BodyKind::Patch)
         .with_preconditions(),
-        route!(DELETE "/tasks/{task}" [Dequeue] dequeue(query: Dequeue) => Handle, "Removes a task from the queue")
+        route!(DELETE "/tasks/{task}" [Dequeue] dequeue(query: Dequeue) => ChangedTaskView, "Removes a task from the queue")
             .namespace(Namespace::OfNames),
-        route!(POST "/tasks/{task}/pause" [Pause] pause(body: Pause) => Handle, "Stops starting a task")
+        route!(POST "/tasks/{task}/pause" [Pause] pause(body: Pause) => ChangedTaskView, "Stops starting a task")
             .namespace(Namespace::OfNames),
-        route!(POST "/tasks/{task}/resume" [Resume] resume => Handle, "Starts a paused task again")
+        route!(POST "/tasks/{task}/resume" [Resume] resume => ChangedTaskView, "Starts a paused task again")
             .namespace(Namespace::OfNames),
-        route!(POST "/tasks/{task}/move" [Move] move_task(body: Move) => Handle, "Changes a task's start time")
+        route!(POST "/tasks/{task}/move" [Move] move_task(body: MoveTask) => ChangedTaskView, "Changes a task's start time")
             .namespace(Namespace::OfNames)
             .with_preconditions(),
-        route!(POST "/tasks/{task}/run" [Trigger] run(body: Trigger) => RunHandle, "Starts a run now")
+        route!(POST "/tasks/{task}/run" [Trigger] run(body: Trigger) => ChangedRunView, "Starts a run now")
             .namespace(Namespace::OfNames),
-        route!(POST "/tasks/{task}/backfill" [Backfill] backfill(body: Backfill) => RunHandle,
+        route!(POST "/tasks/{task}/backfill" [Backfill] backfill(body: Backfill) => ChangedRunView,
             "Creates runs for the occurrences of a past time range")
         .namespace(Namespace::OfNames)
         .with_paged_response("runs"),
@@ -76,30 +77,30 @@ pub(super) fn routes() -> Vec<Route> {
             "Lists the outcomes of a task's occurrences, newest first")
         .namespace(Namespace::OfNames)
         .with_paged_response("occurrences"),
-        route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] next(query: Next) => Explained,
+        route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] next(query: Next) => ScheduleExplanation,
             "Lists a task's next occurrences, and describes its schedule")
         .namespace(Namespace::OfNames),
         route!(GET "/tasks/{task}/explain" [Explain] explain => String, "Explains the state of a task")
             .namespace(Namespace::OfNames)
             .with_paged_response("lines"),
-        route!(DELETE "/tasks/{task}/history" [DeleteHistory] delete_history(query: DeleteHistory) => Deleted,
+        route!(DELETE "/tasks/{task}/history" [DeleteHistory] delete_history(query: DeleteHistory) => DeletedHistoryView,
             "Deletes ended runs and ledger lines of a task")
         .namespace(Namespace::OfNames),
     ]
 }
 
 /// Checks a document of a request.
-async fn check_document(input: &Input, document: Document) -> Result<Result<Task, Reject>, Problem> {
-    let (zones, now, namespace) = (input.node.zones(), input.now, input.namespace().to_owned());
+async fn check_document(input: &Input, document: Document) -> Result<Result<Task, Rejection>, Problem> {
+    let (zones, now, namespace) = (input.node.time_zones(), input.now, input.namespace().to_owned());
     input
-        .offload(move || document.to_task(&Context::remote(&*zones, now, &namespace)))
+        .offload(move || document.to_task(&Context::for_network_document(&*zones, now, &namespace)))
         .await
 }
 
 /// Checks the only document of a request.
 async fn read_task(input: &Input) -> Result<Task, Problem> {
     let Ok([document]) = <[Document; 1]>::try_from(input.take_documents()) else {
-        return Err(Reject::invalid("body", "has several tasks; expected one, or POST /v1/batch").into());
+        return Err(Rejection::invalid("body", "has several tasks; expected one, or POST /v1/batch").into());
     };
     Ok(check_document(input, document).await??)
 }
@@ -112,12 +113,12 @@ async fn read_tasks(input: &Input) -> Result<Vec<Task>, Problem> {
             "has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}",
             documents.len()
         );
-        return Err(Reject::invalid("body", problem).into());
+        return Err(Rejection::invalid("body", problem).into());
     }
     let mut tasks = Vec::with_capacity(documents.len());
     for (index, document) in documents.into_iter().enumerate() {
         tasks.push(check_document(input, document).await?.map_err(|reject| match reject {
-            Reject::Invalid { field, problem } => Reject::invalid(format!("[{index}].{field}"), problem),
+            Rejection::Invalid { field, problem } => Rejection::invalid(format!("[{index}].{field}"), problem),
             reject => reject,
         })?);
     }
@@ -145,7 +146,7 @@ fn created_response<T: Serialize>(location: String, value: &T) -> Response {
 async fn submit(input: &Input) -> HandlerResult {
     let task = read_task(input).await?;
     let reply = input.call(build_submit_request(&task, &input.key)).await?;
-    let handle = Handle::from(reply);
+    let handle = ChangedTaskView::from(reply);
     Ok(created_response(format!("tasks/{}", handle.id), &handle))
 }
 
@@ -157,7 +158,9 @@ async fn submit_batch(input: &Input) -> HandlerResult {
         .collect();
     let reply = input.call(v1::SubmitManyRequest { items }).await?;
     let results = reply.results.into_iter().map(|item| match item.result {
-        Some(submit_result::Result::Accepted(reply)) => serde_json::to_value(Handle::from(reply)).unwrap_or_default(),
+        Some(submit_result::Result::Accepted(reply)) => {
+            serde_json::to_value(ChangedTaskView::from(reply)).unwrap_or_default()
+        }
         Some(submit_result::Result::Refused(failure)) => Problem::from(failure).to_value(),
         None => Problem::new(FailureKind::OutcomeUnknown, "the task was not answered").to_value(),
     });
@@ -200,16 +203,16 @@ async fn changed_task_response(input: &Input, reply: v1::TaskReply) -> HandlerRe
     Ok(match fetch_task(input, &TaskRef::Id(id)).await {
         Ok(v1::GetTaskReply { task: Some(task), .. }) => {
             let generation = task.generation;
-            let reply = Handle::from(reply);
-            let handle = Handle {
+            let reply = ChangedTaskView::from(reply);
+            let handle = ChangedTaskView {
                 state: reply.state,
                 next_run: reply.next_run,
-                ..Handle::from(TaskView::new(task))
+                ..ChangedTaskView::from(TaskView::new(task))
             };
             with_generation(json(&handle), generation)
         }
         // The task was changed, even if this read fails.
-        _ => json(&Handle::from(reply)),
+        _ => json(&ChangedTaskView::from(reply)),
     })
 }
 
@@ -221,7 +224,7 @@ async fn put(input: &Input) -> HandlerResult {
             let own = task.spec.name.get_or_insert_with(|| name.clone());
             if *own != name {
                 let problem = format!("{own:?} is not {name:?}, as in the path; PATCH renames a task");
-                return Err(Reject::invalid("name", problem).into());
+                return Err(Rejection::invalid("name", problem).into());
             }
             let namespace = task.spec.namespace.clone();
             TaskRef::Name { namespace, name }
@@ -253,7 +256,7 @@ async fn apply(input: &Input, task: &TaskRef, mut request: v1::ApplyRequest) -> 
     }
     let reply = input.call(request).await?;
     let (generation, result) = (reply.generation, reply.result());
-    let applied = Applied::from_reply(reply, false);
+    let applied = AppliedTaskView::from_reply(reply, false);
     let response = match result {
         v1::ApplyResult::Created => created_response(applied.task.id.to_string(), &applied),
         _ => json(&applied),
@@ -265,7 +268,7 @@ async fn dequeue(input: &Input, request: Dequeue) -> HandlerResult {
     let reply = input
         .call(request.to_message(input.path_param("task"), &input.scope()))
         .await?;
-    Ok(json(&Handle::from(reply)))
+    Ok(json(&ChangedTaskView::from(reply)))
 }
 
 async fn pause(input: &Input, request: Pause) -> HandlerResult {
@@ -282,7 +285,7 @@ async fn resume(input: &Input) -> HandlerResult {
     changed_task_response(input, reply).await
 }
 
-async fn move_task(input: &Input, request: Move) -> HandlerResult {
+async fn move_task(input: &Input, request: MoveTask) -> HandlerResult {
     let mut request = request.to_message(input.path_param("task"), &input.scope())?;
     request.generation = input.condition.generation()?;
     changed_task_response(input, input.call(request).await?).await
@@ -300,9 +303,9 @@ async fn run(input: &Input, trigger: Trigger) -> HandlerResult {
     let request = v1::TriggerRequest {
         request: None,
         task: Some(to_wire::task_ref(&input.task())),
-        params: to_wire::params(&params),
+        params: to_wire::trigger_params(&params),
     };
-    let handle = RunHandle::from(input.call(request).await?);
+    let handle = ChangedRunView::from(input.call(request).await?);
     Ok(match &handle.run {
         Some(run) => created_response(format!("../../runs/{run}"), &handle),
         // It waits in the spool until the scheduler is started.
@@ -313,7 +316,7 @@ async fn run(input: &Input, trigger: Trigger) -> HandlerResult {
 async fn backfill(input: &Input, request: Backfill) -> HandlerResult {
     let request = request.to_message(input.path_param("task"), &input.scope())?;
     let reply = input.call(request).await?;
-    page_response(input, reply.runs.into_iter().map(RunHandle::from), "")
+    page_response(input, reply.runs.into_iter().map(ChangedRunView::from), "")
 }
 
 async fn explain(input: &Input) -> HandlerResult {
@@ -352,7 +355,7 @@ async fn ledger(input: &Input, Ledger { limit }: Ledger) -> HandlerResult {
         }
         readings += 1;
     };
-    page_response(input, occurrences(runs, lines), "")
+    page_response(input, list_occurrences_newest_first(runs, lines), "")
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -368,7 +371,7 @@ struct Next {
 async fn next(input: &Input, next: Next) -> HandlerResult {
     let (_, spec) = fetch_definition(input, &input.task()).await?;
     let count = next.count.unwrap_or(OCCURRENCES_DEFAULT);
-    let after = Time::optional(&next.after, "after", &input.scope())?.map_or(input.now, Timestamp::from_millis);
+    let after = Time::optional_unix_ms(&next.after, "after", &input.scope())?.map_or(input.now, Timestamp::from_millis);
     let caller = (input.principal, Transport::new(&input.node, &input.parts));
     Ok(json(&explain_schedule(&*input.node, caller, spec, after, count).await?))
 }
@@ -376,7 +379,7 @@ async fn next(input: &Input, next: Next) -> HandlerResult {
 async fn delete_history(input: &Input, request: DeleteHistory) -> HandlerResult {
     let request = request.to_message(input.path_param("task"), &input.scope())?;
     let reply = input.call(request).await?;
-    Ok(json(&Deleted {
+    Ok(json(&DeletedHistoryView {
         runs: reply.runs,
         ledger_lines: reply.ledger_lines,
     }))

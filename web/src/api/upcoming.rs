@@ -2,8 +2,8 @@
 
 use super::answer::{Page, page_response};
 use super::route::{HandlerResult, Input, Namespace, Route, route};
-use sched_document::request::{Label, Past, Time};
-use sched_document::view::{GroupView, MinuteView, UpcomingView};
+use sched_document::request::{InstantOrAge, Label, Time};
+use sched_document::view::{ConcurrencyGroupView, MinuteTotalsView, UpcomingView};
 use sched_proto::v1::{ListGroupsRequest, MinutesRequest, TimelineRequest};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -13,14 +13,14 @@ const DEFAULT_RANGE_MS: i64 = 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(GET "/minutes" [Minutes] minutes(query: Minutes) => MinuteView,
+        route!(GET "/minutes" [Minutes] minutes(query: Minutes) => MinuteTotalsView,
             "Lists the totals and expected starts of each minute; at most 14 days")
         .with_paged_response("minutes"),
         route!(GET "/upcoming" [Timeline] upcoming(query: Timeline, query: Page) => UpcomingView,
             "Lists upcoming runs within a range of time; at most 14 days")
         .namespace(Namespace::Filter)
         .with_paged_response("tasks"),
-        route!(GET "/groups" [ListGroups] groups(query: Page) => GroupView, "Lists groups whose capacity is in use")
+        route!(GET "/groups" [ListGroups] groups(query: Page) => ConcurrencyGroupView, "Lists groups whose capacity is in use")
             .with_paged_response("groups"),
     ]
 }
@@ -31,7 +31,7 @@ struct Timeline {
     /// Beginning of the range; now by default
     from: Option<Time>,
     /// End of the range, or its length: 12h; a day by default
-    to: Option<Past>,
+    to: Option<InstantOrAge>,
     /// Only tasks with this label; may be repeated
     label: Vec<Label>,
 }
@@ -40,17 +40,19 @@ async fn upcoming(input: &Input, range: Timeline, Page { limit, cursor }: Page) 
     let scope = input.scope();
     let now = input.now.as_millis();
     // `GET /v1/runs` covers the past.
-    let from = Time::optional(&range.from, "from", &scope)?.map_or(now, |from| from.max(now));
+    let from = Time::optional_unix_ms(&range.from, "from", &scope)?.map_or(now, |from| from.max(now));
     // A length of time counts from the beginning of the range.
-    let to = match range.to.as_ref().and_then(Past::duration) {
+    let to = match range.to.as_ref().and_then(InstantOrAge::duration) {
         Some(length) => from.saturating_add(length.signed_ms()),
-        None => Past::optional(&range.to, "to", &scope)?.unwrap_or(from.saturating_add(DEFAULT_RANGE_MS)),
+        None => {
+            InstantOrAge::optional_unix_ms(&range.to, "to", &scope)?.unwrap_or(from.saturating_add(DEFAULT_RANGE_MS))
+        }
     };
     let request = TimelineRequest {
         from_unix_ms: from,
         to_unix_ms: to,
         namespace: scope.namespace.map(str::to_owned),
-        labels: Label::map(&range.label),
+        labels: Label::to_map(&range.label),
         limit,
         only_ahead: true,
         cursor,
@@ -62,13 +64,14 @@ async fn upcoming(input: &Input, range: Timeline, Page { limit, cursor }: Page) 
 }
 
 async fn groups(input: &Input, page: Page) -> HandlerResult {
-    page.answer(input, ListGroupsRequest::default(), GroupView::from).await
+    page.answer(input, ListGroupsRequest::default(), ConcurrencyGroupView::from)
+        .await
 }
 
 #[derive(Deserialize, JsonSchema)]
 struct Minutes {
     /// Beginning of the range; a day ago by default
-    from: Option<Past>,
+    from: Option<InstantOrAge>,
     /// End of the range; in a day by default
     to: Option<Time>,
 }
@@ -78,10 +81,15 @@ async fn minutes(input: &Input, range: Minutes) -> HandlerResult {
     let now = input.now.as_millis();
     let scope = input.scope();
     let request = MinutesRequest {
-        from_unix_ms: Past::optional(&range.from, "from", &scope)?.unwrap_or(now.saturating_sub(DEFAULT_RANGE_MS)),
-        to_unix_ms: Time::optional(&range.to, "to", &scope)?.unwrap_or(now.saturating_add(DEFAULT_RANGE_MS)),
+        from_unix_ms: InstantOrAge::optional_unix_ms(&range.from, "from", &scope)?
+            .unwrap_or(now.saturating_sub(DEFAULT_RANGE_MS)),
+        to_unix_ms: Time::optional_unix_ms(&range.to, "to", &scope)?.unwrap_or(now.saturating_add(DEFAULT_RANGE_MS)),
     };
     let reply = input.call(request).await?;
-    let past = reply.past.into_iter().map(MinuteView::from);
-    page_response(input, past.chain(reply.ahead.into_iter().map(MinuteView::from)), "")
+    let past = reply.past.into_iter().map(MinuteTotalsView::from);
+    page_response(
+        input,
+        past.chain(reply.ahead.into_iter().map(MinuteTotalsView::from)),
+        "",
+    )
 }

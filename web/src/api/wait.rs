@@ -2,7 +2,7 @@
 
 use super::route::Input;
 use crate::problem::Problem;
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_document::request;
 use sched_proto::convert::is_retryable;
 use sched_proto::limits::WAIT_MS_MAX;
@@ -30,7 +30,7 @@ impl Wait {
             return Ok(());
         };
         if most > WAIT_MAX {
-            return Err(Reject::invalid("wait", "is longer than 10m; ask again instead").into());
+            return Err(Rejection::invalid("wait", "is longer than 10m; ask again instead").into());
         }
         let end = Instant::now() + most;
         loop {

@@ -56,10 +56,10 @@ async fn watch(input: &Input, watch: Watch) -> HandlerResult {
     let last = last.and_then(|id| id.to_str().ok()).or(watch.after.as_deref());
     let request = WatchRequest {
         after: last.unwrap_or_default().to_owned(),
-        labels: Label::map(&watch.label),
+        labels: Label::to_map(&watch.label),
         kinds: watch.kinds.iter().map(|kind| *kind as i32).collect(),
-        namespace: scope.namespace_unless(task),
-        task: task.and_then(|task| scope.task(task)),
+        namespace: scope.namespace_filter(task),
+        task: task.and_then(|task| scope.parse_task_ref(task)),
     };
     let events = input.stream(request).await?;
     // An error ends the response. The client connects again, and learns the reason.

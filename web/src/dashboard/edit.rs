@@ -15,7 +15,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::Response;
 use sched_core::call::Call;
-use sched_core::{Reject, Timestamp};
+use sched_core::{Rejection, Timestamp};
 use sched_document::{Context, Task};
 use sched_proto::v1;
 
@@ -158,16 +158,16 @@ async fn handle(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
 
 /// Reads the document, which has to describe one task.
 async fn read_task(visit: &PageRequest, text: &str) -> Result<Task, Problem> {
-    let (zones, now) = (visit.ui.node.zones(), Timestamp::from_millis(visit.clock.now));
+    let (zones, now) = (visit.ui.node.time_zones(), Timestamp::from_millis(visit.clock.now));
     let text = text.to_owned();
     let read = move || {
-        let documents = sched_document::read_remote("task.yaml", &text)
-            .map_err(|problem| Reject::invalid(DOCUMENT_FIELD, problem))?;
+        let documents = sched_document::read_without_aliases("task.yaml", &text)
+            .map_err(|problem| Rejection::invalid(DOCUMENT_FIELD, problem))?;
         let [document] = documents.as_slice() else {
             let problem = format!("has {} tasks; expected one", documents.len());
-            return Err(Reject::invalid(DOCUMENT_FIELD, problem));
+            return Err(Rejection::invalid(DOCUMENT_FIELD, problem));
         };
-        document.to_task(&Context::remote(&*zones, now, "default"))
+        document.to_task(&Context::for_network_document(&*zones, now, "default"))
     };
     Ok(compute(&*visit.ui.node, visit.access.principal, read).await??)
 }

@@ -71,7 +71,7 @@ pub(super) fn describe_schedule(visit: &PageRequest, task: &v1::Task) -> String 
     };
     let text = spec.schedule.to_string();
     let key = spec.name.as_deref().unwrap_or(&text);
-    let zones = &*visit.ui.node.zones();
+    let zones = &*visit.ui.node.time_zones();
     catch_panic(|| explain(&spec.schedule, key, zones).ok())
         .flatten()
         .unwrap_or(text)

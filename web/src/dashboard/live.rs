@@ -29,11 +29,11 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Counts changes until the node stops: at most one a second, whatever happens.
 pub(super) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache>, changes: watch::Sender<u64>) {
-    let mut of_node = node.changes();
+    let mut of_node = node.subscribe_to_changes();
     let mut has_quorum = true;
     loop {
         tokio::select! {
-            () = node.stopping() => return,
+            () = node.wait_for_shutdown() => return,
             change = of_node.next() => if change.is_none() {
                 return;
             },
@@ -47,7 +47,7 @@ pub(super) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache
         changes.send_modify(|changes| *changes += 1);
         let pause = renders.last_render_time().saturating_mul(RENDER_TIME_FACTOR);
         tokio::select! {
-            () = node.stopping() => return,
+            () = node.wait_for_shutdown() => return,
             () = sleep(pause.clamp(NOTIFY_INTERVAL_MIN, NOTIFY_INTERVAL_MAX)) => {}
         }
     }
@@ -74,8 +74,8 @@ pub(super) async fn stream_events(State(ui): State<Ui>, request: Request) -> Res
     let (node, principal) = (ui.node.clone(), visit.access.principal);
     let end = async move {
         tokio::select! {
-            () = node.revoked(principal) => {}
-            () = node.stopping() => {}
+            () = node.wait_for_token_end(principal) => {}
+            () = node.wait_for_shutdown() => {}
         }
     };
     let changes = WatchStream::new(ui.changes);

@@ -9,7 +9,7 @@ use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::{format_run_id, is_too_long};
+use sched_document::view::{format_run_id, is_much_longer_than_usual};
 use sched_proto::v1::{self, RunState, TaskOrder};
 
 /// Rows of each section. The heading links to the rest.
@@ -290,7 +290,7 @@ fn long_running_table(visit: &PageRequest, running: Vec<v1::Run>) -> Table {
     let under_way = format_count(running.len() as u64, "run");
     let long = running.into_iter().filter_map(|run| {
         let (ran, usual) = (run_duration_ms(visit, &run)?, run.usual_ms?);
-        is_too_long(ran, usual).then_some((ran, usual, run))
+        is_much_longer_than_usual(ran, usual).then_some((ran, usual, run))
     });
     let mut long: Vec<_> = long.collect();
     long.sort_by_key(|(ran, ..)| std::cmp::Reverse(*ran));

@@ -176,7 +176,7 @@ fn clock_changes(visit: &PageRequest, task: &v1::Task) -> Vec<String> {
     let changes = || {
         let spec = decode_task_spec(task)?;
         let zone = spec.time_zone().unwrap_or("UTC");
-        let recurrence = compile_schedule(&spec, &*visit.ui.node.zones()).ok()?;
+        let recurrence = compile_schedule(&spec, &*visit.ui.node.time_zones()).ok()?;
         let now = Timestamp::from_millis(visit.clock.now);
         let changes = recurrence.clock_changes(now, now.plus_millis(CLOCK_CHANGES_HORIZON_MS), zone);
         Some(changes.into_iter().map(|change| change.text).collect())

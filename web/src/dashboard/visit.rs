@@ -300,7 +300,7 @@ impl PageRequest {
 
 /// Brings this node's tables up to date. Returns whether a quorum confirmed them in time.
 pub(super) async fn confirm_quorum(node: &dyn Backend) -> bool {
-    timeout(QUORUM_TIMEOUT, node.confirm()).await.unwrap_or(false)
+    timeout(QUORUM_TIMEOUT, node.sync_with_quorum()).await.unwrap_or(false)
 }
 
 /// Returns the way from a page to the folder of all pages.
@@ -321,7 +321,7 @@ fn viewer_zone(ui: &Ui, parts: &Parts, query: &Fields) -> (TimeZone, String) {
     let known = names
         .into_iter()
         .flatten()
-        .find_map(|name| Some((ui.node.zones().zone(&name)?, name)));
+        .find_map(|name| Some((ui.node.time_zones().zone(&name)?, name)));
     known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
 }
 

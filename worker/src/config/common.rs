@@ -2,7 +2,7 @@
 
 use super::{ConfigError, LogFormat, invalid_setting};
 use crate::executors::SmtpTls;
-use crate::supervisor::Containment;
+use crate::supervisor::ProcessContainment;
 use serde::Deserialize;
 use std::path::PathBuf;
 
@@ -18,7 +18,7 @@ pub struct CommonSettings {
     /// How the processes of a run are contained, so that none outlives it. `subreaper`, the default, uses only their supervisor. `cgroup2`
     /// and `cgroup1` (the freezer) also use a cgroup, for workers that start few runs. `auto` selects the strongest one available.
     #[arg(long, env = "SCHED_CONTAINMENT", value_name = "HOW")]
-    pub containment: Option<Containment>,
+    pub containment: Option<ProcessContainment>,
 
     /// How long a daemon that stops waits for runs that cannot survive it, in milliseconds, before it terminates them: requests and mails, and
     /// all runs if it is the main process of a container or the machine shuts down.
@@ -129,7 +129,7 @@ impl CommonSettings {
     }
 
     /// Returns these settings, completed by those of a source with lower precedence.
-    pub fn or(self, less: Self) -> Self {
+    pub fn with_fallback(self, less: Self) -> Self {
         Self {
             containment: self.containment.or(less.containment),
             drain_ms: self.drain_ms.or(less.drain_ms),

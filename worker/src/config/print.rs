@@ -28,7 +28,7 @@ const NON_SETTING_VARIABLES: [&str; 16] = [
 ///
 /// # Errors
 /// The serializer failed.
-pub fn labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S) -> Result<S::Ok, S::Error> {
+pub fn serialize_labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(labels.iter().map(|(key, value)| format!("{key}={value}")))
 }
 

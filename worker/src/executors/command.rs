@@ -6,7 +6,7 @@ use crate::WorkerClock;
 use crate::confinement::{Confinement, ProcessContext};
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::output::OutputWriter;
-use crate::stop::{StopSignal, Urgency};
+use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor::{
     NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, Supervision, cause_from_stop_reason,
     order_from_stop_signal,
@@ -18,7 +18,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_proto::action::{Action, CommandAction, ProcessLimits};
-use sched_supervisor::{AttemptFile, MountView, Order, pre_exec};
+use sched_supervisor::{AttemptFile, MountView, SupervisorCommand, pre_exec};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fs::File;
@@ -195,7 +195,7 @@ impl CommandExecutor {
         loop {
             let leave = tokio::select! {
                 biased;
-                () = stop.wait_for_urgency(Urgency::Terminate) => return Ok(None),
+                () = stop.wait_for_urgency(StopUrgency::Terminate) => return Ok(None),
                 leave = supervision.acquire_start_permit() => leave,
             };
             let (birth, pipe) = birth()?;
@@ -325,16 +325,16 @@ async fn run_unsupervised(
 ) -> io::Result<ProcessOutcome> {
     let (birth, pipe) = birth()?;
     let mut process = spawn_process_group(birth)?;
-    let (mut told, mut why, mut is_open) = (Urgency::None, None, true);
+    let (mut told, mut why, mut is_open) = (StopUrgency::None, None, true);
     let mut pump = pin!(copy_output(pipe, output));
     loop {
         tokio::select! {
             () = process.wait_for_exit() => break,
             () = stop.wait_for_urgency_above(told) => {
-                if let Order::Terminate(cause) | Order::Kill(cause) = order_from_stop_signal(stop, &mut told) {
+                if let SupervisorCommand::Terminate(cause) | SupervisorCommand::Kill(cause) = order_from_stop_signal(stop, &mut told) {
                     why = Some(cause);
                 }
-                process.signal(if told == Urgency::Kill { Signal::KILL } else { Signal::TERM });
+                process.signal(if told == StopUrgency::Kill { Signal::KILL } else { Signal::TERM });
             }
             () = &mut pump, if is_open => is_open = false,
         }
@@ -399,7 +399,7 @@ async fn monitor_process(
     stop: &mut StopSignal,
     output: &mut OutputWriter,
 ) -> ProcessOutcome {
-    let (mut told, mut is_open) = (Urgency::None, true);
+    let (mut told, mut is_open) = (StopUrgency::None, true);
     let mut pump = pin!(copy_output(pipe, output));
     loop {
         tokio::select! {

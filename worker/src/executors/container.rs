@@ -14,8 +14,8 @@ use super::{Executor, Outcome, secrets, wait_for_cluster_id};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime, format_token};
-use crate::output::{Mask, OutputWriter};
-use crate::stop::{StopSignal, Urgency};
+use crate::output::{OutputWriter, SecretRedactor};
+use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor::{NextAction, Supervision, cause_from_stop_reason, order_from_stop_signal};
 use crate::wire::Job;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
@@ -24,9 +24,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use log::Log;
 pub(super) use log::write_parts;
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_proto::action::{Action, ContainerAction, PullPolicy, Volume};
-use sched_supervisor::Order;
+use sched_supervisor::SupervisorCommand;
 use std::collections::HashMap;
 use std::future::pending;
 use std::io::{self, ErrorKind};
@@ -127,7 +127,7 @@ impl ContainerExecutor {
                 Ok(engine) => return Ok(engine),
                 Err(problem) => problem,
             };
-            let is_stopped = timeout(POLL_INTERVAL, stop.wait_for_urgency(Urgency::Terminate))
+            let is_stopped = timeout(POLL_INTERVAL, stop.wait_for_urgency(StopUrgency::Terminate))
                 .await
                 .is_ok();
             if self.supervision.as_ref().is_some_and(|all| all.should_detach(stop)) {
@@ -155,7 +155,7 @@ impl ContainerExecutor {
         };
         let prepared = tokio::select! {
             prepared = self.prepare(&engine, job, action) => prepared,
-            () = stop.wait_for_urgency(Urgency::Terminate) => return Outcome::stopped_before_start(stop),
+            () = stop.wait_for_urgency(StopUrgency::Terminate) => return Outcome::stopped_before_start(stop),
         };
         match prepared {
             Ok((record, body)) => self.supervise(&engine, &record, Some(body), action, stop, output).await,
@@ -190,7 +190,7 @@ impl ContainerExecutor {
                 }
             };
             // A container of an earlier worker may have ended by itself, before the reason to stop it.
-            let urgency = body.as_ref().map_or(Urgency::Kill, |_| Urgency::Terminate);
+            let urgency = body.as_ref().map_or(StopUrgency::Kill, |_| StopUrgency::Terminate);
             let outcome = tokio::select! {
                 found = found => match found {
                     Ok(found) => return self.monitor(engine, (record, action), watch, found, stop, output).await,
@@ -286,13 +286,15 @@ impl ContainerExecutor {
     }
 
     /// Ends a container. The reason is noted first, so that a later worker does not take the exit code for the container's own answer.
-    async fn stop_container(&self, engine: &Engine, job: &Job, id: &str, order: Order) {
-        if let (Order::Terminate(why) | Order::Kill(why), Some(file)) = (order, self.outside.file(job.token)) {
+    async fn stop_container(&self, engine: &Engine, job: &Job, id: &str, order: SupervisorCommand) {
+        if let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why), Some(file)) =
+            (order, self.outside.file(job.token))
+        {
             // A full disk must not keep the container alive.
             let _ = spawn_blocking(move || file.set_stop_reason(why)).await;
         }
         match order {
-            Order::Kill(_) => kill(engine, id).await,
+            SupervisorCommand::Kill(_) => kill(engine, id).await,
             _ => engine.stop(id, self.grace).await,
         }
     }
@@ -306,7 +308,7 @@ impl ContainerExecutor {
         stop: &mut StopSignal,
     ) -> Result<(Option<State>, bool), Outcome> {
         let mut ended = pin!(engine.wait_for_exit(id));
-        let mut told = Urgency::None;
+        let mut told = StopUrgency::None;
         let mut ending: BoxFuture<'_, ()> = pending().boxed();
         loop {
             let next = async {
@@ -317,13 +319,13 @@ impl ContainerExecutor {
                 supervision.next_action(stop, &mut told).await
             };
             tokio::select! {
-                state = &mut ended => return Ok((state, told > Urgency::None)),
+                state = &mut ended => return Ok((state, told > StopUrgency::None)),
                 next = next => ending = match next {
                     NextAction::Detach => return Err(Outcome::detached()),
                     NextAction::Order(order) => self.stop_container(engine, job, id, order).boxed(),
                 },
                 () = &mut ending => {
-                    if told == Urgency::Kill {
+                    if told == StopUrgency::Kill {
                         return Err(kill_failed_outcome("its engine does not answer"));
                     }
                     ending = pending().boxed();
@@ -355,7 +357,7 @@ async fn start(
         // This also defeats a start that is still under way.
         let removed = engine.remove(&id).await;
         removed.map_err(|problem| kill_failed_outcome(&describe(problem)))?;
-        if job.delivery == Delivery::AtMostOnce {
+        if job.delivery == DeliveryGuarantee::AtMostOnce {
             return Err(Outcome::lost(
                 "the engine did not say whether the container has started",
             ));
@@ -468,7 +470,7 @@ async fn find_adopted_container(
                 action.secret_env.contains_key(name).then(|| value.as_bytes().to_vec())
             };
             let values: Vec<Vec<u8>> = found.env.iter().filter_map(value).collect();
-            output.set_mask(Mask::new(values.iter().map(Vec::as_slice)));
+            output.set_mask(SecretRedactor::new(values.iter().map(Vec::as_slice)));
             // The log has it from the beginning.
             output.delete_previous_output().await;
             Ok((found.id, found.state))

@@ -8,7 +8,7 @@
 use super::{Executor, Outcome, egress_client, format_timeout, secrets};
 use crate::WorkerClock;
 use crate::output::OutputWriter;
-use crate::stop::{StopSignal, Urgency};
+use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
 use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use futures::FutureExt;
@@ -89,8 +89,12 @@ impl HttpExecutor {
             Err(e) => return Outcome::failure(format!("{host}: {}", format_error_chain(&e.without_url()))),
         };
         let status = response.status();
-        let mut outcome =
-            outcome_from_response(status, response.headers(), &action.success_statuses, self.clock.wall());
+        let mut outcome = outcome_from_response(
+            status,
+            response.headers(),
+            &action.success_statuses,
+            self.clock.wall_clock_time(),
+        );
         if outcome.verdict == Outcome::success().verdict
             && let Some(problem) = find_header_mismatch(response.headers(), &expect_headers)
         {
@@ -124,7 +128,7 @@ impl Executor for HttpExecutor {
                 done = tokio::time::timeout(limit, self.exchange(job, output)) => done.unwrap_or_else(|_| {
                     Outcome::failure(format!("no full answer within {}", format_timeout(limit)))
                 }),
-                () = stop.wait_for_urgency(Urgency::Terminate) => Outcome::stopped(),
+                () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
             }
         }
         .boxed()

@@ -12,14 +12,14 @@ mod template;
 use super::{Executor, Outcome, format_timeout, wait_for_cluster_id};
 use crate::config::OwnerRules;
 use crate::output::OutputWriter;
-use crate::stop::{StopCause, StopSignal, Urgency};
+use crate::stop::{StopCause, StopSignal, StopUrgency};
 use crate::wire::Job;
 use api::{Api, ApiError, Connection};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use log::Log;
 use pod::WaitReason;
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, RunId};
 use sched_proto::action::{Action, KubernetesAction};
 use serde_json::Value;
@@ -82,7 +82,7 @@ impl KubernetesExecutor {
         let template: Value = serde_json::from_slice(template).unwrap_or_default();
         let begun = tokio::select! {
             begun = self.find_or_create_job(job, &template) => begun,
-            () = stop.wait_for_urgency(Urgency::Terminate) => return self.handle_stop(job, &template, stop).await,
+            () = stop.wait_for_urgency(StopUrgency::Terminate) => return self.handle_stop(job, &template, stop).await,
         };
         let (api, name) = match begun {
             Ok(begun) => begun,
@@ -92,7 +92,7 @@ impl KubernetesExecutor {
         let end = async {
             tokio::select! {
                 ended = self.wait_for_job_end(&api, &name, job) => Some(ended),
-                () = stop.wait_for_urgency(Urgency::Terminate) => None,
+                () = stop.wait_for_urgency(StopUrgency::Terminate) => None,
             }
         };
         let followed = log.follow(&api, &name, output, end).await;
@@ -174,7 +174,7 @@ impl KubernetesExecutor {
                 "there is another Job with the name {name}; delete it"
             )));
         }
-        if job.delivery == Delivery::AtMostOnce && found["spec"]["podReplacementPolicy"] != "Failed" {
+        if job.delivery == DeliveryGuarantee::AtMostOnce && found["spec"]["podReplacementPolicy"] != "Failed" {
             // Whatever comes of it: without the field, a second pod could follow.
             let _ = api.delete(&name).await;
             let reason = "this release of Kubernetes starts a deleted pod again, so it cannot run tasks at most once; use 1.29 or later";

@@ -9,7 +9,7 @@
 use super::{Executor, Outcome, format_timeout};
 use crate::WorkerClock;
 use crate::output::OutputWriter;
-use crate::stop::{StopSignal, Urgency};
+use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -191,7 +191,7 @@ impl MailExecutor {
         let from = from.as_ref().or(self.options.from.as_ref()).ok_or(
             "the task names no sender, nor does this worker's node; --smtp-from ADDRESS names one for all its mails",
         )?;
-        let since_epoch = u64::try_from(self.clock.wall().as_millis()).unwrap_or(0);
+        let since_epoch = u64::try_from(self.clock.wall_clock_time().as_millis()).unwrap_or(0);
         let mut message = Message::builder()
             .message_id(Some(id.to_owned()))
             .date(SystemTime::UNIX_EPOCH + Duration::from_millis(since_epoch))
@@ -232,7 +232,7 @@ impl Executor for MailExecutor {
                         format_timeout(limit)
                     ))
                 }),
-                () = stop.wait_for_urgency(Urgency::Terminate) => Outcome::stopped(),
+                () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
             };
             if outcome.verdict != Some(Verdict::Success) {
                 outcome.result = DeliveredRecipients { delivered }.encode();

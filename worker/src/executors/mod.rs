@@ -161,7 +161,7 @@ pub struct Executors {
     /// Jobs of Kubernetes.
     pub kubernetes: KubernetesExecutor,
     /// The work of the cluster itself, in the worker of a node.
-    pub node: Option<NodeTasks>,
+    pub node: Option<NodeQueueExecutor>,
 }
 
 impl Executors {
@@ -184,9 +184,9 @@ impl Executors {
 
 /// Executes the tasks of the queue [`NODE_QUEUE`](sched_core::session::NODE_QUEUE).
 #[derive(Clone)]
-pub struct NodeTasks(pub Arc<dyn Executor>);
+pub struct NodeQueueExecutor(pub Arc<dyn Executor>);
 
-impl std::fmt::Debug for NodeTasks {
+impl std::fmt::Debug for NodeQueueExecutor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("NodeTasks")
     }

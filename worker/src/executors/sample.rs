@@ -2,7 +2,7 @@
 
 use super::{Executor, Outcome};
 use crate::output::OutputWriter;
-use crate::stop::{StopSignal, Urgency};
+use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -27,7 +27,7 @@ impl Executor for SampleExecutor {
             if sample.duration_ms > 0 {
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(sample.duration_ms)) => {}
-                    () = stop.wait_for_urgency(Urgency::Terminate) => return Outcome::stopped(),
+                    () = stop.wait_for_urgency(StopUrgency::Terminate) => return Outcome::stopped(),
                 }
             }
             if sample.succeed {

@@ -4,7 +4,7 @@ use super::record::{BLOCK_BYTES, Block, Head, extend_chain, read, size};
 use super::state::JournalState;
 use super::{JournalError, SyncFn};
 use sched_core::session::JournalPosition;
-use sched_engine::{Journal, Record, SyncMark};
+use sched_engine::{AwaitedRecord, JournalInfo, Record};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -99,8 +99,8 @@ impl JournalFile {
     }
 
     /// Returns what the leader is told about it.
-    pub(super) fn state(&self) -> Journal {
-        Journal {
+    pub(super) fn state(&self) -> JournalInfo {
+        JournalInfo {
             id: self.journal,
             position: Some(self.position),
             openings: self.book.openings.clone(),
@@ -115,8 +115,8 @@ impl JournalFile {
     }
 
     /// Makes records durable: with one sync as long as they fit into one block. Returns those with a waiting caller.
-    pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<SyncMark>> {
-        let marks = records.iter().filter_map(Record::mark).collect();
+    pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<AwaitedRecord>> {
+        let marks = records.iter().filter_map(Record::awaited_record).collect();
         for records in split_into_blocks(records.into_iter()) {
             let position = extend_chain(self.position, &records);
             records.iter().for_each(|record| self.book.apply(record));

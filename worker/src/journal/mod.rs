@@ -95,7 +95,7 @@ pub(crate) struct Journal {
     writer: Writer,
     events: mpsc::UnboundedReceiver<Event>,
     /// As of the last event.
-    state: sched_engine::Journal,
+    state: sched_engine::JournalInfo,
     failed: Option<String>,
     /// Held as long as this is.
     _lock: File,
@@ -135,7 +135,7 @@ impl Journal {
     }
 
     /// Returns what the leader is told about it.
-    pub(crate) fn state(&self) -> &sched_engine::Journal {
+    pub(crate) fn state(&self) -> &sched_engine::JournalInfo {
         &self.state
     }
 

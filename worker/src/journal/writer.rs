@@ -23,7 +23,9 @@ impl Order {
     pub(super) fn max_delay(&self) -> Duration {
         match self {
             // The next Hello needs the opening.
-            Order::Write(record) if record.mark().is_none() && !matches!(record, Record::Opening { .. }) => LINGER,
+            Order::Write(record) if record.awaited_record().is_none() && !matches!(record, Record::Opening { .. }) => {
+                LINGER
+            }
             Order::Write(_) | Order::Renew => Duration::ZERO,
         }
     }

@@ -16,7 +16,7 @@ mod store;
 mod writer;
 
 pub use read::{Piece, ReadError};
-pub(crate) use sched_supervisor::Mask;
+pub(crate) use sched_supervisor::SecretRedactor;
 pub use store::OutputStore;
 pub use writer::OutputWriter;
 

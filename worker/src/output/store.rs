@@ -91,7 +91,7 @@ impl OutputStore {
         let mut state = self.lock();
         state.live.remove(&id);
         if bytes > 0 {
-            state.kept.insert(id, bytes, self.clock.wall());
+            state.kept.insert(id, bytes, self.clock.wall_clock_time());
             drop(state);
             self.grown.notify_one();
         }
@@ -187,7 +187,7 @@ impl OutputStore {
             let excess = self
                 .lock()
                 .kept
-                .take_excess(&self.limits, self.clock.wall(), PRUNE_BATCH_FILES);
+                .take_excess(&self.limits, self.clock.wall_clock_time(), PRUNE_BATCH_FILES);
             if excess.is_empty() {
                 return;
             }
@@ -207,7 +207,10 @@ impl OutputStore {
 
     fn time_to_next_prune(&self) -> Duration {
         let (least, most) = PRUNE_INTERVAL_RANGE;
-        let until = self.lock().kept.time_to_next_expiry(&self.limits, self.clock.wall());
+        let until = self
+            .lock()
+            .kept
+            .time_to_next_expiry(&self.limits, self.clock.wall_clock_time());
         until.unwrap_or(most).clamp(least, most)
     }
 

@@ -1,7 +1,7 @@
 //! Writes the output of one attempt.
 
 use super::store::OutputStore;
-use super::{Mask, OutputId, OutputLimits};
+use super::{OutputId, OutputLimits, SecretRedactor};
 use sched_core::RunId;
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use std::collections::VecDeque;
@@ -38,7 +38,7 @@ pub struct OutputWriter {
     tail: Tail,
     failed: bool,
     /// Replaces secrets.
-    mask: Option<Mask>,
+    mask: Option<SecretRedactor>,
     /// Whether the next worker continues the output.
     is_detached: bool,
 }
@@ -65,7 +65,7 @@ impl OutputWriter {
     }
 
     /// Replaces secrets in everything that is written from now on.
-    pub(crate) fn set_mask(&mut self, secrets: Mask) {
+    pub(crate) fn set_mask(&mut self, secrets: SecretRedactor) {
         self.mask = Some(secrets);
     }
 

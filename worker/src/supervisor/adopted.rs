@@ -2,10 +2,10 @@
 
 use super::{NextAction, ProcessEnd, ProcessOutcome, Supervision};
 use crate::output::OutputWriter;
-use crate::stop::{StopSignal, Urgency};
+use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
 use rustix::process::{Signal, kill_process_group};
-use sched_supervisor::{self as supervisor, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Order};
+use sched_supervisor::{self as supervisor, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, SupervisorCommand};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -18,12 +18,13 @@ use tokio::time::sleep;
 #[derive(Clone, Copy, PartialEq, Default)]
 struct SupervisorUpdate {
     contact: Option<Duration>,
-    order: Option<Order>,
+    order: Option<SupervisorCommand>,
 }
 
 impl SupervisorUpdate {
     fn write(self, file: &AttemptFile) -> io::Result<()> {
-        self.contact.map_or(Ok(()), |since| file.set_contact(since))?;
+        self.contact
+            .map_or(Ok(()), |since| file.set_last_leader_contact(since))?;
         self.order.map_or(Ok(()), |order| file.set_order(order))
     }
 }
@@ -40,7 +41,7 @@ impl Supervision {
     ) -> (ProcessOutcome, Option<Duration>) {
         output.delete_previous_output().await;
         let (mut mail, mut written) = (SupervisorUpdate::default(), SupervisorUpdate::default());
-        let (mut told, mut offset) = (Urgency::None, 0);
+        let (mut told, mut offset) = (StopUrgency::None, 0);
         let mut was_supervised = false;
         loop {
             mail.contact = self.attempt_lease(job).map(|lease| lease.since);
@@ -49,7 +50,7 @@ impl Supervision {
                 // What the disk refuses is written again at the next look.
                 let is_written = mail == written || mail.write(&shared).is_ok();
                 // In this order, because a supervisor that has ended writes no more.
-                (is_written, shared.is_supervised(), shared.output(offset))
+                (is_written, shared.is_supervised(), shared.read_output_chunk(offset))
             });
             let Ok((is_written, is_supervised, part)) = look.await else {
                 // The runtime is ending.
@@ -58,8 +59,8 @@ impl Supervision {
             // Right after the death of the supervisor, because the id of the group can be used again later.
             let has_just_ended = std::mem::replace(&mut was_supervised, is_supervised) && !is_supervised;
             if has_just_ended
-                && file.end().is_none()
-                && let Some(group) = file.process()
+                && file.process_end().is_none()
+                && let Some(group) = file.process_id()
             {
                 let _ = kill_process_group(group, Signal::KILL);
             }
@@ -94,7 +95,7 @@ impl Supervision {
             let note = format!("sched: {bytes} bytes of output are missing, because the disk refused them\n");
             output.write(note.as_bytes()).await;
         }
-        let (end, at) = file.end().unzip();
+        let (end, at) = file.process_end().unzip();
         let end = match end {
             Some(supervisor::ProcessEnd::Exited(status)) => ProcessEnd::Exited(ExitStatus::from_raw(status)),
             Some(supervisor::ProcessEnd::NotStarted(error)) => {

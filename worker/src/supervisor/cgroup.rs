@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// How the processes of a run are held together.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Containment {
+pub enum ProcessContainment {
     /// The strongest there is.
     Auto,
     /// Cgroups of version 2.
@@ -35,12 +35,12 @@ impl Cgroups {
     ///
     /// # Errors
     /// What is asked for cannot be used; says why.
-    pub(super) fn find(containment: Containment, worker_dir: &Path) -> Result<Option<Self>, String> {
+    pub(super) fn find(containment: ProcessContainment, worker_dir: &Path) -> Result<Option<Self>, String> {
         let versions: &[CgroupVersion] = match containment {
-            Containment::Auto => &[CgroupVersion::V2, CgroupVersion::V1],
-            Containment::Cgroup2 => &[CgroupVersion::V2],
-            Containment::Cgroup1 => &[CgroupVersion::V1],
-            Containment::Subreaper => &[],
+            ProcessContainment::Auto => &[CgroupVersion::V2, CgroupVersion::V1],
+            ProcessContainment::Cgroup2 => &[CgroupVersion::V2],
+            ProcessContainment::Cgroup1 => &[CgroupVersion::V1],
+            ProcessContainment::Subreaper => &[],
         };
         let name = format!("sched-{:016x}", folder_hash(worker_dir));
         let mut reasons = Vec::new();
@@ -50,7 +50,7 @@ impl Cgroups {
                 Err(reason) => reasons.push(format!("{}: {reason}", version.name())),
             }
         }
-        if matches!(containment, Containment::Auto | Containment::Subreaper) {
+        if matches!(containment, ProcessContainment::Auto | ProcessContainment::Subreaper) {
             for reason in reasons {
                 tracing::debug!(reason, "cgroups cannot be used");
             }

@@ -6,13 +6,13 @@ mod idle;
 mod program;
 mod supervised;
 
-pub use cgroup::Containment;
-pub use program::program;
+pub use cgroup::ProcessContainment;
+pub use program::supervisor_program_path;
 pub use sched_supervisor::Lease;
 pub(super) use supervised::{ProcessEnd, ProcessOutcome, SupervisedProcess};
 
 use crate::detached::format_token;
-use crate::stop::{StopCause, StopSignal, Urgency};
+use crate::stop::{StopCause, StopSignal, StopUrgency};
 use crate::wire::Job;
 use cgroup::Cgroups;
 use idle::{IdleSupervisors, Supervisor};
@@ -20,13 +20,13 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Signal, kill_process};
 use sched_core::AttemptToken;
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_proto::action::Action;
 use sched_supervisor::container::ContainerSpec;
 use sched_supervisor::pre_exec::{Credentials, Limits};
 use sched_supervisor::{
-    AttemptFile, Confinement, Files, ForkServer, MountView, Order, PROGRAM, Ruleset, RunCgroup, SUPERVISOR_ARG, Spec,
-    StopReason, send_request,
+    AttemptFile, Confinement, Files, ForkServer, MountView, PROGRAM, ProcessSpec, Ruleset, RunCgroup, SUPERVISOR_ARG,
+    StopReason, SupervisorCommand, send_request,
 };
 use std::ffi::OsString;
 use std::fs::File;
@@ -93,7 +93,7 @@ enum ShutdownStage {
 
 /// What is to be done with a running attempt.
 pub(crate) enum NextAction {
-    Order(Order),
+    Order(SupervisorCommand),
     /// The attempt continues without this worker.
     Detach,
 }
@@ -107,7 +107,7 @@ impl Supervision {
         program: PathBuf,
         dir: &Path,
         grace: Duration,
-        containment: Containment,
+        containment: ProcessContainment,
     ) -> Result<Self, ContainmentError> {
         let cgroups = Cgroups::find(containment, dir).map_err(ContainmentError)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -164,7 +164,7 @@ impl Supervision {
     pub(super) fn attempt_lease(&self, job: &Job) -> Option<Lease> {
         let Lease { since, .. } = (*self.0.lease.borrow())?;
         let length = job.lease;
-        (job.delivery == Delivery::AtLeastOnce).then_some(Lease { since, length })
+        (job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(Lease { since, length })
     }
 
     /// Notes that the worker stops, and that commands and containers continue without it.
@@ -188,8 +188,8 @@ impl Supervision {
     }
 
     /// Waits for what is next for a running attempt. `told` is how urgently it was told to end so far. Cancel-safe.
-    pub(super) async fn next_action(&self, stop: &mut StopSignal, told: &mut Urgency) -> NextAction {
-        let is_untold = *told == Urgency::None;
+    pub(super) async fn next_action(&self, stop: &mut StopSignal, told: &mut StopUrgency) -> NextAction {
+        let is_untold = *told == StopUrgency::None;
         let detached = async {
             let mut departure = self.0.departure.subscribe();
             loop {
@@ -270,7 +270,7 @@ impl Supervision {
         let session = *renewals.borrow_and_update();
         let leaf = self.run_cgroup(job);
         let secrets = job.secrets.values().map(<[u8]>::to_vec);
-        let spec = Spec {
+        let spec = ProcessSpec {
             argv: birth.argv,
             env: birth.env,
             dirs: birth.dirs,
@@ -409,7 +409,7 @@ pub(super) struct ProcessLaunch {
 }
 
 /// Returns the order for an attempt that is told to stop, and notes its urgency in `told`.
-pub(crate) fn order_from_stop_signal(stop: &StopSignal, told: &mut Urgency) -> Order {
+pub(crate) fn order_from_stop_signal(stop: &StopSignal, told: &mut StopUrgency) -> SupervisorCommand {
     *told = stop.urgency();
     let why = match stop.cause() {
         Some(StopCause::Leaving) => StopReason::Leaving,
@@ -418,8 +418,8 @@ pub(crate) fn order_from_stop_signal(stop: &StopSignal, told: &mut Urgency) -> O
         Some(StopCause::Cancelled) | None => StopReason::Cancelled,
     };
     match *told {
-        Urgency::Kill => Order::Kill(why),
-        _ => Order::Terminate(why),
+        StopUrgency::Kill => SupervisorCommand::Kill(why),
+        _ => SupervisorCommand::Terminate(why),
     }
 }
 
@@ -436,7 +436,7 @@ pub(crate) fn cause_from_stop_reason(why: StopReason, job: &Job) -> StopCause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_engine::{Contact, Phase, stop_times};
+    use sched_engine::{LeaderContact, LeaderContactPhase, stop_and_kill_timeouts};
 
     #[test]
     fn supervisor_and_engine_compute_same_lease_deadlines() {
@@ -444,12 +444,12 @@ mod tests {
             since: Duration::from_secs(100),
             length: Duration::from_secs(10),
         };
-        let mut contact = Contact::new();
+        let mut contact = LeaderContact::new();
         contact.on_welcome(lease.since, lease.length);
         for (at, phase) in [
-            (lease.start_deadline(), Phase::NoStarts),
-            (lease.terminate_at(), Phase::Late),
-            (lease.kill_at(), Phase::VeryLate),
+            (lease.start_deadline(), LeaderContactPhase::NoStarts),
+            (lease.terminate_at(), LeaderContactPhase::Late),
+            (lease.kill_at(), LeaderContactPhase::VeryLate),
         ] {
             assert_eq!(contact.phase(at), phase);
             assert!(contact.phase(at - Duration::from_millis(1)) < phase);
@@ -457,7 +457,7 @@ mod tests {
         for length in [10, 49, 51, 300, 86_400].map(Duration::from_secs) {
             let since = Duration::ZERO;
             let lease = Lease { since, length };
-            assert_eq!((lease.terminate_at(), lease.kill_at()), stop_times(length));
+            assert_eq!((lease.terminate_at(), lease.kill_at()), stop_and_kill_timeouts(length));
         }
     }
 }

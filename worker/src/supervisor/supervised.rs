@@ -3,7 +3,7 @@
 use super::{Lease, StartPermit, Supervision, Supervisor, is_connection_lost};
 use rustix::net::{SendFlags, send};
 use rustix::process::{Pid, Signal, kill_process_group};
-use sched_supervisor::{Order, RunCgroup, StopReason};
+use sched_supervisor::{RunCgroup, StopReason, SupervisorCommand};
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -138,9 +138,9 @@ impl SupervisedProcess {
     }
 
     /// Gives an order.
-    pub(crate) fn order(&mut self, order: Order) {
+    pub(crate) fn order(&mut self, order: SupervisorCommand) {
         self.send(&format!("order {}", order.code()));
-        self.is_killed = matches!(order, Order::Kill(_));
+        self.is_killed = matches!(order, SupervisorCommand::Kill(_));
         // One that was stopped hears nothing.
         if !self.closed {
             self.supervision.resume_if_stopped(&self.supervisor);
@@ -248,7 +248,7 @@ impl SupervisedProcess {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::supervisor::Containment;
+    use crate::supervisor::ProcessContainment;
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream as Socket;
 
@@ -258,7 +258,7 @@ mod tests {
         ours.write_all(b"description").unwrap();
         ours.set_nonblocking(true).unwrap();
         let program = "/no/such/program".into();
-        let supervision = Supervision::new(program, dir.path(), Duration::ZERO, Containment::Subreaper).unwrap();
+        let supervision = Supervision::new(program, dir.path(), Duration::ZERO, ProcessContainment::Subreaper).unwrap();
         let leave = supervision.acquire_start_permit().await;
         let supervisor = Supervisor {
             socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
@@ -286,7 +286,7 @@ mod tests {
 
         // The same for a process that was told to end before its start.
         let (mut process, supervisor) = supervised(&dir).await;
-        process.order(Order::Terminate(StopReason::Cancelled));
+        process.order(SupervisorCommand::Terminate(StopReason::Cancelled));
         let ended = reap_after_hang_up(process, supervisor).await;
         assert!(ended.is_request_lost(), "{ended:?}");
 
@@ -298,7 +298,7 @@ mod tests {
         // The supervisor has read the description, but not the order.
         let (mut process, mut supervisor) = supervised(&dir).await;
         supervisor.read_exact(&mut [0; 11]).unwrap();
-        process.order(Order::Terminate(StopReason::Cancelled));
+        process.order(SupervisorCommand::Terminate(StopReason::Cancelled));
         let ended = reap_after_hang_up(process, supervisor).await;
         assert!(matches!(ended.end, ProcessEnd::Unknown), "{ended:?}");
     }
@@ -307,7 +307,7 @@ mod tests {
     async fn orders_are_sent_after_start_and_detach_sends_none() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
-        process.order(Order::Terminate(StopReason::Cancelled));
+        process.order(SupervisorCommand::Terminate(StopReason::Cancelled));
         let started = format!("started {0} {0}\n", std::process::id());
         supervisor.write_all(started.as_bytes()).unwrap();
         assert!(process.detach().await);
@@ -330,8 +330,8 @@ mod tests {
         let next = supervision.0.idle().take(None).expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();
         next.socket.readable().await.unwrap();
-        process.order(Order::Terminate(StopReason::Cancelled));
-        process.order(Order::Kill(StopReason::Cancelled));
+        process.order(SupervisorCommand::Terminate(StopReason::Cancelled));
+        process.order(SupervisorCommand::Kill(StopReason::Cancelled));
         let ended = process.reap().await;
         assert!(matches!(ended.end, ProcessEnd::Exited(_)), "{ended:?}");
         assert_eq!(next.socket.try_read(&mut [0; 512]).unwrap(), started.len());

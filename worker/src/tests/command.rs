@@ -1,8 +1,8 @@
 use super::{BaseEnvironment, CommandExecutor};
 use crate::confinement::Confinement;
 use crate::output::{OutputLimits, OutputWriter};
-use crate::stop::{StopCause, Stopper, Urgency};
-use crate::supervisor::{Containment, Supervision};
+use crate::stop::{StopCause, StopRequester, StopUrgency};
+use crate::supervisor::{ProcessContainment, Supervision};
 use crate::tests::{RunnerHarness, command, failure, job, secret, secrets, shell_job};
 use crate::wire::Job;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -165,7 +165,7 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         // A shell takes the first argument of a fork server for a script.
         std::fs::write(dir.join(SUPERVISOR_ARG), format!("echo >> servers; {server}\n")).unwrap();
         let grace = Duration::from_secs(5);
-        let supervision = Supervision::new("/bin/sh".into(), dir, grace, Containment::Subreaper).unwrap();
+        let supervision = Supervision::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper).unwrap();
         let confinement = Confinement::unconfined(dir, "/nowhere/x", "me");
         let executor = CommandExecutor::new(
             BaseEnvironment::from_environment(),
@@ -178,7 +178,9 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
             action.env.insert("LONG".to_owned(), variable.to_owned());
         });
         let mut output = OutputWriter::new(&bench.runner.output, job.run, 1);
-        let outcome = executor.run(&job, &mut Stopper::new().signal(), &mut output).await;
+        let outcome = executor
+            .run(&job, &mut StopRequester::new().signal(), &mut output)
+            .await;
         let Some(Verdict::Snooze { reason, .. }) = &outcome.verdict else {
             panic!("{server}: {outcome:?}")
         };
@@ -291,7 +293,7 @@ async fn time_limit_kills_process_group_that_ignores_sigterm() {
     let bench = RunnerHarness::with_limits(OutputLimits::default(), Duration::from_millis(200));
     let mut job = shell_job(1, "trap '' TERM; sleep 1000 & echo $!; wait; wait");
     job.time_limit = Some(Duration::from_secs(3));
-    let running = bench.spawn(job, Stopper::new());
+    let running = bench.spawn(job, StopRequester::new());
     let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
     let finished = running.await.unwrap();
     assert_eq!(
@@ -315,14 +317,14 @@ async fn read_first_line(bench: &RunnerHarness) -> Vec<u8> {
 
 #[tokio::test]
 async fn cancelled_process_that_handles_sigterm_keeps_its_exit_code() {
-    let (bench, stopper) = (RunnerHarness::new(), Stopper::new());
+    let (bench, stopper) = (RunnerHarness::new(), StopRequester::new());
     let job = shell_job(
         1,
         "trap 'echo bye; exit 9' TERM; echo ready; while :; do sleep 0.1; done",
     );
     let running = bench.spawn(job, stopper.clone());
     assert_eq!(read_first_line(&bench).await, b"ready\n");
-    stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
+    stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     let finished = running.await.unwrap();
     assert_eq!((&finished.verdict, finished.exit_code), (&Verdict::Cancelled, Some(9)));
     let said = tail(&finished);
@@ -364,7 +366,7 @@ async fn process_keeps_running_after_closing_its_output() {
 async fn an_attempt_that_is_dropped_is_killed_with_its_group() {
     let bench = RunnerHarness::new();
     let job = shell_job(1, "sleep 1000 & echo $!; wait");
-    let running = bench.spawn(job, Stopper::new());
+    let running = bench.spawn(job, StopRequester::new());
     let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
     running.abort();
     wait_for_exit(grandchild).await;

@@ -1,7 +1,7 @@
 //! Loss of contact: nothing new after 4 s, SIGTERM after 6 s, SIGKILL after 8 s, everything given up after 10 s.
 
 use super::support::{WorkerHarness, WorkerReport, nack, sample, shell_job, succeeded};
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_proto::worker as pb;
 use std::time::Duration;
 use tokio::time::{Instant, advance, sleep};
@@ -90,9 +90,9 @@ async fn lease_expiry_refuses_unstarted_attempts_and_keeps_at_most_once_running(
     let (mut play, mut stream) = WorkerHarness::connect(2).await;
     stream.confirm = false;
     let mut lasting = sample(1, 100 * SECOND);
-    lasting.delivery = Delivery::AtMostOnce;
+    lasting.delivery = DeliveryGuarantee::AtMostOnce;
     let mut granted = sample(2, SECOND);
-    granted.delivery = Delivery::AtMostOnce;
+    granted.delivery = DeliveryGuarantee::AtMostOnce;
     stream.send_runs(&[lasting]).await;
     assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
     stream.grant(1).await;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::stop::Stopper;
+use crate::stop::StopRequester;
 use crate::tests::engine::{EXIT_CODE, FakeEngine};
 use crate::tests::{RunnerHarness, failure, job, token};
 use sched_core::run::Verdict;
@@ -138,7 +138,7 @@ async fn container_starts_once_despite_lost_engine_responses() {
 async fn container_is_stopped_at_time_limit() {
     let folder = tempfile::tempdir().unwrap();
     let engine = FakeEngine::start(folder.path(), false);
-    let (bench, stopper) = (RunnerHarness::with_engine(&engine.socket), Stopper::new());
+    let (bench, stopper) = (RunnerHarness::with_engine(&engine.socket), StopRequester::new());
     let limited = Job {
         time_limit: Some(Duration::from_millis(300)),
         ..attempt()
@@ -155,7 +155,7 @@ async fn a_container_is_found_again_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let engine = FakeEngine::start(folder.path(), false);
     let bench = RunnerHarness::with_engine(&engine.socket);
-    let (attempt, stopper) = (attempt(), Stopper::new());
+    let (attempt, stopper) = (attempt(), StopRequester::new());
     {
         let mut first = pin!(bench.runner.run(&attempt, &stopper));
         tokio::select! {
@@ -182,9 +182,12 @@ async fn a_container_is_found_again_after_a_restart() {
 async fn adopted_container_cancelled_without_engine_is_reported_lost() {
     let folder = tempfile::tempdir().unwrap();
     let bench = RunnerHarness::with_engine(&folder.path().join("missing.sock"));
-    let (started, stopper) = (crate::detached::StartTime::now(&bench.runner.clock), Stopper::new());
+    let (started, stopper) = (
+        crate::detached::StartTime::now(&bench.runner.clock),
+        StopRequester::new(),
+    );
     bench.runner.outside.write_record(&attempt(), "c1", started).unwrap();
-    stopper.escalate(crate::stop::Urgency::Terminate, crate::stop::StopCause::Cancelled);
+    stopper.escalate(crate::stop::StopUrgency::Terminate, crate::stop::StopCause::Cancelled);
     let result = bench
         .runner
         .run_with_start_time(started, &attempt(), &stopper)

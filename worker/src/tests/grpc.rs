@@ -3,7 +3,7 @@
 use super::support::{command, job, sample, shell_job, worker_options};
 use crate::wire::job_to_wire;
 use crate::{Worker, WorkerHandle};
-use sched_fake::{credentials, incoming};
+use sched_fake::{accept_tls_connections, credentials};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_server::{WorkerGateway, WorkerGatewayServer};
 use std::time::Duration;
@@ -87,7 +87,12 @@ impl Server {
         let address = listener.local_addr().unwrap().to_string();
         let (tx, taken) = mpsc::channel(4);
         let server = tonic::transport::Server::builder().add_service(WorkerGatewayServer::new(Gateway(tx)));
-        let task = tokio::spawn(async move { server.serve_with_incoming(incoming(listener)).await.unwrap() });
+        let task = tokio::spawn(async move {
+            server
+                .serve_with_incoming(accept_tls_connections(listener))
+                .await
+                .unwrap()
+        });
         Self { address, taken, task }
     }
 

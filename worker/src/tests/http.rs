@@ -1,5 +1,5 @@
 use super::*;
-use crate::stop::{StopCause, Stopper};
+use crate::stop::{StopCause, StopRequester};
 use crate::tests::{RunnerHarness, failure, job, read_http_request, secret, secrets};
 use crate::wire;
 use sched_core::run::{RunResult, Verdict};
@@ -259,11 +259,11 @@ async fn request_to_unresponsive_server_ends_on_timeout_or_cancel() {
     let mut action = get(&url);
     action.timeout_ms = Some(150);
     assert_eq!(run(action).await.verdict, failure("no full answer within 150ms"));
-    let (bench, stopper, begin) = (RunnerHarness::new(), Stopper::new(), Instant::now());
+    let (bench, stopper, begin) = (RunnerHarness::new(), StopRequester::new(), Instant::now());
     let running = bench.spawn(http_job(1, get(&url)), stopper.clone());
     let _first = listener.accept().await.unwrap();
     let _second = listener.accept().await.unwrap();
-    stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
+    stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     assert_eq!(running.await.unwrap().verdict, Verdict::Cancelled);
     assert!(begin.elapsed() < Duration::from_secs(10));
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::tests::{WorkerHarness, WorkerReport, inline_journal_options, nack, sample, succeeded, token};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_core::{RunId, TaskId};
 use sched_proto::worker as pb;
 use std::fs;
@@ -357,7 +357,7 @@ async fn worker_refuses_new_runs_after_journal_failure() {
 #[tokio::test(start_paused = true)]
 async fn a_worker_killed_at_any_step_starts_nothing_twice() {
     let ends = |n, verdict| vec![WorkerReport::Completed(n, verdict)];
-    for delivery in [Delivery::AtLeastOnce, Delivery::AtMostOnce] {
+    for delivery in [DeliveryGuarantee::AtLeastOnce, DeliveryGuarantee::AtMostOnce] {
         // Between S and the start (or the grant): the record is there, and nothing else of it.
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = open(&dir);
@@ -378,7 +378,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
         job = sample(1, Duration::from_secs(1000));
         job.delivery = delivery;
         stream.send_run(&job).await;
-        if delivery == Delivery::AtMostOnce {
+        if delivery == DeliveryGuarantee::AtMostOnce {
             assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
             stream.grant(1).await;
         }

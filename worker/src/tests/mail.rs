@@ -1,5 +1,5 @@
 use super::*;
-use crate::stop::{StopCause, Stopper};
+use crate::stop::{StopCause, StopRequester};
 use crate::tests::{RunnerHarness, job};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
@@ -369,8 +369,8 @@ async fn hanging_or_unreachable_relay_fails_with_reason() {
 async fn a_cancelled_mail_ends_at_once() {
     let (relay, _served) = relay(RelayBehavior::Hangs).await;
     let bench = RunnerHarness::with_mail(options(relay));
-    let stopper = Stopper::new();
-    stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
+    let stopper = StopRequester::new();
+    stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     let finished = bench.runner.run(&job(1, mail()), &stopper).await.unwrap();
     assert_eq!(finished.verdict, Verdict::Cancelled);
 }

@@ -2,7 +2,7 @@
 
 use super::support::{WorkerHarness, WorkerReport, cancelled, nack, sample, shell_job, succeeded};
 use crate::wire::job_to_wire;
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_proto::worker as pb;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -178,7 +178,7 @@ async fn attempts_wait_for_a_slot_in_order_and_are_refused_when_too_many_wait() 
 async fn an_at_most_once_attempt_starts_only_when_granted_and_once() {
     let (mut play, mut stream) = WorkerHarness::connect(1).await;
     let mut job = sample(1, SECOND);
-    job.delivery = Delivery::AtMostOnce;
+    job.delivery = DeliveryGuarantee::AtMostOnce;
     stream.send_run(&job).await;
     assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
     drop(stream);

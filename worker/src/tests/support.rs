@@ -10,16 +10,16 @@ use crate::executors::{
 };
 use crate::journal::JournalOptions;
 use crate::output::{OutputLimits, OutputStore};
-use crate::stop::Stopper;
+use crate::stop::StopRequester;
 use crate::traces::Tracer;
 use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
 use crate::{WorkerClock, WorkerHandle, WorkerOptions, WorkerStatus, start};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use sched_client::worker::link::{Connection, Dialer, Link};
+use sched_client::worker::link::{Connection, Dialer, OpenLeaderStream};
 use sched_core::access::{AllowList, NamespaceRules};
 use sched_core::run::{RunResult, Verdict};
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_proto::action::{Action, CommandAction, SampleAction, SecretRef};
 use sched_proto::worker as pb;
@@ -67,7 +67,7 @@ pub(crate) fn job(n: u64, action: Action) -> Job {
         action,
         time_limit: None,
         params: Vec::new(),
-        delivery: Delivery::AtLeastOnce,
+        delivery: DeliveryGuarantee::AtLeastOnce,
         lease: Duration::from_secs(10),
         only_follows: false,
         last_result: Vec::new(),
@@ -203,11 +203,11 @@ impl RunnerHarness {
     }
 
     pub(crate) async fn run(&self, job: &Job) -> RunResult {
-        self.runner.run(job, &Stopper::new()).await.unwrap()
+        self.runner.run(job, &StopRequester::new()).await.unwrap()
     }
 
     /// Runs a job in the background.
-    pub(crate) fn spawn(&self, job: Job, stopper: Stopper) -> JoinHandle<RunResult> {
+    pub(crate) fn spawn(&self, job: Job, stopper: StopRequester) -> JoinHandle<RunResult> {
         let runner = self.runner.clone();
         tokio::spawn(async move { runner.run(&job, &stopper).await.unwrap() })
     }
@@ -255,7 +255,7 @@ impl Dialer for Network {
 }
 
 impl Connection for FakeConnection {
-    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
+    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
         async move {
             let (to_leader, from_worker) = mpsc::channel(2);
             let (to_worker, from_leader) = mpsc::channel(64);
@@ -268,7 +268,7 @@ impl Connection for FakeConnection {
                 confirm: true,
             };
             self.1.send(stream).await.map_err(|e| e.to_string())?;
-            Ok(Link {
+            Ok(OpenLeaderStream {
                 tx: to_leader,
                 rx: ReceiverStream::new(from_leader).boxed(),
             })
@@ -289,7 +289,7 @@ pub(crate) fn worker_options(slots: u32, dir: &Path, nodes: watch::Receiver<Vec<
         output: OutputLimits::default(),
         grace: GRACE,
         supervisor: None,
-        containment: crate::supervisor::Containment::default(),
+        containment: crate::supervisor::ProcessContainment::default(),
         mail: MailOptions::default(),
         tasks: TaskOptions::default(),
         tracer: Tracer::default(),

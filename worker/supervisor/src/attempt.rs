@@ -14,7 +14,7 @@
 //! **This layout is a released format.** A new worker adopts the supervisors of the release before it. A new cell needs no new version, because
 //! an unset cell reads as absent.
 
-use crate::order::{Order, StopReason};
+use crate::order::{StopReason, SupervisorCommand};
 use rustix::process::Pid;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -91,7 +91,7 @@ impl AttemptFile {
     ///
     /// # Errors
     /// The record is too long, or the disk refuses it.
-    pub fn begin(&self, record: &[u8]) -> io::Result<()> {
+    pub fn initialize_with_record(&self, record: &[u8]) -> io::Result<()> {
         if (RECORD_OFFSET + record.len()) as u64 > OUTPUT_OFFSET {
             return Err(ErrorKind::FileTooLarge.into());
         }
@@ -146,7 +146,7 @@ impl AttemptFile {
     ///
     /// # Errors
     /// The disk refuses the write.
-    pub fn set_contact(&self, since: Duration) -> io::Result<()> {
+    pub fn set_last_leader_contact(&self, since: Duration) -> io::Result<()> {
         self.set(Cell::Contact, millis(since))
     }
 
@@ -158,12 +158,12 @@ impl AttemptFile {
     ///
     /// # Errors
     /// The disk refuses the write.
-    pub fn set_order(&self, order: Order) -> io::Result<()> {
+    pub fn set_order(&self, order: SupervisorCommand) -> io::Result<()> {
         self.set(Cell::Order, order.code())
     }
 
-    pub(crate) fn order(&self) -> Option<Order> {
-        Order::from_code(self.get(Cell::Order)?)
+    pub(crate) fn order(&self) -> Option<SupervisorCommand> {
+        SupervisorCommand::from_code(self.get(Cell::Order)?)
     }
 
     /// Notes why the attempt is ended, before that happens. The worker does so only for a container that it stops itself.
@@ -184,7 +184,7 @@ impl AttemptFile {
     }
 
     /// Returns the id of the process, which leads a group. It is valid only while the file is supervised, and a moment longer.
-    pub fn process(&self) -> Option<Pid> {
+    pub fn process_id(&self) -> Option<Pid> {
         Pid::from_raw(self.get(Cell::Process)?.try_into().ok()?)
     }
 
@@ -199,7 +199,7 @@ impl AttemptFile {
     }
 
     /// Returns how the process has ended, and when, as time since boot.
-    pub fn end(&self) -> Option<(ProcessEnd, Duration)> {
+    pub fn process_end(&self) -> Option<(ProcessEnd, Duration)> {
         let cell = self.get(Cell::End)?;
         let number = (cell as u32).cast_signed();
         let end = match cell >> 32 {
@@ -214,7 +214,7 @@ impl AttemptFile {
     ///
     /// # Errors
     /// The disk cannot be read.
-    pub fn output(&self, mut from: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+    pub fn read_output_chunk(&self, mut from: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         let first_kept = |from: u64, length: u64| match from < HEAD_BYTES {
             true => from,
             false => from.max((length + CHUNK_BYTES as u64).saturating_sub(RING_BYTES)),
@@ -315,14 +315,14 @@ mod tests {
 
     fn file() -> AttemptFile {
         let file = AttemptFile::from(tempfile::tempfile().unwrap());
-        file.begin(b"record").unwrap();
+        file.initialize_with_record(b"record").unwrap();
         file
     }
 
     fn all_output(file: &AttemptFile) -> Vec<(u64, Vec<u8>)> {
         let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
         let mut next = 0;
-        while let Some((from, part)) = file.output(next).unwrap() {
+        while let Some((from, part)) = file.read_output_chunk(next).unwrap() {
             match runs.last_mut() {
                 Some((_, bytes)) if from == next => bytes.extend(&part),
                 _ => runs.push((from, part.clone())),
@@ -336,8 +336,8 @@ mod tests {
     #[test]
     fn the_layout_is_that_of_version_1() {
         let file = file();
-        file.set_contact(Duration::from_millis(2)).unwrap();
-        file.set_order(Order::Kill(StopReason::Leaving)).unwrap();
+        file.set_last_leader_contact(Duration::from_millis(2)).unwrap();
+        file.set_order(SupervisorCommand::Kill(StopReason::Leaving)).unwrap();
         Appender::default().append(&file, b"four");
         file.set_stop_reason(StopReason::Limit).unwrap();
         file.set_end(ProcessEnd::NotStarted(8), Duration::from_millis(7))
@@ -360,10 +360,16 @@ mod tests {
         let file = file();
         file.set_end(ProcessEnd::Exited(-3), Duration::from_secs(1)).unwrap();
         file.set_stop_reason(StopReason::Contact).unwrap();
-        assert_eq!(file.end(), Some((ProcessEnd::Exited(-3), Duration::from_secs(1))));
-        file.begin(b"new").unwrap();
+        assert_eq!(
+            file.process_end(),
+            Some((ProcessEnd::Exited(-3), Duration::from_secs(1)))
+        );
+        file.initialize_with_record(b"new").unwrap();
         assert_eq!(file.record().unwrap().unwrap(), b"new");
-        assert_eq!((file.end(), file.stop_reason(), file.order()), (None, None, None));
+        assert_eq!(
+            (file.process_end(), file.stop_reason(), file.order()),
+            (None, None, None)
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! and takes renewals of the lease from the [`AttemptFile`], whichever worker writes them. Before it stops the container, it notes the reason
 //! there.
 
-use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, Order, StopReason, clock};
+use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, SupervisorCommand, clock};
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
@@ -113,7 +113,7 @@ pub(crate) fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
-    while file.order() != Some(Order::Release) {
+    while file.order() != Some(SupervisorCommand::Release) {
         let now = clock::time_since_boot();
         if let (Some(lease), Some(since)) = (&mut spec.lease, file.last_contact()) {
             lease.renew(since);

@@ -54,13 +54,13 @@ pub use cgroup::{CgroupVersion, RunCgroup};
 pub use clock::time_since_boot;
 pub use landlock::Ruleset;
 pub use lease::Lease;
-pub use mask::Mask;
-pub use order::{Order, StopReason};
+pub use mask::SecretRedactor;
+pub use order::{StopReason, SupervisorCommand};
 pub use probe::{PROBE_SUCCESS_ERRNO, probe_confinement};
-pub use procs::{Stat, processes};
+pub use procs::{ProcessStat, processes};
 pub use request::{Files, send_request};
 pub use server::{ForkServer, main};
-pub use spec::{Confinement, LandlockMode, Spec};
+pub use spec::{Confinement, LandlockMode, ProcessSpec};
 pub use view::MountView;
 
 /// Time between two looks at an attempt file, by a supervisor without its worker and by the worker that has adopted it.

@@ -10,7 +10,7 @@ const PLACEHOLDER: &[u8] = b"***";
 
 /// Replaces secrets in a text that arrives in parts.
 #[derive(Default)]
-pub struct Mask {
+pub struct SecretRedactor {
     patterns: Vec<Pattern>,
     /// The end of the text so far, as long as it can be the beginning of a secret.
     held: Vec<u8>,
@@ -20,7 +20,7 @@ pub struct Mask {
     after_secret: bool,
 }
 
-impl Mask {
+impl SecretRedactor {
     /// Returns a mask for these values, also in Base64.
     pub fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut texts = BTreeSet::new();
@@ -138,7 +138,7 @@ mod tests {
     use data_encoding::{BASE64, BASE64URL};
 
     fn redact_in_chunks(secrets: &[&str], text: &[u8], step: usize) -> String {
-        let mut mask = Mask::new(secrets.iter().map(|secret| secret.as_bytes()));
+        let mut mask = SecretRedactor::new(secrets.iter().map(|secret| secret.as_bytes()));
         let mut shown: Vec<u8> = text.chunks(step).flat_map(|part| mask.redact_chunk(part)).collect();
         shown.extend(mask.finish());
         String::from_utf8(shown).unwrap()
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn mask_buffers_only_a_possible_secret_prefix() {
-        let mut mask = Mask::new([&b"0123456789"[..]]);
+        let mut mask = SecretRedactor::new([&b"0123456789"[..]]);
         assert_eq!(mask.redact_chunk(b"Password: "), b"Password: ");
         assert_eq!(mask.redact_chunk(b"x012"), b"x");
         assert_eq!(mask.redact_chunk(b"x"), b"012x");

@@ -24,7 +24,7 @@ impl StopReason {
 
 /// An order to a supervisor. Repeating it has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Order {
+pub enum SupervisorCommand {
     /// Sends SIGTERM, and SIGKILL after the grace time.
     Terminate(StopReason),
     /// Sends SIGKILL.
@@ -33,22 +33,22 @@ pub enum Order {
     Release,
 }
 
-impl Order {
+impl SupervisorCommand {
     /// Returns the number of the order.
     pub fn code(self) -> u64 {
         match self {
-            Order::Terminate(why) => 0x100 | why as u64,
-            Order::Kill(why) => 0x200 | why as u64,
-            Order::Release => 0x300,
+            SupervisorCommand::Terminate(why) => 0x100 | why as u64,
+            SupervisorCommand::Kill(why) => 0x200 | why as u64,
+            SupervisorCommand::Release => 0x300,
         }
     }
 
     /// Returns `None` for an order of a newer version.
     pub(crate) fn from_code(code: u64) -> Option<Self> {
         match code >> 8 {
-            1 => StopReason::from_code(code & 0xff).map(Order::Terminate),
-            2 => StopReason::from_code(code & 0xff).map(Order::Kill),
-            3 => Some(Order::Release),
+            1 => StopReason::from_code(code & 0xff).map(SupervisorCommand::Terminate),
+            2 => StopReason::from_code(code & 0xff).map(SupervisorCommand::Kill),
+            3 => Some(SupervisorCommand::Release),
             _ => None,
         }
     }

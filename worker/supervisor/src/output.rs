@@ -8,7 +8,7 @@
 //! A worker that reads slowly slows the processes down, as a pipe does. A dead one does not.
 
 use crate::attempt::{Appender, AttemptFile, CHUNK_BYTES};
-use crate::mask::Mask;
+use crate::mask::SecretRedactor;
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, ioctl_fionbio, read, write};
@@ -23,7 +23,7 @@ const FINAL_READS_MAX: usize = 32;
 pub(crate) struct Output<'a> {
     file: &'a AttemptFile,
     appender: Appender,
-    mask: Option<Mask>,
+    mask: Option<SecretRedactor>,
     /// Absent when all processes have closed it.
     source: Option<PipeReader>,
     /// Absent when the worker has closed it.
@@ -40,7 +40,7 @@ impl<'a> Output<'a> {
         let output = Self {
             file,
             appender: Appender::default(),
-            mask: (!secrets.is_empty()).then(|| Mask::new(secrets.iter().map(Vec::as_slice))),
+            mask: (!secrets.is_empty()).then(|| SecretRedactor::new(secrets.iter().map(Vec::as_slice))),
             source: Some(source),
             worker: Some(worker),
             pending: Vec::new(),

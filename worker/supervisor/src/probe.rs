@@ -1,6 +1,6 @@
 //! Tries whether a process can be confined, without starting a program.
 
-use crate::{Files, ForkServer, Ruleset, Spec};
+use crate::{Files, ForkServer, ProcessSpec, Ruleset};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Read};
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// A step has failed.
-pub fn probe_confinement(program: &Path, spec: &Spec, rules: Option<&Ruleset>) -> io::Result<()> {
+pub fn probe_confinement(program: &Path, spec: &ProcessSpec, rules: Option<&Ruleset>) -> io::Result<()> {
     let server = ForkServer::start(program, Path::new("/"))?;
     let nothing = File::options().write(true).open("/dev/null")?;
     let files = Files {

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// An entry of the process table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stat {
+pub struct ProcessStat {
     /// Process id.
     pub pid: i32,
     /// Process id of the parent.
@@ -18,7 +18,7 @@ pub struct Stat {
     started: u64,
 }
 
-impl Stat {
+impl ProcessStat {
     /// Parses `pid (name) state parent …`. The name may contain any character, so it ends at the last parenthesis.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = String::from_utf8_lossy(text);
@@ -67,7 +67,7 @@ impl Stat {
 
 /// Returns the processes listed in `proc`, highest id first, because young processes change the most. Each is read when the iterator
 /// reaches it.
-pub fn processes(proc: &Path) -> io::Result<impl Iterator<Item = Stat> + '_> {
+pub fn processes(proc: &Path) -> io::Result<impl Iterator<Item = ProcessStat> + '_> {
     let mut pids: Vec<i32> = Vec::new();
     for entry in fs::read_dir(proc)? {
         pids.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
@@ -77,9 +77,9 @@ pub fn processes(proc: &Path) -> io::Result<impl Iterator<Item = Stat> + '_> {
     Ok(pids.into_iter().filter_map(move |pid| read(proc, pid)))
 }
 
-fn read(proc: &Path, pid: i32) -> Option<Stat> {
+fn read(proc: &Path, pid: i32) -> Option<ProcessStat> {
     let text = fs::read(proc.join(pid.to_string()).join("stat")).ok()?;
-    Stat::parse(&text)
+    ProcessStat::parse(&text)
 }
 
 #[cfg(test)]
@@ -90,16 +90,21 @@ mod tests {
     fn lines_are_parsed_with_any_process_name() {
         let line = |name: &str| format!("12 ({name}) S 7 1 1 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 4711 1 1");
         for name in ["sh", "a) b", "x) Z 1 (y", ""] {
-            let stat = Stat::parse(line(name).as_bytes()).unwrap();
+            let stat = ProcessStat::parse(line(name).as_bytes()).unwrap();
             assert_eq!(
                 (stat.pid, stat.parent, stat.ended, stat.started),
                 (12, 7, false, 4711),
                 "{name}"
             );
         }
-        assert!(Stat::parse(b"13 (x) Z 7 0").is_some_and(|stat| stat.ended));
+        assert!(ProcessStat::parse(b"13 (x) Z 7 0").is_some_and(|stat| stat.ended));
         for invalid in [&b"14"[..], b"", b"x (y) S 1", b"15 (a) S", b"16 (a) S x"] {
-            assert_eq!(Stat::parse(invalid), None, "{}", String::from_utf8_lossy(invalid));
+            assert_eq!(
+                ProcessStat::parse(invalid),
+                None,
+                "{}",
+                String::from_utf8_lossy(invalid)
+            );
         }
     }
 
@@ -111,7 +116,7 @@ mod tests {
             .find(|stat| stat.pid == this)
             .unwrap();
         assert!(!stat.ended && stat.started > 0);
-        let other = Stat {
+        let other = ProcessStat {
             started: stat.started + 1,
             ..stat
         };

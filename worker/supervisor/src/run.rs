@@ -8,12 +8,12 @@
 
 use crate::attempt::{AttemptFile, ProcessEnd};
 use crate::landlock::Ruleset;
-use crate::order::{Order, StopReason};
+use crate::order::{StopReason, SupervisorCommand};
 use crate::output::Output;
 use crate::pre_exec::PreExec;
 use crate::request::Files;
 use crate::spawn::spawn;
-use crate::spec::Spec;
+use crate::spec::ProcessSpec;
 use crate::tree::ProcessTree;
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, Lease, clock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -49,7 +49,7 @@ pub(crate) fn send(mut worker: &UnixStream, message: &str) {
 /// # Errors
 /// The process was not started.
 pub(crate) fn supervise(
-    spec: &Spec,
+    spec: &ProcessSpec,
     files: Files<OwnedFd>,
     rules: Option<&Ruleset>,
     worker: &UnixStream,
@@ -57,7 +57,7 @@ pub(crate) fn supervise(
 ) -> io::Result<bool> {
     let tree = ProcessTree::new(spec.leaf.clone());
     let file = AttemptFile::from(files.attempt);
-    file.begin(&spec.record)?;
+    file.initialize_with_record(&spec.record)?;
     let started = clock::time_since_boot();
     let begun = Output::new(&file, files.output, &spec.secrets)
         .and_then(|(output, sink)| Ok((output, start(spec, files.input, sink, rules, worker, &tree)?)));
@@ -101,7 +101,7 @@ pub(crate) fn supervise(
 
 /// Starts the process, and closes the supervisor's copies of its files.
 fn start(
-    spec: &Spec,
+    spec: &ProcessSpec,
     input: Option<OwnedFd>,
     output: PipeWriter,
     rules: Option<&Ruleset>,
@@ -147,17 +147,20 @@ struct Deadlines {
 
 impl Deadlines {
     /// Returns all deadlines with what is to be done then, the most urgent first.
-    fn all(self) -> impl Iterator<Item = (Duration, Order)> {
+    fn all(self) -> impl Iterator<Item = (Duration, SupervisorCommand)> {
         let lease = self.lease.into_iter().flat_map(|lease| {
             [
-                (lease.kill_at(), Order::Kill(StopReason::Contact)),
-                (lease.terminate_at(), Order::Terminate(StopReason::Contact)),
+                (lease.kill_at(), SupervisorCommand::Kill(StopReason::Contact)),
+                (lease.terminate_at(), SupervisorCommand::Terminate(StopReason::Contact)),
             ]
         });
-        lease.chain(self.limit.map(|at| (at, Order::Terminate(StopReason::Limit))))
+        lease.chain(
+            self.limit
+                .map(|at| (at, SupervisorCommand::Terminate(StopReason::Limit))),
+        )
     }
 
-    fn due_order(self, now: Duration) -> Option<Order> {
+    fn due_order(self, now: Duration) -> Option<SupervisorCommand> {
         self.all().find(|(at, _)| *at <= now).map(|(_, order)| order)
     }
 }
@@ -331,7 +334,7 @@ impl TreeMonitor<'_> {
             let (word, number) = line.trim_end().split_once(' ').unwrap_or_default();
             match (word, number.parse().ok()) {
                 ("contact", Some(since)) => self.apply_update(Some(Duration::from_millis(since)), None),
-                ("order", Some(code)) => self.apply_update(None, Order::from_code(code)),
+                ("order", Some(code)) => self.apply_update(None, SupervisorCommand::from_code(code)),
                 _ => {}
             }
         }
@@ -341,11 +344,11 @@ impl TreeMonitor<'_> {
         let abandoned = self
             .file
             .is_deleted()
-            .then_some(Order::Terminate(StopReason::Cancelled));
+            .then_some(SupervisorCommand::Terminate(StopReason::Cancelled));
         self.apply_update(self.file.last_contact(), self.file.order().or(abandoned));
     }
 
-    fn apply_update(&mut self, contact: Option<Duration>, order: Option<Order>) {
+    fn apply_update(&mut self, contact: Option<Duration>, order: Option<SupervisorCommand>) {
         if let (Some(lease), Some(since)) = (&mut self.deadlines.lease, contact) {
             lease.renew(since);
         }
@@ -355,8 +358,8 @@ impl TreeMonitor<'_> {
     }
 
     /// Asks the processes to end only once, because many programs abort their cleanup on a second signal.
-    fn execute_order(&mut self, order: Order) {
-        let (Order::Terminate(why) | Order::Kill(why)) = order else {
+    fn execute_order(&mut self, order: SupervisorCommand) {
+        let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why)) = order else {
             return;
         };
         let is_first = self.kill_at.is_none();
@@ -366,7 +369,7 @@ impl TreeMonitor<'_> {
             self.why = self.ended.is_none().then_some(why);
             self.kill_at = Some(clock::time_since_boot() + self.grace);
         }
-        if order == Order::Kill(why) && self.killing.is_none() {
+        if order == SupervisorCommand::Kill(why) && self.killing.is_none() {
             self.kill();
         } else if is_first && let Err(e) = self.tree.terminate() {
             send(
@@ -406,7 +409,10 @@ mod tests {
     #[test]
     fn the_most_urgent_deadline_applies() {
         let s = Duration::from_secs;
-        let (ask, kill) = (Order::Terminate(StopReason::Contact), Order::Kill(StopReason::Contact));
+        let (ask, kill) = (
+            SupervisorCommand::Terminate(StopReason::Contact),
+            SupervisorCommand::Kill(StopReason::Contact),
+        );
         let table = [
             (Some(10), None, 105, None),
             (Some(10), None, 106, Some(ask)),
@@ -415,7 +421,12 @@ mod tests {
             (Some(300), None, 380, Some(ask)),
             (Some(300), None, 390, Some(kill)),
             (None, Some(105), 104, None),
-            (None, Some(105), 105, Some(Order::Terminate(StopReason::Limit))),
+            (
+                None,
+                Some(105),
+                105,
+                Some(SupervisorCommand::Terminate(StopReason::Limit)),
+            ),
             (Some(10), Some(103), 108, Some(kill)),
             (None, None, 1_000_000, None),
         ];

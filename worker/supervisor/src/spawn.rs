@@ -9,7 +9,7 @@
 )]
 
 use crate::pre_exec::PreExec;
-use crate::spec::Spec;
+use crate::spec::ProcessSpec;
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ struct SpawnContext<'a> {
 
 /// Starts the program of `spec` as a child of this process, which must have only one thread. After an error, no child is left.
 pub(crate) fn spawn(
-    spec: &Spec,
+    spec: &ProcessSpec,
     input: BorrowedFd<'_>,
     output: BorrowedFd<'_>,
     birth: &PreExec<'_>,
@@ -82,7 +82,7 @@ pub(crate) fn spawn(
 }
 
 /// Returns the environment as `name=value`. The last value of a name counts.
-fn variables(spec: &Spec) -> io::Result<Vec<CString>> {
+fn variables(spec: &ProcessSpec) -> io::Result<Vec<CString>> {
     let by_name: BTreeMap<_, _> = spec.env.iter().map(|(name, value)| (name, value)).collect();
     let texts = by_name
         .iter()

@@ -56,7 +56,7 @@ impl LandlockMode {
 
 /// Description of a process and its supervision.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Spec {
+pub struct ProcessSpec {
     /// Program and arguments.
     pub argv: Vec<String>,
     /// The whole environment of the process.
@@ -91,7 +91,7 @@ pub struct Spec {
     pub secrets: Vec<Vec<u8>>,
 }
 
-impl Spec {
+impl ProcessSpec {
     /// Returns the process's view of the file system, if it is not the worker's.
     pub fn view(&self) -> Option<&MountView> {
         self.confinement.as_ref()?.view.as_ref()
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn specs_survive_a_round_trip() {
-        let full = Spec {
+        let full = ProcessSpec {
             argv: vec!["/bin/sh".into(), "--".into(), "a=b".into(), String::new()],
             env: vec![("A".into(), "b=c\n".into()), ("EMPTY".into(), OsString::new())],
             dirs: vec!["/".into(), "/a b/=c".into()],
@@ -313,11 +313,11 @@ mod tests {
             record: vec![0, 255, b'='],
             secrets: vec![Vec::new(), b"a\0b".to_vec()],
         };
-        let bare = Spec {
+        let bare = ProcessSpec {
             argv: vec!["true".into()],
-            ..Spec::default()
+            ..ProcessSpec::default()
         };
-        let confined = Spec {
+        let confined = ProcessSpec {
             confinement: Some(Confinement::default()),
             ..bare.clone()
         };
@@ -325,7 +325,7 @@ mod tests {
             let mut sent = spec.encode().unwrap();
             sent.extend_from_slice(b"kill\n");
             let mut from = &sent[..];
-            assert_eq!(Spec::read(&mut from).unwrap(), spec);
+            assert_eq!(ProcessSpec::read(&mut from).unwrap(), spec);
             assert_eq!(from, b"kill\n", "an order that follows is not touched");
         }
     }
@@ -344,17 +344,17 @@ mod tests {
             "x\0--\0y\0",
             "--\0y",
         ] {
-            assert_eq!(Spec::decode(invalid.as_bytes()), None, "{invalid:?}");
+            assert_eq!(ProcessSpec::decode(invalid.as_bytes()), None, "{invalid:?}");
         }
-        let cut = Spec::read(&b"\x09\0\0\0--\0x"[..]).unwrap_err();
+        let cut = ProcessSpec::read(&b"\x09\0\0\0--\0x"[..]).unwrap_err();
         assert_eq!(cut.kind(), ErrorKind::UnexpectedEof);
-        let endless = Spec::read(&[0xff_u8; 64][..]).unwrap_err();
+        let endless = ProcessSpec::read(&[0xff_u8; 64][..]).unwrap_err();
         assert_eq!(Errno::from_io_error(&endless), Some(Errno::TOOBIG));
         for (argument, value) in [("a\0b", ""), ("a", "b\0c")] {
-            let spec = Spec {
+            let spec = ProcessSpec {
                 argv: vec![argument.into()],
                 env: vec![("A".into(), value.into())],
-                ..Spec::default()
+                ..ProcessSpec::default()
             };
             assert_eq!(spec.encode().unwrap_err().kind(), ErrorKind::InvalidInput);
         }

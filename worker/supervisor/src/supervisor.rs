@@ -11,7 +11,7 @@
 use crate::landlock::Ruleset;
 use crate::request::{Files, is_order, receive};
 use crate::run::{self, send};
-use crate::spec::{LandlockMode, Spec};
+use crate::spec::{LandlockMode, ProcessSpec};
 use crate::view::{ActiveView, MountView};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
@@ -45,7 +45,7 @@ fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
     setpgid(None, None)?;
     let mut kept = ConfinementCache::default();
     while let Some(mut files) = next_request(worker) {
-        let spec = Spec::read(worker)?;
+        let spec = ProcessSpec::read(worker)?;
         if !kept.is_reusable_for(spec.view()) {
             return Err(DECLINED_ERRNO.into());
         }
@@ -99,7 +99,7 @@ impl ConfinementCache {
 
     /// Enters the view, and returns the rules for the process. This process is not bound by them, and keeps its capabilities, so that the
     /// process cannot trace it.
-    fn confine<'a>(&'a mut self, spec: &Spec, sent: Option<&'a Ruleset>) -> io::Result<Option<&'a Ruleset>> {
+    fn confine<'a>(&'a mut self, spec: &ProcessSpec, sent: Option<&'a Ruleset>) -> io::Result<Option<&'a Ruleset>> {
         if !std::mem::replace(&mut self.has_served, true) {
             self.view = spec.view().map(MountView::enter).transpose()?;
         }

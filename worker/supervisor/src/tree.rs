@@ -1,7 +1,7 @@
 //! The process tree of a run: all descendants of its supervisor, and all processes in its cgroup.
 
 use crate::cgroup::RunCgroup;
-use crate::procs::{Stat, processes};
+use crate::procs::{ProcessStat, processes};
 use rustix::process::{Pid, Signal, getpid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -53,7 +53,7 @@ impl ProcessTree {
     /// chain of processes that fork and exit faster than the table is read.
     fn signal(&self, signal: Signal) -> io::Result<()> {
         let root = self.supervisor.as_raw_pid();
-        let mut others: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
+        let mut others: BTreeMap<i32, Vec<ProcessStat>> = BTreeMap::new();
         let mut reached: Vec<i32> = Vec::new();
         let mut outcome = Ok(());
         for stat in processes(Path::new("/proc"))? {

@@ -6,8 +6,9 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::{
-    ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Confinement, Files, ForkServer, LandlockMode, Lease, MountView, Order,
-    ProcessEnd, Ruleset, SUPERVISOR_ARG, Spec, StopReason, probe_confinement, send_request, time_since_boot,
+    ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Confinement, Files, ForkServer, LandlockMode, Lease, MountView,
+    ProcessEnd, ProcessSpec, Ruleset, SUPERVISOR_ARG, StopReason, SupervisorCommand, probe_confinement, send_request,
+    time_since_boot,
 };
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -82,21 +83,21 @@ fn read_messages(supervisor: &UnixStream) -> Vec<String> {
 }
 
 /// Has a process supervised and returns everything that the supervisor sends to the worker.
-fn run_and_read_messages(spec: &Spec) -> Vec<String> {
+fn run_and_read_messages(spec: &ProcessSpec) -> Vec<String> {
     run_with_rules(None, spec)
 }
 
 /// Like [`run_and_read_messages`], with rules.
-fn run_with_rules(rules: Option<&Ruleset>, spec: &Spec) -> Vec<String> {
+fn run_with_rules(rules: Option<&Ruleset>, spec: &ProcessSpec) -> Vec<String> {
     read_messages(&supervise(&server(), &spec.encode().unwrap(), rules))
 }
 
 /// Returns the description of a shell script that starts in a folder.
-fn script(text: &str, dir: &Path) -> Spec {
-    Spec {
+fn script(text: &str, dir: &Path) -> ProcessSpec {
+    ProcessSpec {
         argv: ["/bin/sh", "-c", text].map(str::to_owned).to_vec(),
         dirs: vec![dir.to_owned()],
-        ..Spec::default()
+        ..ProcessSpec::default()
     }
 }
 
@@ -216,7 +217,7 @@ fn fork_server_death_starts_nothing_and_differs_from_supervisor_death() {
 fn orders_are_obeyed_and_the_first_reason_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let server = server();
-    let spec = Spec {
+    let spec = ProcessSpec {
         grace: Duration::from_secs(60),
         ..script("exec sleep 60", dir.path())
     };
@@ -244,12 +245,12 @@ struct Orphan {
 
 impl Orphan {
     /// Starts a script. Its worker reads no output, and dies when the script has created the file `ready`.
-    fn new(text: &str, edit: impl FnOnce(&mut Spec)) -> Self {
+    fn new(text: &str, edit: impl FnOnce(&mut ProcessSpec)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("attempt");
         let locked = File::create_new(&path).unwrap();
         locked.lock().unwrap();
-        let mut spec = Spec {
+        let mut spec = ProcessSpec {
             record: b"record".to_vec(),
             grace: Duration::from_secs(1),
             ..script(text, dir.path())
@@ -274,10 +275,10 @@ impl Orphan {
     fn result(&self) -> (Option<ProcessEnd>, Option<StopReason>, String) {
         wait_until("the end of the supervisor", || !self.file.is_supervised());
         let mut output = Vec::new();
-        while let Some((_, part)) = self.file.output(output.len() as u64).unwrap() {
+        while let Some((_, part)) = self.file.read_output_chunk(output.len() as u64).unwrap() {
             output.extend(part);
         }
-        let end = self.file.end().map(|(end, _)| end);
+        let end = self.file.process_end().map(|(end, _)| end);
         (end, self.file.stop_reason(), String::from_utf8(output).unwrap())
     }
 }
@@ -301,7 +302,7 @@ fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() 
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
         kill_process(orphan.supervisor, signal).unwrap();
     }
-    assert!(orphan.file.is_supervised() && orphan.file.end().is_none());
+    assert!(orphan.file.is_supervised() && orphan.file.process_end().is_none());
     assert_eq!(orphan.file.record().unwrap().unwrap(), b"record");
     orphan.release_script();
     let (end, why, output) = orphan.result();
@@ -318,7 +319,10 @@ fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() 
 fn orphaned_supervisor_follows_attempt_file_orders_and_deadlines() {
     let stubborn = "trap '' TERM; : > ready; exec sleep 100";
     let orphan = Orphan::new(stubborn, |_| {});
-    orphan.file.set_order(Order::Terminate(StopReason::Leaving)).unwrap();
+    orphan
+        .file
+        .set_order(SupervisorCommand::Terminate(StopReason::Leaving))
+        .unwrap();
     assert_eq!(
         orphan.result(),
         (Some(ProcessEnd::Exited(9)), Some(StopReason::Leaving), String::new())
@@ -342,7 +346,10 @@ fn orphaned_run_ends_at_lease_expiry_unless_next_worker_renews() {
             spec.lease = Some(Lease { since, length })
         })
     });
-    renewed.file.set_contact(since + Duration::from_secs(3600)).unwrap();
+    renewed
+        .file
+        .set_last_leader_contact(since + Duration::from_secs(3600))
+        .unwrap();
     assert_eq!(expired.result().1, Some(StopReason::Contact));
     renewed.release_script();
     assert_eq!(renewed.result(), (Some(ProcessEnd::Exited(0)), None, String::new()));
@@ -367,8 +374,8 @@ fn a_request_of_a_worker_that_has_died_starts_nothing() {
     socket.shutdown(std::net::Shutdown::Both).unwrap();
     kill_process(server.pid().unwrap(), Signal::CONT).unwrap();
     let file = AttemptFile::from(attempt);
-    wait_until("the end", || file.end().is_some());
-    assert!(matches!(file.end(), Some((ProcessEnd::NotStarted(_), _))));
+    wait_until("the end", || file.process_end().is_some());
+    assert!(matches!(file.process_end(), Some((ProcessEnd::NotStarted(_), _))));
     assert!(!dir.path().join("started").exists());
 }
 
@@ -399,7 +406,7 @@ fn await_end(process: &OwnedFd) {
 }
 
 /// Runs a shell script. Returns the supervisor's messages and what the script wrote into `out`.
-fn run(text: &str, edit: impl FnOnce(&mut Spec)) -> (Vec<String>, String) {
+fn run(text: &str, edit: impl FnOnce(&mut ProcessSpec)) -> (Vec<String>, String) {
     let dir = tempfile::tempdir().unwrap();
     // Another user writes there too.
     std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
@@ -510,8 +517,8 @@ impl DataFolder {
         }
     }
 
-    fn spec(&self, text: &str, confinement: Confinement) -> Spec {
-        Spec {
+    fn spec(&self, text: &str, confinement: Confinement) -> ProcessSpec {
+        ProcessSpec {
             confinement: Some(confinement),
             ..script(text, &self.work)
         }
@@ -526,7 +533,7 @@ impl DataFolder {
 
     /// Whether this machine can do it. A test that cannot run says so, and fails in CI.
     fn is_supported(&self, what: &str, confinement: Confinement, rules: Option<&Ruleset>) -> bool {
-        let spec = Spec {
+        let spec = ProcessSpec {
             is_trial: true,
             ..self.spec("", confinement)
         };
@@ -622,7 +629,7 @@ fn landlock_isolated_process_cannot_trace_others() {
 #[test]
 fn probe_starts_no_program_and_reports_setup_error() {
     let data = DataFolder::new();
-    let mut spec = Spec {
+    let mut spec = ProcessSpec {
         is_trial: true,
         ..data.spec("touch started", Confinement::default())
     };
@@ -654,7 +661,7 @@ fn process_starts_in_work_folder_below_inaccessible_parent() {
 }
 
 /// Sends an idle supervisor its next request, and returns its messages.
-fn send_next_request(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Vec<String>> {
+fn send_next_request(supervisor: &UnixStream, spec: &ProcessSpec) -> std::io::Result<Vec<String>> {
     let nothing = File::options().write(true).open("/dev/null").unwrap();
     let files = placeholder_files(nothing.as_fd());
     send_request(supervisor, &spec.encode().unwrap(), &files)?;
@@ -665,7 +672,7 @@ fn send_next_request(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Ve
 }
 
 /// Has a new supervisor serve one run. Returns its socket and its process id.
-fn supervisor_after_one_run(server: &ForkServer, spec: &Spec) -> (UnixStream, Pid) {
+fn supervisor_after_one_run(server: &ForkServer, spec: &ProcessSpec) -> (UnixStream, Pid) {
     let supervisor = supervise(server, &spec.encode().unwrap(), None);
     let lines = read_messages(&supervisor);
     assert_eq!(lines.last().unwrap(), "ended 0", "{lines:?}");
@@ -685,7 +692,7 @@ fn reused_supervisor_leaks_no_state_between_runs() {
     let read = || std::fs::read_to_string(data.work.join("state")).unwrap();
     let (mut supervisor, _) = supervisor_after_one_run(&server(), &state);
     let first = read();
-    let mut other = Spec {
+    let mut other = ProcessSpec {
         env: vec![("SECRET".into(), "x".into())],
         umask: Some(0o777),
         dirs: vec!["/".into()],
@@ -775,7 +782,7 @@ fn supervisor_memory_is_unreadable_for_processes_of_same_user() {
 #[test]
 fn supervisor_with_leftover_processes_is_not_reused() {
     let dir = tempfile::tempdir().unwrap();
-    let keeping = |text| Spec {
+    let keeping = |text| ProcessSpec {
         keep_processes: true,
         ..script(text, dir.path())
     };
@@ -811,8 +818,8 @@ fn request_to_killed_idle_supervisor_starts_nothing() {
 fn mount_view_is_reused_only_while_paths_are_unchanged() {
     let is_root = rustix::process::geteuid().is_root();
     let server = server();
-    type Change = fn(&DataFolder, &mut Spec);
-    fn view(spec: &mut Spec) -> &mut MountView {
+    type Change = fn(&DataFolder, &mut ProcessSpec);
+    fn view(spec: &mut ProcessSpec) -> &mut MountView {
         spec.confinement.as_mut().unwrap().view.as_mut().unwrap()
     }
     let changes: [(&str, Change); 6] = [
@@ -894,7 +901,7 @@ fn process_cannot_reach_hidden_folder_through_proc_cwd() {
         return;
     }
     let server = ForkServer::start(Path::new(PROGRAM), &data.data).unwrap();
-    let spec = Spec {
+    let spec = ProcessSpec {
         dirs: vec!["/proc/self/cwd".into()],
         ..data.spec("! grep secret key", data.view(true))
     };

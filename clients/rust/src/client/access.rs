@@ -19,7 +19,7 @@ impl Client {
     ///
     /// When the rights make no sense, the caller is not an admin, or no node responds.
     pub async fn create_token(&self, token: v1::CreateTokenRequest) -> Result<Token, ClientError> {
-        validate::name("name", &token.name)?;
+        validate::validate_name("name", &token.name)?;
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
         let request = v1::CreateTokenRequest {
             request: None,
@@ -61,7 +61,7 @@ impl Client {
         rules: v1::NamespaceRules,
         generation: Option<u64>,
     ) -> Result<u64, ClientError> {
-        validate::name("namespace", name)?;
+        validate::validate_name("namespace", name)?;
         let request = v1::SetNamespaceRequest {
             request: None,
             name: name.to_owned(),
@@ -84,7 +84,7 @@ impl Client {
         value: impl Into<Bytes>,
         hosts: Option<Vec<String>>,
     ) -> Result<u64, ClientError> {
-        validate::name("name", name)?;
+        validate::validate_name("name", name)?;
         let request = v1::SetSecretRequest {
             request: None,
             namespace: namespace.to_owned(),

@@ -26,8 +26,8 @@ impl Client {
         calendar: &CalendarSpec,
         generation: Option<u64>,
     ) -> Result<v1::SetCalendarReply, ClientError> {
-        validate::name("name", name)?;
-        validate::calendar(calendar)?;
+        validate::validate_name("name", name)?;
+        validate::validate_calendar(calendar)?;
         let request = v1::SetCalendarRequest {
             request: None,
             namespace: namespace.to_owned(),

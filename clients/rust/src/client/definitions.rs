@@ -35,7 +35,7 @@ impl Client {
         set: &[(String, String)],
         unset: &[String],
     ) -> Result<Vec<v1::Setting>, ClientError> {
-        let set = to_wire::params(set);
+        let set = to_wire::trigger_params(set);
         sched_proto::convert::from_wire::config_change(&set, unset)?;
         let request = v1::SetConfigRequest {
             request: None,

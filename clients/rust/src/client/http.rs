@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Uri, Version};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::call::Call;
 use sched_proto::convert::{failure, status_from_failure};
 use sched_proto::v1::{Failure, FailureKind};
@@ -42,7 +42,7 @@ impl Client {
     /// # Errors
     ///
     /// When the path is invalid, the cluster refuses, or no node responds.
-    pub async fn http(
+    pub async fn send_http_request(
         &self,
         path: &str,
         body: Option<&serde_json::Value>,
@@ -50,7 +50,7 @@ impl Client {
     ) -> Result<Bytes, ClientError> {
         let uri = path.parse::<Uri>().ok().filter(|_| path.starts_with('/'));
         let uri =
-            uri.ok_or_else(|| Reject::invalid("path", "is invalid or too long; expected for example /v1/tasks"))?;
+            uri.ok_or_else(|| Rejection::invalid("path", "is invalid or too long; expected for example /v1/tasks"))?;
         let limits = CallLimits {
             poll: wait,
             changes: body.is_some(),

@@ -9,8 +9,8 @@ impl Client {
     /// Stops assigning runs to a worker, even after it reconnects; its current runs continue. A worker that is already drained keeps its
     /// first note.
     pub async fn drain_worker(&self, worker: &str, note: &str) -> Result<(), ClientError> {
-        validate::name("worker", worker)?;
-        validate::text("note", note)?;
+        validate::validate_name("worker", worker)?;
+        validate::validate_text("note", note)?;
         let request = v1::DrainWorkerRequest {
             request: None,
             worker: worker.to_owned(),
@@ -26,7 +26,7 @@ impl Client {
     ///
     /// When it has no session and is not drained, or no node responds.
     pub async fn undrain_worker(&self, worker: &str) -> Result<(), ClientError> {
-        validate::name("worker", worker)?;
+        validate::validate_name("worker", worker)?;
         let worker = worker.to_owned();
         self.call(v1::UndrainWorkerRequest { request: None, worker }).await?;
         Ok(())

@@ -1,7 +1,7 @@
 //! Runs one attempt: calls the handler, enforces its limits, and returns its result.
 
-use super::job::{Answer, AttemptOutput, Job};
-use super::stop::{StopCause, Stopper, Urgency};
+use super::job::{AttemptOutput, HandlerResult, Job};
+use super::stop::{StopCause, StopRequester, StopUrgency};
 use crate::clock;
 use futures::future::BoxFuture;
 use sched_core::limits::RESULT_BYTES_MAX;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 const HANDLER_ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that executes a run.
-pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, Answer> + Send + Sync>;
+pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, HandlerResult> + Send + Sync>;
 
 /// How long a handler may take.
 #[derive(Clone, Copy, Default, Debug)]
@@ -31,7 +31,7 @@ pub(super) struct Limits {
 }
 
 /// Runs an attempt to its end. Dropping the future drops the handler's.
-pub(super) async fn run(handler: Handler, job: Job, stopper: Stopper, limits: Limits) -> RunResult {
+pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limits: Limits) -> RunResult {
     let started_at = clock::wall_time();
     let said = job.said.clone();
     let (run, token) = (job.run(), job.token());
@@ -68,14 +68,18 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: Stopper, limits: Li
 }
 
 /// Returns the result of a handler's task; `None` if it was dropped.
-fn join_result_to_answer(ended: Result<Answer, JoinError>, run: RunId, token: AttemptToken) -> Option<Answer> {
+fn join_result_to_answer(
+    ended: Result<HandlerResult, JoinError>,
+    run: RunId,
+    token: AttemptToken,
+) -> Option<HandlerResult> {
     match ended {
         Ok(answer) => Some(answer),
         Err(error) if error.is_cancelled() => None,
         Err(error) => {
             tracing::error!(%run, attempt = %token, "a handler panicked");
             let panic = error.into_panic();
-            Some(Answer::Failed(format!(
+            Some(HandlerResult::Failed(format!(
                 "the handler panicked: {}",
                 panic_message(&*panic)
             )))
@@ -84,14 +88,14 @@ fn join_result_to_answer(ended: Result<Answer, JoinError>, run: RunId, token: At
 }
 
 /// Completes when the handler's time is over: it was asked to stop, by a user or because of a limit, and the grace period has passed too.
-async fn wait_until_overdue(stopper: &Stopper, said: &AttemptOutput, limits: Limits) {
+async fn wait_until_overdue(stopper: &StopRequester, said: &AttemptOutput, limits: Limits) {
     let mut signal = stopper.signal();
     tokio::select! {
-        () = signal.wait_for_urgency(Urgency::Terminate) => {}
-        cause = wait_for_limit(said, limits) => stopper.escalate(Urgency::Terminate, cause),
+        () = signal.wait_for_urgency(StopUrgency::Terminate) => {}
+        cause = wait_for_limit(said, limits) => stopper.escalate(StopUrgency::Terminate, cause),
     }
     // Whichever comes first.
-    let _ = timeout(limits.grace, signal.wait_for_urgency(Urgency::Kill)).await;
+    let _ = timeout(limits.grace, signal.wait_for_urgency(StopUrgency::Kill)).await;
 }
 
 /// Waits until a limit is reached. A limit beyond the clock's range is never reached.
@@ -116,16 +120,16 @@ async fn wait_for_limit(said: &AttemptOutput, limits: Limits) -> StopCause {
 }
 
 /// Combines the handler's answer with the cause of the stop request.
-fn decide_verdict(answer: Option<Answer>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
+fn decide_verdict(answer: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let failure = |reason: String| (Verdict::Failure { reason }, Vec::new());
     match answer {
-        Some(Answer::Done(result)) if result.len() > RESULT_BYTES_MAX => failure(format!(
+        Some(HandlerResult::Done(result)) if result.len() > RESULT_BYTES_MAX => failure(format!(
             "its result has {} bytes, at most {RESULT_BYTES_MAX}; keep it elsewhere, and answer where it is",
             result.len()
         )),
-        Some(Answer::Done(result)) => (Verdict::Success, result),
-        Some(Answer::Failed(reason)) => failure(reason),
-        Some(Answer::Snooze { delay, reason }) => {
+        Some(HandlerResult::Done(result)) => (Verdict::Success, result),
+        Some(HandlerResult::Failed(reason)) => failure(reason),
+        Some(HandlerResult::Snooze { delay, reason }) => {
             let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
             (Verdict::Snooze { delay_ms, reason }, Vec::new())
         }
@@ -157,10 +161,14 @@ mod tests {
         let limit = StopCause::TimeLimit(Duration::from_millis(5));
         // answer, cause -> verdict
         let rows = [
-            (Some(Answer::done()), None, Verdict::Success),
+            (Some(HandlerResult::done()), None, Verdict::Success),
             // It finished although it was asked to stop.
-            (Some(Answer::done()), Some(StopCause::Cancelled), Verdict::Success),
-            (Some(Answer::Failed("x".into())), None, failure("x")),
+            (
+                Some(HandlerResult::done()),
+                Some(StopCause::Cancelled),
+                Verdict::Success,
+            ),
+            (Some(HandlerResult::Failed("x".into())), None, failure("x")),
             (None, Some(StopCause::Cancelled), Verdict::Cancelled),
             (None, Some(limit), failure(&limit.describe())),
             (None, Some(StopCause::Leaving), StopCause::Leaving.verdict()),
@@ -169,7 +177,7 @@ mod tests {
             let shown = format!("{answer:?} {cause:?}");
             assert_eq!(decide_verdict(answer, cause, false).0, verdict, "{shown}");
         }
-        let (verdict, result) = decide_verdict(Some(Answer::Done(vec![0; RESULT_BYTES_MAX + 1])), None, false);
+        let (verdict, result) = decide_verdict(Some(HandlerResult::Done(vec![0; RESULT_BYTES_MAX + 1])), None, false);
         assert!(matches!(verdict, Verdict::Failure { reason } if reason.contains("16385")) && result.is_empty());
     }
 }

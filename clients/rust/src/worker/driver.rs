@@ -1,10 +1,10 @@
 //! Connects an engine to the leader, the clock, and a host that carries out its orders. All workers are driven by this.
 
-use super::link::{Connection, Dialer, Link};
+use super::link::{Connection, Dialer, OpenLeaderStream};
 use crate::clock::WorkerClock;
 use futures::future::{BoxFuture, FutureExt as _, pending};
 use futures::stream::StreamExt as _;
-use sched_engine::{Engine, Event, Order};
+use sched_engine::{Engine, EngineCommand, Event};
 use sched_proto::worker as pb;
 use std::collections::VecDeque;
 use std::future::Future;
@@ -25,9 +25,9 @@ const OUTPUT_READS_MAX: usize = 64;
 const OUTPUT_BYTES_PER_MESSAGE: usize = 1024 * 1024;
 
 /// The worker's own machine: its journal, and its runs.
-pub trait Host: Send {
+pub trait WorkerHost: Send {
     /// Carries out an order. Those that concern the stream do not arrive here.
-    fn execute_order(&mut self, order: Order);
+    fn execute_command(&mut self, order: EngineCommand);
 
     /// Waits for the next event. Must be cancel-safe.
     fn next_event(&mut self) -> impl Future<Output = Event> + Send;
@@ -41,7 +41,7 @@ pub trait Host: Send {
     }
 
     /// Returns the id of the cluster that the worker belongs to, or an empty string.
-    fn cluster(&self) -> String {
+    fn cluster_id(&self) -> String {
         String::new()
     }
 
@@ -50,7 +50,7 @@ pub trait Host: Send {
 }
 
 /// Runs a worker until it has left. Dropping the future ends it like a crash.
-pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, host: &mut impl Host) {
+pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, host: &mut impl WorkerHost) {
     let mut stream = Stream::Idle;
     let mut output = PendingOutput::default();
     let mut event = Event::Tick;
@@ -59,14 +59,14 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, h
             Event::Message(message) => std::mem::take(&mut message.output_requests),
             _ => Vec::new(),
         };
-        engine.handle(event, clock.boot());
+        engine.handle(event, clock.time_since_boot());
         execute_orders(&mut engine, dial, host, &mut stream, &mut output);
         // Events that follow at once belong together, and reports share a message.
         let mut gathered = 0;
         while gathered < BATCHED_EVENTS_MAX
             && let Some(event) = host.next_event().now_or_never()
         {
-            engine.handle(event, clock.boot());
+            engine.handle(event, clock.time_since_boot());
             execute_orders(&mut engine, dial, host, &mut stream, &mut output);
             gathered += 1;
         }
@@ -77,10 +77,10 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, h
         let is_blocked = send_pending_messages(&stream, &mut engine, clock, host, &mut output);
         let blocked = stream.tx().filter(|_| is_blocked).cloned();
         host.observe_engine(&engine);
-        if engine.has_left() {
+        if engine.is_shutdown_complete() {
             break;
         }
-        let wake_in = engine.wake_at().saturating_sub(clock.boot()).min(SLEEP_MAX);
+        let wake_in = engine.wake_at().saturating_sub(clock.time_since_boot()).min(SLEEP_MAX);
         event = tokio::select! {
             event = stream.next() => event,
             event = host.next_event() => event,
@@ -92,7 +92,7 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, h
             () = sleep(wake_in) => Event::Tick,
         };
     }
-    if let (Some(farewell), Stream::Open(link)) = (engine.final_goodbye(), stream) {
+    if let (Some(farewell), Stream::Open(link)) = (engine.final_shutdown_message(), stream) {
         // The lease ends the session otherwise.
         let _ = timeout(STREAM_CLOSE_TIMEOUT, send_final_message(farewell, link)).await;
     }
@@ -101,23 +101,23 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, h
 fn execute_orders(
     engine: &mut Engine,
     dial: &dyn Dialer,
-    host: &mut impl Host,
+    host: &mut impl WorkerHost,
     stream: &mut Stream,
     output: &mut PendingOutput,
 ) {
-    for order in engine.take_orders() {
+    for order in engine.take_commands() {
         match order {
-            Order::Dial(address) => *stream = Stream::Dialing(dial.dial(&address)),
-            Order::Hello(mut hello) => {
-                hello.cluster = host.cluster();
+            EngineCommand::Dial(address) => *stream = Stream::Dialing(dial.dial(&address)),
+            EngineCommand::Hello(mut hello) => {
+                hello.cluster = host.cluster_id();
                 stream.open(*hello);
             }
-            Order::HangUp => {
+            EngineCommand::HangUp => {
                 *stream = Stream::Idle;
                 // Request ids are unique only within a stream.
                 *output = PendingOutput::default();
             }
-            order => host.execute_order(order),
+            order => host.execute_command(order),
         }
     }
 }
@@ -127,7 +127,7 @@ fn send_pending_messages(
     stream: &Stream,
     engine: &mut Engine,
     clock: &WorkerClock,
-    host: &mut impl Host,
+    host: &mut impl WorkerHost,
     output: &mut PendingOutput,
 ) -> bool {
     let Some(tx) = stream.tx() else { return false };
@@ -137,7 +137,7 @@ fn send_pending_messages(
             // A closed queue shows on the other side of the stream.
             Err(e) => return matches!(e, mpsc::error::TrySendError::Full(())),
         };
-        let mut message = engine.next_message(clock.boot()).unwrap_or_default();
+        let mut message = engine.next_message(clock.time_since_boot()).unwrap_or_default();
         message.progress = host.progress();
         message.output = output.take();
         if message == pb::FromWorker::default() {
@@ -149,8 +149,8 @@ fn send_pending_messages(
 }
 
 /// Sends the last message and lets the leader end the stream. A stream that is dropped may lose its last message.
-async fn send_final_message(farewell: pb::FromWorker, link: Link) {
-    let Link { tx, mut rx } = link;
+async fn send_final_message(farewell: pb::FromWorker, link: OpenLeaderStream) {
+    let OpenLeaderStream { tx, mut rx } = link;
     if tx.send(farewell).await.is_ok() {
         drop(tx);
         while let Some(Ok(_)) = rx.next().await {}
@@ -165,7 +165,7 @@ struct PendingOutput {
 }
 
 impl PendingOutput {
-    fn read(&mut self, host: &impl Host, request: pb::OutputRequest) {
+    fn read(&mut self, host: &impl WorkerHost, request: pb::OutputRequest) {
         if self.reads.len() < OUTPUT_READS_MAX {
             self.reads.spawn(host.read_output(request));
             return;
@@ -204,8 +204,8 @@ enum Stream {
     Idle,
     Dialing(BoxFuture<'static, Result<Box<dyn Connection>, String>>),
     Connected(Box<dyn Connection>),
-    Opening(BoxFuture<'static, Result<Link, String>>),
-    Open(Link),
+    Opening(BoxFuture<'static, Result<OpenLeaderStream, String>>),
+    Open(OpenLeaderStream),
 }
 
 impl Stream {

@@ -1,15 +1,15 @@
 //! The host of a remote worker: runs handlers, and has no files.
 
 use super::attempt::{self, Handler, Limits};
-use super::driver::{Host, output_error_chunk};
+use super::driver::{WorkerHost, output_error_chunk};
 use super::job::{AttemptOutput, Job, JobInfo, PendingProgress};
 use super::memory::MemoryJournal;
-use super::stop::Stopper;
+use super::stop::StopRequester;
 use crate::clock;
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};
-use sched_engine::{Event, Journal, Order};
+use sched_engine::{EngineCommand, Event, JournalInfo};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{self as wire, attempt_to_wire, job_from_wire, run_id_from_wire};
 use sched_proto::worker as pb;
@@ -28,7 +28,7 @@ const OUTPUTS_KEPT_MAX: usize = 64;
 struct RunningAttempt {
     run: RunId,
     attempt: u32,
-    stopper: Stopper,
+    stopper: StopRequester,
     said: Arc<AttemptOutput>,
 }
 
@@ -74,7 +74,7 @@ impl HandlerHost {
         }
     }
 
-    pub(super) fn journal(&self) -> Journal {
+    pub(super) fn journal(&self) -> JournalInfo {
         self.journal.journal()
     }
 
@@ -101,7 +101,7 @@ impl HandlerHost {
 
     fn spawn_handler(&mut self, job: wire::Job) {
         let Action::Worker(action) = job.action else { return };
-        let stopper = Stopper::new();
+        let stopper = StopRequester::new();
         let said = Arc::new(AttemptOutput::new(job.token, self.heard.clone()));
         let running = RunningAttempt {
             run: job.run,
@@ -159,20 +159,20 @@ impl HandlerHost {
     }
 }
 
-impl Host for HandlerHost {
-    fn execute_order(&mut self, order: Order) {
+impl WorkerHost for HandlerHost {
+    fn execute_command(&mut self, order: EngineCommand) {
         match order {
-            Order::Write(record) => self.journal.write(&record),
-            Order::Renew => self.journal.renew(),
-            Order::Start(token, run) => self.start(token, *run),
-            Order::Stop(token, urgency, cause) => {
+            EngineCommand::Write(record) => self.journal.write(&record),
+            EngineCommand::Renew => self.journal.reset_with_new_identity(),
+            EngineCommand::Start(token, run) => self.start(token, *run),
+            EngineCommand::Stop(token, urgency, cause) => {
                 if let Some(running) = self.running.get(&token) {
                     running.stopper.escalate(urgency, cause);
                 }
             }
             // The next leader has not heard of any progress.
-            Order::Opened => self.running.keys().for_each(|token| self.heard.insert(*token)),
-            Order::Dial(_) | Order::Hello(_) | Order::HangUp => {}
+            EngineCommand::Opened => self.running.keys().for_each(|token| self.heard.insert(*token)),
+            EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }
     }
 

@@ -1,7 +1,7 @@
 //! Input and result of a handler.
 
 use super::output::OutputBuffer;
-use super::stop::{StopCause, StopSignal, Urgency};
+use super::stop::{StopCause, StopSignal, StopUrgency};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
@@ -64,7 +64,7 @@ impl Job {
     /// # Errors
     ///
     /// It is not JSON, or not of this shape. A handler that passes this on with `?` fails the attempt.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
+    pub fn payload_as_json<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
         match self.payload() {
             [] => serde_json::from_str("null"),
             payload => serde_json::from_slice(payload),
@@ -126,7 +126,7 @@ impl Job {
     /// Reports progress: `schedcli get` and `schedcli runs` show the newest, `schedcli logs` all.
     ///
     /// It is cheap: if reports come faster than they can be sent, only the newest is sent. `percent` is cut to 100, the message to 4 KiB.
-    pub fn progress(&self, percent: impl Into<Option<u32>>, message: impl Into<String>) {
+    pub fn report_progress(&self, percent: impl Into<Option<u32>>, message: impl Into<String>) {
         self.said.report_progress(percent.into(), message.into());
     }
 
@@ -137,15 +137,15 @@ impl Job {
 
     /// Whether it shall stop.
     pub fn is_stopped(&self) -> bool {
-        self.stop.urgency() > Urgency::None
+        self.stop.urgency() > StopUrgency::None
     }
 
     /// Waits until the handler must stop, and returns the cause. A handler that needs to clean up waits for this alongside its work; it is
     /// dropped when the worker's grace is over. A handler that blocks its thread cannot be dropped, and must check
     /// [`is_stopped`](Self::is_stopped). If it does not, its attempt still ends, with the reason that it was left behind.
-    pub async fn stopped(&self) -> StopCause {
+    pub async fn wait_for_stop_request(&self) -> StopCause {
         let mut stop = self.stop.clone();
-        stop.wait_for_urgency(Urgency::Terminate).await;
+        stop.wait_for_urgency(StopUrgency::Terminate).await;
         // Set with the urgency.
         stop.cause().unwrap_or(StopCause::Cancelled)
     }
@@ -153,7 +153,7 @@ impl Job {
 
 /// Result of a handler.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum HandlerResult {
     /// Success. The bytes are recorded with the run, at most 16 KiB.
     Done(Vec<u8>),
     /// Failure; the run is tried again if tries are left.
@@ -167,10 +167,10 @@ pub enum Answer {
     },
 }
 
-impl Answer {
+impl HandlerResult {
     /// Returns a success without a result.
     pub fn done() -> Self {
-        Answer::Done(Vec::new())
+        HandlerResult::Done(Vec::new())
     }
 
     /// Returns a success with this value as JSON.
@@ -179,41 +179,41 @@ impl Answer {
     ///
     /// The value cannot be written as JSON.
     pub fn json(value: &impl Serialize) -> Result<Self, serde_json::Error> {
-        Ok(Answer::Done(serde_json::to_vec(value)?))
+        Ok(HandlerResult::Done(serde_json::to_vec(value)?))
     }
 
     /// Returns a snooze: the run starts again after a delay.
     pub fn snooze(delay: Duration, reason: impl Into<String>) -> Self {
-        Answer::Snooze {
+        HandlerResult::Snooze {
             delay,
             reason: reason.into(),
         }
     }
 }
 
-/// Return types of a handler: nothing, an [`Answer`], or a `Result` of either, whose error fails the attempt.
+/// Return types of a handler: nothing, an [`HandlerResult`], or a `Result` of either, whose error fails the attempt.
 pub trait IntoAnswer {
     /// Returns the answer.
-    fn into_answer(self) -> Answer;
+    fn into_handler_result(self) -> HandlerResult;
 }
 
-impl IntoAnswer for Answer {
-    fn into_answer(self) -> Answer {
+impl IntoAnswer for HandlerResult {
+    fn into_handler_result(self) -> HandlerResult {
         self
     }
 }
 
 impl IntoAnswer for () {
-    fn into_answer(self) -> Answer {
-        Answer::done()
+    fn into_handler_result(self) -> HandlerResult {
+        HandlerResult::done()
     }
 }
 
 impl<T: IntoAnswer, E: fmt::Display> IntoAnswer for Result<T, E> {
-    fn into_answer(self) -> Answer {
+    fn into_handler_result(self) -> HandlerResult {
         match self {
-            Ok(answer) => answer.into_answer(),
-            Err(error) => Answer::Failed(error.to_string()),
+            Ok(answer) => answer.into_handler_result(),
+            Err(error) => HandlerResult::Failed(error.to_string()),
         }
     }
 }
@@ -366,14 +366,14 @@ mod tests {
     #[test]
     fn handler_return_values_convert_to_answers() {
         let fine: Result<(), std::io::Error> = Ok(());
-        assert_eq!(fine.into_answer(), Answer::Done(Vec::new()));
-        let bad: Result<Answer, &str> = Err("no disk");
-        assert_eq!(bad.into_answer(), Answer::Failed("no disk".into()));
-        let later = Answer::snooze(Duration::from_secs(1), "busy");
-        assert_eq!(Ok::<_, String>(later.clone()).into_answer(), later);
+        assert_eq!(fine.into_handler_result(), HandlerResult::Done(Vec::new()));
+        let bad: Result<HandlerResult, &str> = Err("no disk");
+        assert_eq!(bad.into_handler_result(), HandlerResult::Failed("no disk".into()));
+        let later = HandlerResult::snooze(Duration::from_secs(1), "busy");
+        assert_eq!(Ok::<_, String>(later.clone()).into_handler_result(), later);
         assert_eq!(
-            Answer::json(&[1, 2]).map(IntoAnswer::into_answer).ok(),
-            Some(Answer::Done(b"[1,2]".to_vec()))
+            HandlerResult::json(&[1, 2]).map(IntoAnswer::into_handler_result).ok(),
+            Some(HandlerResult::Done(b"[1,2]".to_vec()))
         );
     }
 

@@ -10,7 +10,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::text::format_error_chain;
-use sched_proto::metadata::RELAY;
+use sched_proto::metadata::WORKER_RELAY_KEY;
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_trust::{TrustAnchor, UntrustedServerError};
@@ -44,7 +44,7 @@ const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 const SEND_QUEUE_CAPACITY: usize = 2;
 
 /// An open stream.
-pub struct Link {
+pub struct OpenLeaderStream {
     /// Batches to the leader. Dropping it ends the stream.
     pub tx: mpsc::Sender<pb::FromWorker>,
     /// Batches from the leader; an error is the last.
@@ -54,7 +54,7 @@ pub struct Link {
 /// A connection on which a stream can be opened.
 pub trait Connection: Send {
     /// Opens the stream, with Hello as its first batch.
-    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>>;
+    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<OpenLeaderStream, String>>;
 }
 
 /// How a leader is reached. Two steps, so that Hello is built, and contact counted, once the connection is established.
@@ -200,7 +200,7 @@ struct GrpcConnection {
 }
 
 impl Connection for GrpcConnection {
-    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
+    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
         let GrpcConnection {
             service,
             dialler,
@@ -213,7 +213,9 @@ impl Connection for GrpcConnection {
             tx.try_send(hello).map_err(|e| e.to_string())?;
             let mut request = Request::new(ReceiverStream::new(rx));
             if is_relayed {
-                request.metadata_mut().insert(RELAY, MetadataValue::from_static("1"));
+                request
+                    .metadata_mut()
+                    .insert(WORKER_RELAY_KEY, MetadataValue::from_static("1"));
             }
             let mut client = WorkerGatewayClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
             let (what, reason) = match timeout(OPEN_TIMEOUT, client.connect(request)).await {
@@ -223,7 +225,7 @@ impl Connection for GrpcConnection {
                         dialler.observe_message(&address, &message);
                         Ok(message)
                     });
-                    return Ok(Link { tx, rx: rx.boxed() });
+                    return Ok(OpenLeaderStream { tx, rx: rx.boxed() });
                 }
                 Ok(Err(status)) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
                     (NO_ACCESS_MESSAGE, status.message().to_owned())

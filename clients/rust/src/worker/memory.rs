@@ -1,13 +1,13 @@
 //! The journal of workers that have no files: another process is another worker, so that memory is enough.
 
-use sched_engine::{Event, Journal, Record, SyncMark};
+use sched_engine::{AwaitedRecord, Event, JournalInfo, Record};
 
 /// A journal in memory. Its number is random.
 #[derive(Debug)]
 pub struct MemoryJournal {
-    journal: Journal,
+    journal: JournalInfo,
     /// Records that count as written, and are to be answered.
-    written: Vec<SyncMark>,
+    written: Vec<AwaitedRecord>,
     is_renewed: bool,
 }
 
@@ -21,9 +21,9 @@ impl MemoryJournal {
     /// Returns a new journal.
     pub fn new() -> Self {
         Self {
-            journal: Journal {
+            journal: JournalInfo {
                 id: rand::random(),
-                ..Journal::default()
+                ..JournalInfo::default()
             },
             written: Vec::new(),
             is_renewed: false,
@@ -31,17 +31,17 @@ impl MemoryJournal {
     }
 
     /// Returns the journal's identity and position, for the leader.
-    pub fn journal(&self) -> Journal {
+    pub fn journal(&self) -> JournalInfo {
         self.journal.clone()
     }
 
     /// Stores a record.
     pub fn write(&mut self, record: &Record) {
-        self.written.extend(record.mark());
+        self.written.extend(record.awaited_record());
     }
 
     /// Begins again, as another worker.
-    pub fn renew(&mut self) {
+    pub fn reset_with_new_identity(&mut self) {
         *self = Self {
             is_renewed: true,
             ..Self::new()

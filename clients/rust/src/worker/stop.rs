@@ -1,27 +1,27 @@
 //! Stop signal for a started attempt: first a request, then a kill. The first cause is kept.
 
-pub use sched_engine::{StopCause, Urgency};
+pub use sched_engine::{StopCause, StopUrgency};
 
 use std::future::pending;
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Default, Debug)]
 struct StopRequest {
-    urgency: Urgency,
+    urgency: StopUrgency,
     cause: Option<StopCause>,
 }
 
 /// The end that gives the order. Clones give it to the same attempt.
 #[derive(Clone, Debug)]
-pub struct Stopper(watch::Sender<StopRequest>);
+pub struct StopRequester(watch::Sender<StopRequest>);
 
-impl Default for Stopper {
+impl Default for StopRequester {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Stopper {
+impl StopRequester {
     /// Returns a stopper whose attempt continues.
     pub fn new() -> Self {
         Self(watch::Sender::new(StopRequest::default()))
@@ -33,7 +33,7 @@ impl Stopper {
     }
 
     /// Raises the urgency; never lowers it. The first cause stays: later ones did not end the attempt.
-    pub fn escalate(&self, urgency: Urgency, cause: StopCause) {
+    pub fn escalate(&self, urgency: StopUrgency, cause: StopCause) {
         self.0.send_if_modified(|order| {
             if urgency <= order.urgency {
                 return false;
@@ -56,7 +56,7 @@ pub struct StopSignal(watch::Receiver<StopRequest>);
 
 impl StopSignal {
     /// Returns how urgent it is now.
-    pub fn urgency(&self) -> Urgency {
+    pub fn urgency(&self) -> StopUrgency {
         self.0.borrow().urgency
     }
 
@@ -66,16 +66,16 @@ impl StopSignal {
     }
 
     /// Waits until it is more urgent than this. Cancel-safe.
-    pub async fn wait_for_urgency_above(&mut self, urgency: Urgency) {
+    pub async fn wait_for_urgency_above(&mut self, urgency: StopUrgency) {
         match urgency {
-            Urgency::None => self.wait_for_urgency(Urgency::Terminate).await,
-            Urgency::Terminate => self.wait_for_urgency(Urgency::Kill).await,
-            Urgency::Kill => pending().await,
+            StopUrgency::None => self.wait_for_urgency(StopUrgency::Terminate).await,
+            StopUrgency::Terminate => self.wait_for_urgency(StopUrgency::Kill).await,
+            StopUrgency::Kill => pending().await,
         }
     }
 
     /// Waits until it is at least this urgent. Cancel-safe.
-    pub async fn wait_for_urgency(&mut self, urgency: Urgency) {
+    pub async fn wait_for_urgency(&mut self, urgency: StopUrgency) {
         if self.0.wait_for(|order| order.urgency >= urgency).await.is_err() {
             // All senders of the order are gone.
             pending::<()>().await;
@@ -89,18 +89,18 @@ mod tests {
 
     #[tokio::test]
     async fn urgency_only_rises_and_the_first_cause_stays() {
-        let stopper = Stopper::new();
+        let stopper = StopRequester::new();
         let mut signal = stopper.signal();
-        assert_eq!((signal.urgency(), stopper.cause()), (Urgency::None, None));
-        stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
-        signal.wait_for_urgency(Urgency::Terminate).await;
-        stopper.escalate(Urgency::Kill, StopCause::ContactLost);
-        signal.wait_for_urgency(Urgency::Terminate).await;
-        signal.wait_for_urgency(Urgency::Kill).await;
-        stopper.escalate(Urgency::Terminate, StopCause::Leaving);
+        assert_eq!((signal.urgency(), stopper.cause()), (StopUrgency::None, None));
+        stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
+        signal.wait_for_urgency(StopUrgency::Terminate).await;
+        stopper.escalate(StopUrgency::Kill, StopCause::ContactLost);
+        signal.wait_for_urgency(StopUrgency::Terminate).await;
+        signal.wait_for_urgency(StopUrgency::Kill).await;
+        stopper.escalate(StopUrgency::Terminate, StopCause::Leaving);
         assert_eq!(
             (signal.urgency(), stopper.cause()),
-            (Urgency::Kill, Some(StopCause::Cancelled))
+            (StopUrgency::Kill, Some(StopCause::Cancelled))
         );
     }
 }

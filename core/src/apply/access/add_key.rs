@@ -4,7 +4,7 @@ use crate::access::ClusterKeyRecord;
 use crate::apply::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::limits;
 use crate::tables::{Key, View};
 
@@ -12,7 +12,7 @@ pub(super) fn add<V: View>(ctx: &mut Ctx<'_, V>, fingerprint: [u8; 16], alone: b
     let old: ClusterKeyRecord = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
     let mut trust = old.clone();
     if trust.invalid.contains(&fingerprint) {
-        return Err(Reject::wrong_state("this cluster key", "invalidated", "use the newest one").into());
+        return Err(Rejection::wrong_state("this cluster key", "invalidated", "use the newest one").into());
     }
     if trust.keys.get(&trust.epoch()) != Some(&fingerprint) {
         let epoch = if trust.keys.is_empty() { 0 } else { trust.epoch() + 1 };
@@ -30,7 +30,7 @@ pub(super) fn add<V: View>(ctx: &mut Ctx<'_, V>, fingerprint: [u8; 16], alone: b
         trust.invalid.drain(..excess);
     }
     if trust.keys.len() > limits::CLUSTER_KEYS_MAX {
-        return Err(Reject::wrong_state(
+        return Err(Rejection::wrong_state(
             "the cluster",
             format!("using {} keys, which is the maximum", limits::CLUSTER_KEYS_MAX),
             "invalidate the older ones first: schedcli trust rotate --now",

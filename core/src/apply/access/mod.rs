@@ -13,10 +13,10 @@ mod secret;
 mod tokens_used;
 
 use super::ctx::{Ctx, HandlerError};
-use crate::access::{AccessToken, ExchangeTerms, Principal, unauthenticated_error};
+use crate::access::{AccessToken, Principal, TokenExchangeTerms, unauthenticated_error};
 use crate::codec::Kind;
-use crate::command::{AccessChange, Effect, Reply};
-use crate::error::{Fault, Reject};
+use crate::command::{AccessChange, LeaderHint, Reply};
+use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, Table, View, decode_access_token};
 
@@ -60,21 +60,21 @@ pub(super) fn apply_change<V: View>(ctx: &mut Ctx<'_, V>, change: &AccessChange)
             | AccessChange::DeleteNamespace { .. }
             | AccessChange::AddKey { .. }
     ) {
-        ctx.emit_effect(Effect::AccessChanged);
+        ctx.emit_effect(LeaderHint::AccessChanged);
     }
     Ok(reply)
 }
 
 impl<V: View> Ctx<'_, V> {
-    fn access_token(&self, id: u64) -> Result<Option<AccessToken>, Fault> {
+    fn access_token(&self, id: u64) -> Result<Option<AccessToken>, StorageFault> {
         self.get(&Key::AccessToken(id), Kind::AccessToken)
     }
 
     /// Stores a new token and returns its id.
-    fn add_token(&mut self, token: &AccessToken) -> Result<Reply, Reject> {
+    fn add_token(&mut self, token: &AccessToken) -> Result<Reply, Rejection> {
         let most = limits::ACCESS_TOKENS_MAX;
         if self.meta.access_tokens >= most {
-            return Err(Reject::wrong_state(
+            return Err(Rejection::wrong_state(
                 "the cluster",
                 format!("using {most} tokens, which is the maximum"),
                 "revoke those that are no longer needed",
@@ -99,13 +99,14 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Uses up the caller's one-time token once. Of several calls, the first ones in the log win.
-    fn redeem_token(&mut self) -> Result<(AccessToken, ExchangeTerms), HandlerError> {
-        let not_exchangeable = || Reject::wrong_state("the token", "not a one-time token", "it can be used as it is");
+    fn redeem_token(&mut self) -> Result<(AccessToken, TokenExchangeTerms), HandlerError> {
+        let not_exchangeable =
+            || Rejection::wrong_state("the token", "not a one-time token", "it can be used as it is");
         let Principal::Token(id) = self.caller.principal else {
             return Err(not_exchangeable().into());
         };
         let Some(token) = self.access_token(id)? else {
-            return Err(Fault::Inconsistent(format!("token {id} of the caller has no record")).into());
+            return Err(StorageFault::Inconsistent(format!("token {id} of the caller has no record")).into());
         };
         let exchange = token.exchange.ok_or_else(not_exchangeable)?;
         let Some(uses_left) = exchange.uses_left.checked_sub(1) else {
@@ -115,7 +116,7 @@ impl<V: View> Ctx<'_, V> {
             );
             return Err(unauthenticated_error(problem).into());
         };
-        let exchange = ExchangeTerms { uses_left, ..exchange };
+        let exchange = TokenExchangeTerms { uses_left, ..exchange };
         // The record stays until the token expires, so that a repeated call gets its answer.
         let used = AccessToken {
             exchange: Some(exchange),
@@ -126,14 +127,17 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Deletes tokens that expired long ago, in bounded steps. Returns their number.
-    pub(super) fn prune_expired_tokens(&mut self) -> Result<u64, Fault> {
+    pub(super) fn prune_expired_tokens(&mut self) -> Result<u64, StorageFault> {
         let until = self.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
         let (from, to) = Key::token_expiries_range_until(until);
-        let expired = self.staged.scan(Table::Access, &from, &to, limits::ROUND_ITEMS_MAX)?;
+        let expired = self
+            .staged
+            .scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
         for (key, _) in &expired {
-            let id = decode_access_token(key).ok_or_else(|| Fault::Inconsistent("invalid key of an expiry".into()))?;
+            let id = decode_access_token(key)
+                .ok_or_else(|| StorageFault::Inconsistent("invalid key of an expiry".into()))?;
             let Some(token) = self.access_token(id)? else {
-                return Err(Fault::Inconsistent(format!("expired token {id} has no record")));
+                return Err(StorageFault::Inconsistent(format!("expired token {id} has no record")));
             };
             self.remove_token(id, &token);
         }

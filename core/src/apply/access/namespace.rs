@@ -4,7 +4,7 @@ use crate::access::{Namespace, NamespaceRules};
 use crate::apply::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
-use crate::error::{Fault, Reject};
+use crate::error::{Rejection, StorageFault};
 use crate::tables::{Key, View};
 use crate::task::TaskStatus;
 use crate::{limits, validate};
@@ -15,12 +15,12 @@ pub(super) fn set<V: View>(
     rules: &NamespaceRules,
     generation: Option<u64>,
 ) -> Result<Reply, HandlerError> {
-    validate::name("namespace", name)?;
+    validate::validate_name("namespace", name)?;
     rules.validate()?;
     let old: Option<Namespace> = ctx.get(&Key::Namespace(name), Kind::Namespace)?;
     let actual = old.as_ref().map_or(0, |old| old.generation);
     if let Some(expected) = generation.filter(|expected| *expected != actual) {
-        return Err(Reject::Changed {
+        return Err(Rejection::Changed {
             what: format!("namespace {name:?}"),
             expected,
             actual,
@@ -32,7 +32,7 @@ pub(super) fn set<V: View>(
         if ctx.meta.namespaces >= most {
             let problem =
                 format!("{most} namespaces have rules, which is the maximum; delete the rules of another one");
-            return Err(Reject::invalid("namespace", problem).into());
+            return Err(Rejection::invalid("namespace", problem).into());
         }
         ctx.meta.namespaces += 1;
     }
@@ -47,7 +47,7 @@ pub(super) fn set<V: View>(
 pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, name: &str) -> Result<Reply, HandlerError> {
     let key = Key::Namespace(name);
     if ctx.get::<Namespace>(&key, Kind::Namespace)?.is_none() {
-        return Err(Reject::not_found(format!("the record of namespace {name:?}")).into());
+        return Err(Rejection::not_found(format!("the record of namespace {name:?}")).into());
     }
     ctx.delete(&key);
     ctx.meta.namespaces -= 1;
@@ -55,7 +55,7 @@ pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, name: &str) -> Result<Reply,
 }
 
 impl<V: View> Ctx<'_, V> {
-    fn unfinished_task_count(&self, namespace: &str) -> Result<u64, Fault> {
+    fn unfinished_task_count(&self, namespace: &str) -> Result<u64, StorageFault> {
         Ok(self.get(&Key::TaskCount(namespace), Kind::TaskCount)?.unwrap_or(0))
     }
 
@@ -66,7 +66,7 @@ impl<V: View> Ctx<'_, V> {
         }
         let most = NamespaceRules::read(&*self.staged, namespace)?.tasks_max;
         match most {
-            Some(most) if self.unfinished_task_count(namespace)? >= most => Err(Reject::overloaded(
+            Some(most) if self.unfinished_task_count(namespace)? >= most => Err(Rejection::overloaded(
                 format!("namespace {namespace:?} has {most} tasks that have not ended, which is its maximum"),
                 5000,
             )
@@ -80,7 +80,7 @@ impl<V: View> Ctx<'_, V> {
         &mut self,
         old: Option<&TaskStatus>,
         new: Option<&TaskStatus>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StorageFault> {
         let counts = |status: Option<&TaskStatus>| status.is_some_and(|status| !status.state.is_ended());
         let (before, after) = (counts(old), counts(new));
         let Some(status) = new.or(old).filter(|_| before != after) else {

@@ -2,12 +2,12 @@
 
 use crate::apply::ctx::{Ctx, HandlerError};
 use crate::command::Reply;
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::tables::View;
 
 pub(super) fn revoke<V: View>(ctx: &mut Ctx<'_, V>, id: u64) -> Result<Reply, HandlerError> {
     let Some(token) = ctx.access_token(id)? else {
-        return Err(Reject::not_found(format!("token {id}")).into());
+        return Err(Rejection::not_found(format!("token {id}")).into());
     };
     ctx.remove_token(id, &token);
     Ok(Reply::Done)

@@ -1,7 +1,7 @@
 //! Replaces the encryption of a secret after the cluster key has changed. The secret itself stays the same.
 
 use super::secret::{check_size, secret_not_found, version_conflict};
-use crate::access::{SealedValue, Secret};
+use crate::access::{EncryptedValue, Secret};
 use crate::apply::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
@@ -11,7 +11,7 @@ pub(super) fn reseal_secret<V: View>(
     ctx: &mut Ctx<'_, V>,
     (namespace, name): (&str, &str),
     version: u64,
-    value: &SealedValue,
+    value: &EncryptedValue,
 ) -> Result<Reply, HandlerError> {
     check_size(value)?;
     let key = Key::Secret(namespace, name);

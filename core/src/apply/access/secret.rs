@@ -1,10 +1,10 @@
 //! Sets and deletes secrets.
 
-use crate::access::{AllowList, SealedValue, Secret};
+use crate::access::{AllowList, EncryptedValue, Secret};
 use crate::apply::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
-use crate::error::Reject;
+use crate::error::Rejection;
 use crate::tables::{Key, Table, View};
 use crate::{limits, validate};
 
@@ -12,11 +12,11 @@ pub(super) fn set<V: View>(
     ctx: &mut Ctx<'_, V>,
     (namespace, name): (&str, &str),
     version: u64,
-    value: &SealedValue,
+    value: &EncryptedValue,
     hosts: &AllowList,
 ) -> Result<Reply, HandlerError> {
-    validate::name("namespace", namespace)?;
-    validate::name("name", name)?;
+    validate::validate_name("namespace", namespace)?;
+    validate::validate_name("name", name)?;
     hosts.check("hosts")?;
     check_size(value)?;
     let key = Key::Secret(namespace, name);
@@ -32,7 +32,7 @@ pub(super) fn set<V: View>(
         let in_namespace = ctx.staged.scan(Table::Access, &from, &to, most)?.len();
         if in_namespace >= most || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX {
             let problem = "there are too many secrets; delete those that are no longer needed".to_owned();
-            return Err(Reject::invalid("name", problem).into());
+            return Err(Rejection::invalid("name", problem).into());
         }
         ctx.meta.secrets += 1;
     }
@@ -57,16 +57,16 @@ pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, name: &str)
     Ok(Reply::Done)
 }
 
-pub(super) fn check_size(value: &SealedValue) -> Result<(), Reject> {
+pub(super) fn check_size(value: &EncryptedValue) -> Result<(), Rejection> {
     let (size, most) = (value.ciphertext.len(), limits::SECRET_BYTES_MAX);
     if size <= most {
         return Ok(());
     }
-    Err(Reject::invalid("value", format!("has {size} bytes, at most {most}")))
+    Err(Rejection::invalid("value", format!("has {size} bytes, at most {most}")))
 }
 
 pub(super) fn version_conflict(name: &str, expected: u64, actual: u64) -> HandlerError {
-    Reject::Changed {
+    Rejection::Changed {
         what: format!("secret {name:?}"),
         expected,
         actual,
@@ -75,5 +75,5 @@ pub(super) fn version_conflict(name: &str, expected: u64, actual: u64) -> Handle
 }
 
 pub(super) fn secret_not_found(namespace: &str, name: &str) -> HandlerError {
-    Reject::not_found(format!("secret {name:?} in namespace {namespace:?}")).into()
+    Rejection::not_found(format!("secret {name:?} in namespace {namespace:?}")).into()
 }

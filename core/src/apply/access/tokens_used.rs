@@ -13,7 +13,7 @@ const DAY_MS: i64 = 86_400_000;
 pub(super) fn record_token_use<V: View>(ctx: &mut Ctx<'_, V>, ids: &[u64]) -> Result<Reply, HandlerError> {
     let now = ctx.now().as_millis();
     let today = Some(Timestamp::from_millis(now - now.rem_euclid(DAY_MS)));
-    for id in ids.iter().take(limits::ROUND_ITEMS_MAX) {
+    for id in ids.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if let Some(token) = ctx.access_token(*id)?.filter(|token| token.last_used != today) {
             let used = AccessToken {
                 last_used: today,

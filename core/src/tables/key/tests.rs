@@ -48,7 +48,10 @@ fn keys_sort_in_field_order() {
 fn keys_round_trip() {
     let t = Timestamp::from_millis(-77);
     let key = ready_key(7, -100, t, run_id(3, 4)).encode();
-    assert_eq!(decode_ready(&key), Some(ready_position(7, -100, t, run_id(3, 4))));
+    assert_eq!(
+        decode_ready_list_key(&key),
+        Some(ready_position(7, -100, t, run_id(3, 4)))
+    );
     let (from, to) = Key::ready_class_range(7);
     assert!(from <= key && key < to);
     let key = Key::Blocked("n", "g", 0, t, run_id(3, 4)).encode();
@@ -70,9 +73,12 @@ fn keys_round_trip() {
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
     assert_eq!(decode_trailing_task_id(&key), Some(TaskId(4)));
     let key = Key::Waiting(0, t, WaitingEntry::Run(run_id(3, 4))).encode();
-    assert_eq!(decode_waiting(&key), Some((t, WaitingEntry::Run(run_id(3, 4)))));
+    assert_eq!(
+        decode_waiting_queue_key(&key),
+        Some((t, WaitingEntry::Run(run_id(3, 4))))
+    );
     let key = Key::Ended(RunOutcome::Failed, Timestamp::EPOCH, run_id(3, 4), t).encode();
-    assert_eq!(decode_ended(&key), Some((t, run_id(3, 4))));
+    assert_eq!(decode_ended_run_key(&key), Some((t, run_id(3, 4))));
     assert_eq!(decode_due_time(&key), Some(Timestamp::EPOCH));
     assert_eq!(decode_due_time(&Key::Unfinished(t, run_id(3, 4)).encode()), Some(t));
     for namespace in [None, Some("n")] {
@@ -100,9 +106,9 @@ fn keys_round_trip() {
     for len in 0..40 {
         let junk = vec![1u8; len];
         let _ = (
-            decode_ready(&junk),
-            decode_waiting(&junk),
-            decode_ended(&junk),
+            decode_ready_list_key(&junk),
+            decode_waiting_queue_key(&junk),
+            decode_ended_run_key(&junk),
             decode_run(&junk),
             decode_session(&junk),
             decode_task_list_entry(&junk),
@@ -123,10 +129,10 @@ fn a_scan_of_the_waiting_queue_merges_its_priorities() {
     tables.write([(127, 5), (127, 2), (0, 4), (0, 3), (0, 9), (-128, 1)].map(put).into());
     let (from, to) = Key::waiting_range_until(Timestamp::from_millis(5));
     let due = |from: &[u8], limit| -> Vec<i64> {
-        let found = scan_waiting(&tables, from, &to, limit).unwrap();
+        let found = scan_waiting_queue(&tables, from, &to, limit).unwrap();
         found
             .iter()
-            .map(|(key, _)| decode_waiting(key).unwrap().0.as_millis())
+            .map(|(key, _)| decode_waiting_queue_key(key).unwrap().0.as_millis())
             .collect()
     };
     assert_eq!(due(&from, 9), [1, 2, 3, 4, 5]);

@@ -10,8 +10,8 @@ use crate::{state, status};
 use sched_core::access::{AuditLine, first_line_since};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::tables::{AuditHead, AuditLog, Key, Table, View, decode_record};
-use sched_core::{Fault, Reject, Timestamp};
+use sched_core::tables::{AuditLogPart, AuditLogPosition, Key, Table, View, decode_record};
+use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::access::audit_line_to_wire;
 use sched_proto::convert::from_wire;
 use sched_proto::v1::{AuditPart, AuditReply, AuditRequest};
@@ -24,12 +24,12 @@ const WAIT_MS_MAX: u32 = 60_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A line with its part and number.
-type NumberedLine = (AuditLog, u64, AuditLine);
+type NumberedLine = (AuditLogPart, u64, AuditLine);
 
 /// What to read.
 struct Query {
     /// One part, or both.
-    logs: Vec<AuditLog>,
+    logs: Vec<AuditLogPart>,
     from: u64,
     /// Replaces `from`.
     since: Option<Timestamp>,
@@ -39,7 +39,7 @@ struct Query {
 pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) -> Result<AuditReply, ApiError> {
     if call.wait_ms > WAIT_MS_MAX {
         let problem = format!("{}; expected at most {WAIT_MS_MAX}", call.wait_ms);
-        return Err(Reject::invalid("wait_ms", problem).into());
+        return Err(Rejection::invalid("wait_ms", problem).into());
     }
     let until = Instant::now() + Duration::from_millis(call.wait_ms.into());
     let query = parse_query(&call)?;
@@ -68,16 +68,16 @@ pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) 
 
 fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
     let logs = match AuditPart::try_from(call.part) {
-        Ok(AuditPart::Unspecified) => AuditLog::ALL.to_vec(),
-        Ok(AuditPart::Cluster) => vec![AuditLog::Cluster],
-        Ok(AuditPart::Tasks) => vec![AuditLog::Tasks],
+        Ok(AuditPart::Unspecified) => AuditLogPart::ALL.to_vec(),
+        Ok(AuditPart::Cluster) => vec![AuditLogPart::Cluster],
+        Ok(AuditPart::Tasks) => vec![AuditLogPart::Tasks],
         Err(_) => {
-            return Err(Reject::invalid("part", format!("{} is not a part of the audit log", call.part)).into());
+            return Err(Rejection::invalid("part", format!("{} is not a part of the audit log", call.part)).into());
         }
     };
     if logs.len() > 1 && call.from > 0 {
         let problem = "needs a part: each has its own numbers; use the time instead";
-        return Err(Reject::invalid("from", problem).into());
+        return Err(Rejection::invalid("from", problem).into());
     }
     let since = call.since_unix_ms.map(|ms| from_wire::instant("since", ms));
     Ok(Query {
@@ -90,7 +90,7 @@ fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
 
 impl Query {
     /// Returns the lines, the oldest first, and the number with which to continue.
-    fn read_lines(&self, view: &impl View) -> Result<(Vec<NumberedLine>, u64), Fault> {
+    fn read_lines(&self, view: &impl View) -> Result<(Vec<NumberedLine>, u64), StorageFault> {
         let heads = state::meta(view)?.audit;
         let (mut lines, mut next) = (Vec::new(), 0);
         for log in &self.logs {
@@ -114,10 +114,10 @@ impl Query {
     fn read_log_lines(
         &self,
         view: &impl View,
-        log: AuditLog,
-        head: &AuditHead,
+        log: AuditLogPart,
+        head: &AuditLogPosition,
         first: u64,
-    ) -> Result<Vec<NumberedLine>, Fault> {
+    ) -> Result<Vec<NumberedLine>, StorageFault> {
         // The first key of a part begins at number 0.
         if first >= head.next {
             return Ok(Vec::new());
@@ -126,7 +126,7 @@ impl Query {
         let pairs = view.scan(Table::Audit, &from, &to, self.limit)?;
         let decode = |(number, (key, value)): (u64, &(Vec<u8>, Vec<u8>))| {
             let line: AuditLine = decode_record(Table::Audit, key, Kind::AuditLine, value)?;
-            Ok::<NumberedLine, Fault>((log, number, line))
+            Ok::<NumberedLine, StorageFault>((log, number, line))
         };
         (first..).zip(&pairs).map(decode).collect()
     }
@@ -136,15 +136,15 @@ impl Query {
 mod tests {
     use super::*;
     use sched_core::access::verify_hash_chain;
-    use sched_core::command::{Command, Item};
+    use sched_core::command::{Command, CommandWithOrigin};
     use sched_core::tables::MemTables;
 
     /// A log with one line of each part for each second.
     fn tables() -> MemTables {
         let mut tables = MemTables::new();
-        let admin = |command| Item {
+        let admin = |command| CommandWithOrigin {
             principal: sched_core::access::Principal::Key { epoch: 0 },
-            ..Item::internal(command)
+            ..CommandWithOrigin::from_leader(command)
         };
         for index in 1..=5 {
             let set = Command::SetCalendar {
@@ -166,7 +166,7 @@ mod tests {
         tables
     }
 
-    fn read(tables: &MemTables, call: &AuditRequest) -> (Vec<(AuditLog, u64)>, u64) {
+    fn read(tables: &MemTables, call: &AuditRequest) -> (Vec<(AuditLogPart, u64)>, u64) {
         let (lines, next) = parse_query(call).unwrap().read_lines(tables).unwrap();
         (lines.into_iter().map(|(log, number, _)| (log, number)).collect(), next)
     }
@@ -192,7 +192,10 @@ mod tests {
             call.from = next;
         }
         assert_eq!(lines.len(), 5);
-        assert_eq!(hash, state::meta(&tables).unwrap().audit[AuditLog::Tasks as usize].hash);
+        assert_eq!(
+            hash,
+            state::meta(&tables).unwrap().audit[AuditLogPart::Tasks as usize].hash
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::service::{RpcResult, admit_long_call, serve};
 use crate::api::ApiContext;
 use crate::auth::split_request;
 use crate::{reporter, status};
-use sched_core::Reject;
+use sched_core::Rejection;
 use sched_core::access::Principal;
 use sched_proto::v1::access_server::Access;
 use sched_proto::v1::*;
@@ -60,7 +60,7 @@ serve! {
         // Users with a token could otherwise write what they want into the audit log.
         if !matches!(caller.principal, Principal::Key { .. }) {
             let problem = "only nodes report, which have the cluster key".to_owned();
-            return Err(status::from_reject(&Reject::Denied { problem }));
+            return Err(status::from_reject(&Rejection::Denied { problem }));
         }
         let recorded = reporter::record(&self.api, &call).await;
         recorded.map_err(|error| status::from_propose_error(&error))?;

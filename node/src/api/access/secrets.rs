@@ -17,7 +17,7 @@ use sched_core::command::{AccessChange, Command};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_core::tables::{Key, View, decode_secret, read_record};
-use sched_core::{Fault, Reject, hash, validate};
+use sched_core::{Rejection, StorageFault, hash, validate};
 use sched_proto::convert::access::{allow_list_from_wire, secret_to_wire};
 use sched_proto::v1::{
     DeleteSecretReply, DeleteSecretRequest, ListSecretsReply, ListSecretsRequest, SecretInfo, SetSecretReply,
@@ -69,7 +69,7 @@ pub(super) async fn set(
             (version + 1, command)
         };
         match propose(api, &asked, command).await {
-            Err(ProposeError::Reject(Reject::Changed { .. })) => {}
+            Err(ProposeError::Reject(Rejection::Changed { .. })) => {}
             result => {
                 result?;
                 return Ok(SetSecretReply { version });
@@ -80,7 +80,7 @@ pub(super) async fn set(
 }
 
 /// Returns the version of a secret; 0 if it does not exist.
-fn secret_version(view: &impl View, namespace: &str, name: &str) -> Result<u64, Fault> {
+fn secret_version(view: &impl View, namespace: &str, name: &str) -> Result<u64, StorageFault> {
     let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name), Kind::Secret)?;
     Ok(secret.map_or(0, |secret| secret.version))
 }
@@ -95,19 +95,19 @@ struct NewSecret {
 
 impl NewSecret {
     /// Checks what decides about the size of the command. `apply` checks the rest.
-    fn check(&self) -> Result<(), Reject> {
-        validate::name("name", &self.name)?;
+    fn check(&self) -> Result<(), Rejection> {
+        validate::validate_name("name", &self.name)?;
         let (size, most) = (self.value.len(), SECRET_BYTES_MAX - TAG_BYTES);
         if size <= most {
             return Ok(());
         }
-        Err(Reject::invalid("value", format!("has {size} bytes, at most {most}")))
+        Err(Rejection::invalid("value", format!("has {size} bytes, at most {most}")))
     }
 
     /// Adds the value to the hash of the request. Without the cluster key, a guess cannot be checked.
     fn content_hash(&self, key: &ClusterKey, request: u64) -> u64 {
         // Versions begin at 1, so this key encrypts nothing.
-        let mixed = key.secret_key(&self.value, &self.namespace, &self.name, 0);
+        let mixed = key.derive_secret_encryption_key(&self.value, &self.namespace, &self.name, 0);
         hash::stable_hash(&[&request.to_be_bytes()[..], &mixed[..]].concat())
     }
 
@@ -171,11 +171,12 @@ fn list_visible_secrets(
     access: &Access,
     namespace: Option<&str>,
     is_locked: impl Fn(&Secret) -> bool,
-) -> Result<Vec<SecretInfo>, Fault> {
+) -> Result<Vec<SecretInfo>, StorageFault> {
     let range = namespace.map_or_else(Key::all_secrets_range, Key::secrets_range);
     let mut secrets = Vec::new();
     state::for_each_secret(view, range, |key, secret| {
-        let (namespace, name) = decode_secret(key).ok_or_else(|| Fault::Inconsistent("key of a secret".into()))?;
+        let (namespace, name) =
+            decode_secret(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
         if access.can_access_namespace(namespace) {
             secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
         }

@@ -14,7 +14,7 @@ use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command, Reply};
 use sched_core::tables::{Key, Table, View, decode_access_token, decode_record};
-use sched_core::{Fault, Reject};
+use sched_core::{Rejection, StorageFault};
 use sched_proto::convert::access::{new_token_from_wire, secret_hash_from_wire, token_to_wire};
 use sched_proto::v1::{
     CreateTokenReply, CreateTokenRequest, ListTokensReply, ListTokensRequest, LoginReply, LoginRequest, LogoutReply,
@@ -78,7 +78,7 @@ pub(super) async fn logout(
 ) -> Result<LogoutReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let Principal::Token(id) = caller.principal else {
-        return Ok(Err(Reject::wrong_state(
+        return Ok(Err(Rejection::wrong_state(
             "the caller",
             "a holder of the cluster key",
             "only a token that the cluster has issued can be ended",
@@ -105,7 +105,7 @@ pub(super) async fn list(
     let mut tokens = Vec::with_capacity(pairs.len());
     for (key, value) in &pairs {
         let token: AccessToken = decode_record(Table::Access, key, Kind::AccessToken, value).or_stop();
-        let id = decode_access_token(key).ok_or_else(|| Fault::Inconsistent("key of a token".into()));
+        let id = decode_access_token(key).ok_or_else(|| StorageFault::Inconsistent("key of a token".into()));
         tokens.push(token_to_wire(id.or_stop(), &token));
     }
     Ok(ListTokensReply { tokens, more })

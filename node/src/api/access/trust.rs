@@ -24,7 +24,7 @@ use sched_core::call::Call;
 use sched_core::command::{AccessChange, Command};
 use sched_core::limits::CLUSTER_KEYS_MAX;
 use sched_core::tables::{Key, View};
-use sched_core::{Fault, NodeId, Reject};
+use sched_core::{NodeId, Rejection, StorageFault};
 use sched_proto::v1::{ClusterKeyInfo, GetTrustRequest, RotateKeyRequest, TrustReply};
 use sched_trust::{ClusterKey, Fingerprint};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ async fn current_trust_reply(api: &ApiContext) -> Result<TrustReply, ApiError> {
     Ok(offload(move || build_trust_reply(&view, &members).or_stop()).await?)
 }
 
-fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, Fault> {
+fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, StorageFault> {
     let trust = state::trust(view)?;
     let key = |(epoch, fingerprint): (&u32, &[u8; 16])| ClusterKeyInfo {
         epoch: *epoch,
@@ -63,7 +63,7 @@ fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply,
 }
 
 /// Counts the secrets that are not encrypted with the key of this epoch.
-fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, Fault> {
+fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, StorageFault> {
     let mut left = 0;
     state::for_each_secret(view, Key::all_secrets_range(), |_, secret| {
         left += u64::from(secret.value.epoch != epoch);
@@ -138,7 +138,7 @@ async fn create_cluster_key(api: &Arc<ApiContext>, alone: bool) -> Result<Finger
         Ok::<Fingerprint, String>(fingerprint)
     });
     Ok(stored.await?.map_err(|problem| {
-        status::from_reject(&Reject::wrong_state(
+        status::from_reject(&Rejection::wrong_state(
             "the cluster key",
             format!("still the old one: {problem}"),
             "see the leader's log, or invalidate the older keys: schedcli trust rotate --now",
@@ -147,16 +147,16 @@ async fn create_cluster_key(api: &Arc<ApiContext>, alone: bool) -> Result<Finger
 }
 
 /// Checks that a key can be added. The leader's own must be the newest one, unless that one may be lost, because no majority has stored it.
-fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Reject> {
+fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Rejection> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {
-        return Err(Reject::overloaded(
+        return Err(Rejection::overloaded(
             "the leader does not have the newest cluster key yet",
             1000,
         ));
     }
     if trust.keys.len() >= CLUSTER_KEYS_MAX {
-        return Err(Reject::wrong_state(
+        return Err(Rejection::wrong_state(
             "the cluster",
             format!("using {CLUSTER_KEYS_MAX} keys, which is the maximum"),
             "invalidate the older ones first: schedcli trust rotate --now",

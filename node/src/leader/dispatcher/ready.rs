@@ -7,10 +7,10 @@ use crate::leader::registry::Slots;
 use crate::state::{self, END_KEY};
 use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, TaskId};
-use sched_core::limits::ROUND_ITEMS_MAX;
+use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::WorkerRequirements;
-use sched_core::tables::{Key, ReadyPosition, Table, View, decode_ready};
-use sched_core::{Fault, Timestamp};
+use sched_core::tables::{Key, ReadyPosition, Table, View, decode_ready_list_key};
+use sched_core::{StorageFault, Timestamp};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
@@ -68,11 +68,11 @@ fn ready_place((class, priority): PartId, (due, run): SortKey) -> ReadyPosition 
     }
 }
 
-fn decode(key: &[u8]) -> Result<ReadyPosition, Fault> {
-    decode_ready(key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))
+fn decode(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
+    decode_ready_list_key(key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))
 }
 
-fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, Fault> {
+fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> {
     let found = state::run(view, id)?.zip(state::status(view, id.task)?);
     Ok(found.is_some_and(|(run, task)| run.may_be_prefetched(&task)))
 }
@@ -130,7 +130,11 @@ impl ReadyList {
     }
 
     /// Reserves slots for the first runs of the changed parts, by priority and due time.
-    pub(super) fn plan(&mut self, view: &impl View, slots: &mut Slots<'_>) -> Result<Vec<PlannedAssignment>, Fault> {
+    pub(super) fn plan(
+        &mut self,
+        view: &impl View,
+        slots: &mut Slots<'_>,
+    ) -> Result<Vec<PlannedAssignment>, StorageFault> {
         let mut planned = Vec::new();
         // Parts that the search has not found yet may have higher priorities. It takes one round unless there are hundreds.
         self.continue_search(view)?;
@@ -142,7 +146,7 @@ impl ReadyList {
             .filter_map(|id| Some(rank(id, self.parts.get(&id)?.head)))
             .collect();
         let (mut pages, mut reads) = (BTreeMap::<PartId, VecDeque<SortKey>>::new(), 0);
-        while planned.len() < ROUND_ITEMS_MAX
+        while planned.len() < ITEMS_PER_COMMAND_MAX
             && reads < ROUND_READS_MAX
             && let Some((priority, _, class)) = firsts.pop()
         {
@@ -196,7 +200,7 @@ impl ReadyList {
     }
 
     /// Returns the first runs of a part, followed by [`SORT_KEY_MAX`] if it has no others. Updates its head and its demands.
-    fn read_part(&mut self, view: &impl View, id: PartId) -> Result<VecDeque<SortKey>, Fault> {
+    fn read_part(&mut self, view: &impl View, id: PartId) -> Result<VecDeque<SortKey>, StorageFault> {
         let mut page = VecDeque::with_capacity(ENTRIES_PER_PAGE);
         let Some(part) = self.parts.get_mut(&id) else {
             return Ok(page);
@@ -213,7 +217,7 @@ impl ReadyList {
         if part.demands.is_none() && part.head != SORT_KEY_MAX {
             let first = part.head.1;
             let run = state::run(view, first)?;
-            let run = run.ok_or_else(|| Fault::Inconsistent(format!("ready run {first} has no record")))?;
+            let run = run.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {first} has no record")))?;
             let queue = run.queue.clone().unwrap_or_default();
             self.by_queue.entry(queue).or_default().insert(id);
             part.demands = Some(WorkerRequirements::from_run(&run));
@@ -221,7 +225,7 @@ impl ReadyList {
         Ok(page)
     }
 
-    fn continue_search(&mut self, view: &impl View) -> Result<(), Fault> {
+    fn continue_search(&mut self, view: &impl View) -> Result<(), StorageFault> {
         for _ in 0..ROUND_READS_MAX {
             let Some(from) = self.search.take() else { break };
             if let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.first() {

@@ -8,7 +8,7 @@ use sched_core::ids::RunId;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
 use sched_core::trace::TraceContext;
-use sched_core::{Fault, Timestamp};
+use sched_core::{StorageFault, Timestamp};
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum number of signals that wait or are in flight. Further ones are dropped.
@@ -65,7 +65,7 @@ impl Signal {
 }
 
 /// Returns the signal for the start or the end of a run. There is none if it or its task was deleted or has changed meanwhile.
-pub(super) fn signal_for_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<Signal>, Fault> {
+pub(super) fn signal_for_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<Signal>, StorageFault> {
     let (Some(run), Some(status)) = (state::run(view, id)?, state::status(view, id.task)?) else {
         return Ok(None);
     };

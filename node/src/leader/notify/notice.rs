@@ -7,7 +7,7 @@ use sched_core::notice::{self, Event};
 use sched_core::run::RunState;
 use sched_core::tables::{Key, Table, View, decode_notice, decode_record, read_record};
 use sched_core::task::{NotifyEvent, NotifyTarget};
-use sched_core::{Fault, Timestamp, hash};
+use sched_core::{StorageFault, Timestamp, hash};
 use serde_json::{Value, json};
 
 /// Notifications read at once.
@@ -27,24 +27,24 @@ pub(super) struct Notice {
 }
 
 /// Returns the numbers and receivers of the next waiting notifications.
-pub(super) fn read_notice_page(view: &impl View, first: u64) -> Result<Vec<(u64, NotifyTarget)>, Fault> {
+pub(super) fn read_notice_page(view: &impl View, first: u64) -> Result<Vec<(u64, NotifyTarget)>, StorageFault> {
     let (from, to) = Key::notices_range_from(first);
     let pairs = view.scan(Table::Notices, &from, &to, NOTICES_PER_PAGE)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        let stored: notice::Notice = decode_record(Table::Notices, key, Kind::Notice, value)?;
-        let number = decode_notice(key).ok_or_else(|| Fault::Inconsistent("key of a notification".into()))?;
+        let stored: notice::Notification = decode_record(Table::Notices, key, Kind::Notice, value)?;
+        let number = decode_notice(key).ok_or_else(|| StorageFault::Inconsistent("key of a notification".into()))?;
         Ok((number, stored.to))
     };
     pairs.iter().map(decode).collect()
 }
 
 /// Returns a waiting notification, if it still waits.
-pub(super) fn read_notice(view: &impl View, number: u64) -> Result<Option<Notice>, Fault> {
-    let stored: Option<notice::Notice> = read_record(view, &Key::Notice(number), Kind::Notice)?;
+pub(super) fn read_notice(view: &impl View, number: u64) -> Result<Option<Notice>, StorageFault> {
+    let stored: Option<notice::Notification> = read_record(view, &Key::Notice(number), Kind::Notice)?;
     stored.map(|stored| render_notice(view, stored)).transpose()
 }
 
-fn render_notice(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
+fn render_notice(view: &impl View, stored: notice::Notification) -> Result<Notice, StorageFault> {
     let namespace = stored.namespace;
     let (key, subject, body) = match stored.event {
         Event::Run {
@@ -152,7 +152,7 @@ pub(super) fn direct_alarm_notice(to: NotifyTarget, alarm: &notice::Alarm, over:
 }
 
 /// Returns the name of a task, if it has one and still exists.
-fn task_name(view: &impl View, id: TaskId) -> Result<Option<String>, Fault> {
+fn task_name(view: &impl View, id: TaskId) -> Result<Option<String>, StorageFault> {
     Ok(state::task(view, id)?.and_then(|task| task.spec.name))
 }
 
@@ -164,9 +164,9 @@ fn task_display_name(name: Option<&str>, id: TaskId) -> String {
 mod tests {
     use super::*;
     use crate::testing::{fire_command, session_open_command};
-    use sched_core::Item;
-    use sched_core::command::{AssignItem, Command, FireItem, MissedRange, Reply, Resolution};
-    use sched_core::config::{ALARMS, Config};
+    use sched_core::CommandWithOrigin;
+    use sched_core::command::{AssignItem, Command, FireItem, LostRunOutcome, MissedRange, Reply};
+    use sched_core::config::{ALARM_RECEIVERS_KEY, Config};
     use sched_core::ids::{AttemptToken, RunId, SessionId};
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
@@ -189,7 +189,7 @@ mod tests {
         /// Applies a command. Returns its reply, and the event and state of each new notification.
         fn apply(&mut self, command: Command) -> (Reply, Vec<String>) {
             self.index += 1;
-            let items = vec![Item::internal(command)];
+            let items = vec![CommandWithOrigin::from_leader(command)];
             let outcomes = self.tables.apply(self.index, Timestamp::from_millis(5000), items);
             let outcome = outcomes.unwrap().remove(0);
             let numbers: Vec<u64> = notice_numbers(&self.tables, self.told);
@@ -247,7 +247,7 @@ mod tests {
             silent_ms: u64::MAX,
         });
         assert_eq!(told, ["failure LOST"]);
-        let resolution = Resolution::Finished;
+        let resolution = LostRunOutcome::Finished;
         let (_, told) = log.apply(Command::Resolve { run, resolution });
         assert_eq!(told, ["recovery FINISHED", "end FINISHED"]);
         let due = Timestamp::from_millis(100);
@@ -280,7 +280,7 @@ mod tests {
     fn alarm_notifies_once_when_raised_and_once_when_resolved() {
         let mut log = Log::default();
         let mut set = Box::new(Config::default());
-        set.set(ALARMS, "http://x,mailto:ann@example.org").unwrap();
+        set.set(ALARM_RECEIVERS_KEY, "http://x,mailto:ann@example.org").unwrap();
         log.apply(Command::Configure { set, unset: Vec::new() });
         let raise = |text: &str| Command::Alarms {
             raised: vec![notice::Alarm {

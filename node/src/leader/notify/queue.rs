@@ -2,7 +2,7 @@
 //!
 //! Only numbers and receivers are in memory; the notifications themselves are read from the tables.
 
-use sched_core::limits::NOTICES_MAX;
+use sched_core::limits::PENDING_NOTIFICATIONS_MAX;
 use sched_core::task::NotifyTarget;
 use std::collections::VecDeque;
 use tokio::time::Instant;
@@ -66,7 +66,7 @@ impl Queue {
     pub(super) fn forget_before(&mut self, head: u64) -> u64 {
         let before = self.waiting.len() as u64;
         // Rarely, because it looks at all of them.
-        if before <= 2 * NOTICES_MAX {
+        if before <= 2 * PENDING_NOTIFICATIONS_MAX {
             return 0;
         }
         self.waiting.retain(|waiting| waiting.number >= head);
@@ -130,12 +130,18 @@ mod tests {
 
     #[test]
     fn notifications_that_the_state_has_dropped_are_forgotten() {
-        let (mut queue, last) = (Queue::default(), 2 * NOTICES_MAX);
+        let (mut queue, last) = (Queue::default(), 2 * PENDING_NOTIFICATIONS_MAX);
         (0..last).for_each(|number| queue.push(number, webhook("http://hangs")));
-        assert_eq!(queue.forget_before(NOTICES_MAX), 0);
+        assert_eq!(queue.forget_before(PENDING_NOTIFICATIONS_MAX), 0);
         queue.push(last, webhook("http://hangs"));
-        assert_eq!(queue.forget_before(NOTICES_MAX), NOTICES_MAX);
-        assert_eq!(queue.take_sendable(Instant::now()).unwrap().number, NOTICES_MAX);
+        assert_eq!(
+            queue.forget_before(PENDING_NOTIFICATIONS_MAX),
+            PENDING_NOTIFICATIONS_MAX
+        );
+        assert_eq!(
+            queue.take_sendable(Instant::now()).unwrap().number,
+            PENDING_NOTIFICATIONS_MAX
+        );
     }
 
     #[test]

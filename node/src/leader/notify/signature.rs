@@ -10,7 +10,7 @@ use bytes::Bytes;
 use data_encoding::{BASE64, BASE64_NOPAD};
 use reqwest::Url;
 use ring::hmac;
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::tables::View;
 use sched_core::task::NotifyTarget;
@@ -24,7 +24,7 @@ pub(super) fn load_signing_secrets(
     shared: &Shared,
     view: &impl View,
     notice: &Notice,
-) -> Result<Result<Vec<Bytes>, String>, Fault> {
+) -> Result<Result<Vec<Bytes>, String>, StorageFault> {
     let names = match notice.to.signing_secrets() {
         Ok(names) => names,
         Err(problem) => return Ok(Err(problem)),

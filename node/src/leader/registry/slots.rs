@@ -6,7 +6,7 @@
 use super::{SessionEntry, State, drained_worker_names};
 use crate::state;
 use parking_lot::MutexGuard;
-use sched_core::Fault;
+use sched_core::StorageFault;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::plan::WorkerRequirements;
 use sched_core::session::serves_queue;
@@ -43,10 +43,10 @@ impl SessionEntry {
     }
 
     /// Replaces the attempts with those that the tables list. Planned ones stay.
-    pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), Fault> {
+    pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), StorageFault> {
         self.held.retain(|_, token| token.is_none());
         for run in state::runs_held_by(view, id)? {
-            let holder = state::run(view, run)?.and_then(|run| run.state.holder());
+            let holder = state::run(view, run)?.and_then(|run| run.state.current_attempt_and_session());
             self.held.extend(holder.map(|(token, _)| (run, Some(token))));
         }
         self.forget_stray_progress();
@@ -216,7 +216,7 @@ impl Slots<'_> {
     }
 
     /// Reads from the tables what missed effects would have said.
-    pub(in crate::leader) fn reload(&mut self, view: &impl View) -> Result<(), Fault> {
+    pub(in crate::leader) fn reload(&mut self, view: &impl View) -> Result<(), StorageFault> {
         self.0.drained = drained_worker_names(view)?;
         let is_drained = |(id, entry): (&SessionId, &SessionEntry)| (*id, self.0.drained.contains(&entry.worker));
         for (id, is_drained) in self.0.sessions.iter().map(is_drained).collect::<Vec<_>>() {

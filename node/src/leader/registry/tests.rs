@@ -214,7 +214,7 @@ fn time_without_a_quorum_does_not_count_against_leases() {
     let back = registry.clock.since_boot() + outage;
     let (after, first) = first_expiry(&registry, back);
     assert_eq!((after, first.silence.as_secs(), first.is_first), (12, 12, true));
-    let silence = |ms, next_ms| Silence {
+    let silence = |ms, next_ms| WorkerContactLoss {
         since: sched_core::Timestamp::EPOCH,
         ms,
         next_ms,

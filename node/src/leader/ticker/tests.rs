@@ -17,7 +17,9 @@ struct Cluster {
 impl Cluster {
     fn apply(&mut self, now: i64, command: Command) -> Reply {
         self.index += 1;
-        let outcomes = self.tables.apply(self.index, at(now), vec![Item::internal(command)]);
+        let outcomes = self
+            .tables
+            .apply(self.index, at(now), vec![CommandWithOrigin::from_leader(command)]);
         outcomes.unwrap().remove(0).reply.unwrap()
     }
 
@@ -90,7 +92,7 @@ fn every(ms: u64) -> Schedule {
 fn missed_in_burst(rounds: [i64; 4]) -> u64 {
     const HOUR_MS: i64 = 3_600_000;
     let mut cluster = Cluster::default();
-    for _ in 0..4 * ROUND_ITEMS_MAX {
+    for _ in 0..4 * ITEMS_PER_COMMAND_MAX {
         let policy = missed_policy(MissedRunPolicy::Skip);
         cluster.submit_with(0, every(HOUR_MS.unsigned_abs()), HOUR_MS, policy, Bounds::default());
     }
@@ -111,7 +113,7 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
 
 #[test]
 fn occurrences_are_missed_after_an_outage_but_not_within_a_burst() {
-    let round = ROUND_ITEMS_MAX as u64;
+    let round = ITEMS_PER_COMMAND_MAX as u64;
     for (rounds, missed) in [
         ([0, 14, 28, 42], 0),
         ([14, 28, 42, 56], 0),
@@ -195,12 +197,12 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
 #[test]
 fn a_round_is_bounded_and_the_next_one_continues() {
     let mut cluster = Cluster::default();
-    for n in 0..ROUND_ITEMS_MAX as i64 + 10 {
+    for n in 0..ITEMS_PER_COMMAND_MAX as i64 + 10 {
         cluster.submit(0, Schedule::At(at(n)), n);
     }
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 10_000);
-    assert!(round.full && round.len() == ROUND_ITEMS_MAX);
+    assert!(round.full && round.len() == ITEMS_PER_COMMAND_MAX);
     let last = round.next_due().unwrap();
     cluster.apply(10_000, fire_command(round.fires));
     let round = cluster.plan(&mut planner, last.as_millis(), 10_000);
@@ -278,7 +280,7 @@ fn a_higher_priority_overtakes_a_burst() {
         policy.run.priority = priority;
         cluster.submit_with(0, Schedule::At(at(due)), due, policy, Bounds::default())
     };
-    let burst: Vec<TaskId> = (0..2 * ROUND_ITEMS_MAX).map(|_| submit(-1, 1000)).collect();
+    let burst: Vec<TaskId> = (0..2 * ITEMS_PER_COMMAND_MAX).map(|_| submit(-1, 1000)).collect();
     let (plain, urgent) = (submit(0, 1200), submit(100, 1500));
     submit(100, 9000);
     let wake = TickerWaker::default();

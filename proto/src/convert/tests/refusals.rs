@@ -4,47 +4,50 @@ use super::super::*;
 use super::ACCEPTED_AT;
 use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
 
-fn rejects() -> Vec<(Reject, tonic::Code)> {
+fn rejects() -> Vec<(Rejection, tonic::Code)> {
     use tonic::Code;
     let run = RunId::new(TaskId(1), 2);
     let token = AttemptToken { index: 3, position: 4 };
     vec![
-        (Reject::not_found("task 42"), Code::NotFound),
+        (Rejection::not_found("task 42"), Code::NotFound),
         (
-            Reject::NameTaken {
+            Rejection::NameTaken {
                 name: "n".into(),
                 by: TaskId(7),
             },
             Code::AlreadyExists,
         ),
-        (Reject::wrong_state("task 1", "FINISHED", "x"), Code::FailedPrecondition),
         (
-            Reject::Conflict {
+            Rejection::wrong_state("task 1", "FINISHED", "x"),
+            Code::FailedPrecondition,
+        ),
+        (
+            Rejection::Conflict {
                 task: TaskId(1),
                 expected: 1,
                 actual: 2,
             },
             Code::Aborted,
         ),
-        (Reject::invalid("name", "is empty"), Code::InvalidArgument),
+        (Rejection::invalid("name", "is empty"), Code::InvalidArgument),
         (
-            Reject::RequestExpired {
+            Rejection::RequestExpired {
                 expired_at: ACCEPTED_AT,
                 now: ACCEPTED_AT,
             },
             Code::FailedPrecondition,
         ),
-        (Reject::overloaded("full", 250), Code::ResourceExhausted),
-        (Reject::StaleAttempt { run, token }, Code::Aborted),
+        (Rejection::overloaded("full", 250), Code::ResourceExhausted),
+        (Rejection::StaleAttempt { run, token }, Code::Aborted),
         (
-            Reject::OtherJournal {
+            Rejection::OtherJournal {
                 worker: "w".into(),
                 problem: "has 3 records, and had 9 before".into(),
             },
             Code::FailedPrecondition,
         ),
         (
-            Reject::NotYours {
+            Rejection::NotYours {
                 run,
                 token,
                 worker: "w".into(),
@@ -52,20 +55,20 @@ fn rejects() -> Vec<(Reject, tonic::Code)> {
             Code::PermissionDenied,
         ),
         (
-            Reject::NoSession {
+            Rejection::NoSession {
                 session: SessionId(token),
             },
             Code::FailedPrecondition,
         ),
         (
-            Reject::WrongTerm {
+            Rejection::WrongTerm {
                 proposed: 1,
                 committed: 2,
             },
             Code::Unavailable,
         ),
         (
-            Reject::Changed {
+            Rejection::Changed {
                 what: "calendar".into(),
                 expected: 1,
                 actual: 2,
@@ -73,13 +76,13 @@ fn rejects() -> Vec<(Reject, tonic::Code)> {
             Code::Aborted,
         ),
         (
-            Reject::Unauthenticated {
+            Rejection::Unauthenticated {
                 problem: "token 7 was revoked".into(),
             },
             Code::Unauthenticated,
         ),
         (
-            Reject::Denied {
+            Rejection::Denied {
                 problem: "Submit needs the role submitter".into(),
             },
             Code::PermissionDenied,

@@ -2,13 +2,13 @@
 
 use super::run_id;
 use crate::v1;
-use sched_core::run::{LedgerFact, LedgerLine};
+use sched_core::run::{LedgerLine, LedgerLineContent};
 
 /// A line of a task's ledger.
 pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
     use v1::ledger_line::Fact;
     let fact = match &line.fact {
-        LedgerFact::Missed {
+        LedgerLineContent::Missed {
             first,
             last,
             count,
@@ -19,11 +19,11 @@ pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
             count: *count,
             reason: reason.clone(),
         }),
-        LedgerFact::Skipped { scheduled_at, reason } => Fact::Skipped(v1::LedgerSkipped {
+        LedgerLineContent::Skipped { scheduled_at, reason } => Fact::Skipped(v1::LedgerSkipped {
             scheduled_at_unix_ms: scheduled_at.as_millis(),
             reason: reason.clone(),
         }),
-        LedgerFact::Closed {
+        LedgerLineContent::Closed {
             first,
             last,
             count,
@@ -34,7 +34,7 @@ pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
             count: *count,
             calendar: calendar.clone(),
         }),
-        LedgerFact::StaleReport {
+        LedgerLineContent::StaleReport {
             run,
             token,
             worker,
@@ -46,7 +46,7 @@ pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
             worker: worker.clone(),
             verdict: verdict.clone(),
         }),
-        LedgerFact::Resolved {
+        LedgerLineContent::Resolved {
             run,
             resolution,
             principal,
@@ -55,7 +55,9 @@ pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
             resolution: resolution.clone(),
             principal: principal.clone(),
         }),
-        LedgerFact::DrainFailed { reason } => Fact::DrainFailed(v1::LedgerDrainFailed { reason: reason.clone() }),
+        LedgerLineContent::DrainFailed { reason } => {
+            Fact::DrainFailed(v1::LedgerDrainFailed { reason: reason.clone() })
+        }
     };
     v1::LedgerLine {
         at_unix_ms: line.at.as_millis(),

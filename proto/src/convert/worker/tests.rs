@@ -32,9 +32,9 @@ fn jobs() -> Vec<Job> {
             time_limit: (i != 1).then(|| Duration::from_millis(1500)),
             params: vec![("K".into(), "V".into())],
             delivery: if i == 0 {
-                Delivery::AtMostOnce
+                DeliveryGuarantee::AtMostOnce
             } else {
-                Delivery::AtLeastOnce
+                DeliveryGuarantee::AtLeastOnce
             },
             only_follows: i == 0,
             lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
@@ -113,7 +113,7 @@ fn results_round_trip_and_long_output_keeps_its_end() {
 #[test]
 fn hello_becomes_the_command_that_opens_the_session() {
     let journal = 0x0123_4567_89ab_cdef_0011_2233_4455_6677_u128;
-    let (journal_high, journal_low) = journal_to_wire(journal);
+    let (journal_high, journal_low) = journal_id_to_wire(journal);
     let run = RunId::new(TaskId(1), 2);
     let token = AttemptToken { index: 3, position: 4 };
     let position = JournalPosition {
@@ -130,7 +130,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
         labels: [("zone".to_owned(), "a".to_owned())].into(),
         held: vec![attempt_to_wire(run, token)],
         queues: vec!["b".into(), "a".into(), "b".into()],
-        journal_position: Some(position_to_wire(position)),
+        journal_position: Some(journal_position_to_wire(position)),
         openings: vec![5, 6],
         ..Default::default()
     };

@@ -3,9 +3,9 @@
 use crate::detached::{AttemptRecord, DetachedAttempts};
 use crate::supervisor::{Lease, Supervision};
 use crate::wire::Job;
-use sched_core::task::Delivery;
+use sched_core::task::DeliveryGuarantee;
 use sched_supervisor::container::ContainerSpec;
-use sched_supervisor::{AttemptFile, Order};
+use sched_supervisor::{AttemptFile, SupervisorCommand};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -42,7 +42,8 @@ impl<'a> ContainerSupervision<'a> {
             container: container.to_owned(),
             until: job.time_limit.map(|limit| record.started.boot + limit),
             grace: supervision.grace(),
-            lease: (job.delivery == Delivery::AtLeastOnce).then(|| supervision.attempt_lease(job).unwrap_or(lease)),
+            lease: (job.delivery == DeliveryGuarantee::AtLeastOnce)
+                .then(|| supervision.attempt_lease(job).unwrap_or(lease)),
         };
         (spec.lease.is_some() || spec.until.is_some()).then_some(Self {
             outside,
@@ -71,7 +72,7 @@ impl<'a> ContainerSupervision<'a> {
             let Some(Lease { since, .. }) = *leases.borrow_and_update() else {
                 continue;
             };
-            let mut renewed = self.write(move |file| file.set_contact(since)).await;
+            let mut renewed = self.write(move |file| file.set_last_leader_contact(since)).await;
             if self.has_begun.load(Ordering::Relaxed) {
                 renewed = renewed.and(self.ensure_supervisor());
             }
@@ -85,7 +86,7 @@ impl<'a> ContainerSupervision<'a> {
     /// Ends the supervisor, because the container is over. If this fails, it ends with its file.
     pub(super) async fn release(&self) {
         self.has_begun.store(false, Ordering::Relaxed);
-        let _ = self.write(|file| file.set_order(Order::Release)).await;
+        let _ = self.write(|file| file.set_order(SupervisorCommand::Release)).await;
     }
 
     async fn write(&self, write: impl FnOnce(&AttemptFile) -> io::Result<()> + Send + 'static) -> io::Result<()> {

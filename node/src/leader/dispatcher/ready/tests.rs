@@ -2,13 +2,13 @@ use super::*;
 use crate::leader::link::Link;
 use crate::leader::registry::{Registry, SessionParams};
 use crate::testing::submit_command;
-use sched_core::Effect;
+use sched_core::LeaderHint;
 use sched_core::access::AllowList;
-use sched_core::command::{Command, Item};
+use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, SessionId, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{MemTables, Pair};
-use sched_core::task::{Delivery, EncodedAction, NextRun, Policy, TaskSpec};
+use sched_core::task::{DeliveryGuarantee, EncodedAction, NextRun, Policy, TaskSpec};
 use std::cell::Cell;
 use std::sync::Arc;
 
@@ -24,17 +24,17 @@ struct Leader {
 struct CountingView<'a>(&'a MemTables, &'a Cell<usize>);
 
 impl View for CountingView<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         self.1.set(self.1.get() + 1);
         self.0.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.1.set(self.1.get() + 1);
         self.0.scan(table, from, to, limit)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
         self.1.set(self.1.get() + 1);
         self.0.scan_back(table, from, to, limit)
     }
@@ -88,12 +88,12 @@ impl Leader {
         let now = Timestamp::from_millis(self.index as i64);
         let outcome = self
             .tables
-            .apply(self.index, now, vec![Item::internal(command)])
+            .apply(self.index, now, vec![CommandWithOrigin::from_leader(command)])
             .unwrap()
             .remove(0);
         self.index += 1;
         for effect in outcome.effects {
-            if let Effect::RunReady(place) = effect {
+            if let LeaderHint::RunReady(place) = effect {
                 self.list.add(place);
             }
         }
@@ -158,7 +158,7 @@ fn a_refused_run_is_planned_again_and_one_in_flight_is_not() {
 
 #[test]
 fn search_finds_all_ready_runs_across_several_rounds() {
-    let runs = 2 * ROUND_ITEMS_MAX + 1;
+    let runs = 2 * ITEMS_PER_COMMAND_MAX + 1;
     let mut leader = Leader::new(10_000);
     (0..runs).for_each(|_| leader.submit("a", 0));
     (0..3 * ROUND_READS_MAX).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
@@ -187,7 +187,7 @@ fn prefetched_runs_do_not_starve_one_that_needs_a_slot() {
     (0..2).for_each(|_| leader.submit("a", 0));
     let prefetched: Vec<bool> = leader.plan().iter().map(|planned| planned.item.prefetch).collect();
     assert_eq!(prefetched, [false, true]);
-    let delivery = Some(Delivery::AtMostOnce);
+    let delivery = Some(DeliveryGuarantee::AtMostOnce);
     leader.submit_with(
         "b",
         Policy {
