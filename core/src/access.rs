@@ -120,7 +120,7 @@ impl Access {
             Principal::Key { epoch } => {
                 let trust: ClusterKeyRecord = read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default();
                 Ok(if trust.accepts(epoch) {
-                    Ok(Self::unlimited(principal, ADMIN_NAME))
+                    Ok(Self::with_admin_rights(principal, ADMIN_NAME))
                 } else {
                     Err(unauthenticated_error("the cluster key was replaced; use the new one"))
                 })
@@ -152,10 +152,10 @@ impl Access {
 
     /// Returns the access of the leader itself.
     pub(crate) fn for_leader() -> Self {
-        Self::unlimited(Principal::Leader, "")
+        Self::with_admin_rights(Principal::Leader, "")
     }
 
-    fn unlimited(principal: Principal, name: &str) -> Self {
+    fn with_admin_rights(principal: Principal, name: &str) -> Self {
         Self {
             principal,
             name: name.to_owned(),
@@ -189,7 +189,7 @@ impl Access {
             )));
         }
         let refuse = |reason: String, role: Role| {
-            let (purpose, command) = (call.purpose(), self.token_command(role, needed.everywhere));
+            let (purpose, command) = (call.purpose(), self.token_creation_command(role, needed.everywhere));
             Err(denied_error(format!(
                 "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another token: `{command}`"
             )))
@@ -204,7 +204,7 @@ impl Access {
     }
 
     /// Returns the command that creates a token like the principal's, with another role or with access to all namespaces.
-    fn token_command(&self, role: Role, everywhere: bool) -> String {
+    fn token_creation_command(&self, role: Role, everywhere: bool) -> String {
         // Other names would need quotes, which differ between shells.
         let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
         let name = Some(self.name.as_str()).filter(|name| is_plain(name) && !name.starts_with('-'));
@@ -291,7 +291,7 @@ impl Access {
     /// Whether the principal may continue a worker's session: its own, or one that its token could have opened.
     pub(crate) fn can_resume_session(&self, session: &Session) -> bool {
         self.principal == session.principal
-            || (self.rights.namespaces.covers(&session.namespaces)
+            || (self.rights.namespaces.is_superset_of(&session.namespaces)
                 && self
                     .check_worker(&session.worker, &session.labels, &session.queues)
                     .is_ok())

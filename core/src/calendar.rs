@@ -276,7 +276,7 @@ mod tests {
 
     /// (zone, day, first instant, first instant of the next day): days that are not 24 hours long, or do not start at midnight.
     #[test]
-    fn days_follow_the_local_clock() {
+    fn calendar_days_begin_and_end_in_local_time() {
         for (zone, day, from, to) in [
             ("UTC", "2027-01-01", "2027-01-01T00:00:00Z", "2027-01-02T00:00:00Z"),
             (

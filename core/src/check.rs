@@ -35,7 +35,7 @@ struct State {
     calendar_counts: BTreeMap<Vec<u8>, u64>,
     /// Keys that the calendars with a source need.
     sources: BTreeSet<Vec<u8>>,
-    access: access::Records,
+    access: access::AccessRecords,
     indexes: BTreeMap<Table, BTreeSet<Vec<u8>>>,
 }
 
@@ -101,11 +101,11 @@ const INVARIANTS: [Invariant; 20] = [
     journals_belong_to_one_session,
     spool_has_no_gaps,
     names_belong_to_one_task,
-    groups_count_their_runs,
+    group_counters_match_runs,
     parents_list_waiting_tasks,
     calendars_list_their_tasks,
     sources_have_a_status,
-    lists_have_their_tasks,
+    task_list_indexes_match_tasks,
     access::access_records_are_indexed,
     access::namespaces_count_their_tasks,
 ];
@@ -412,7 +412,7 @@ fn names_belong_to_one_task(state: &State, findings: &mut Vec<String>) {
 }
 
 /// A group's counters match its runs. Runs are blocked only while others use the group's capacity.
-fn groups_count_their_runs(state: &State, findings: &mut Vec<String>) {
+fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, GroupCapacity> = BTreeMap::new();
     for run in state.runs.values() {
         let Some(group) = &run.policy.group else { continue };
@@ -507,7 +507,7 @@ fn sources_have_a_status(state: &State, findings: &mut Vec<String>) {
 }
 
 /// Each list has exactly the tasks that belong there, once among all tasks and once among those of their namespace. Counters match.
-fn lists_have_their_tasks(state: &State, findings: &mut Vec<String>) {
+fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     let (mut failing, mut paused) = (0, 0);
     for (id, status) in &state.statuses {

@@ -30,7 +30,7 @@ pub enum Kind {
     Session = 6,
     /// [`crate::command::StoredReply`], under a request key.
     Reply = 7,
-    /// [`crate::tables::Meta`].
+    /// [`crate::tables::SchedulerMetadata`].
     Meta = 8,
     /// [`crate::run::LedgerLine`].
     LedgerLine = 9,
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_lengths_do_not_allocate() {
+    fn huge_length_prefix_is_rejected_without_allocating() {
         let mut bytes = vec![
             Kind::NameEntry as u8,
             VERSION,

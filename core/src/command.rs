@@ -8,7 +8,7 @@ mod spool;
 
 pub use access::AccessChange;
 pub use effect::{LeaderHint, Outcome};
-pub use items::{AssignItem, ClosedRange, FireItem, MissedRange};
+pub use items::{AssignItem, CalendarSkippedRange, FireItem, MissedRange};
 pub use resolution::LostRunOutcome;
 pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
@@ -412,7 +412,7 @@ pub enum Command {
         /// Why the attempt failed, if it did.
         problem: Option<String>,
     },
-    /// Begins, continues or ends a [`Burst`](crate::tables::Burst).
+    /// Begins, continues or ends a [`BacklogPeriod`](crate::tables::BacklogPeriod).
     Burst {
         /// Whether more is due than the round of this entry has fired.
         has_more: bool,

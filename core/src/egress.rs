@@ -58,7 +58,7 @@ impl Network {
         (address ^ self.bits) & self.mask() == 0
     }
 
-    const fn covers(self, other: Self) -> bool {
+    const fn contains_network(self, other: Self) -> bool {
         self.prefix <= other.prefix && self.contains(other.bits)
     }
 }
@@ -234,7 +234,7 @@ impl EgressRule {
             .iter()
             .filter(|entry| is_v4(entry.bits) == is_v4(bits) && entry.contains(bits));
         let (allowed, kind) = match (kind_of(&SPECIAL_RANGES), kind_of(&PRIVATE)) {
-            (Some((range, kind)), _) => (entries.any(|entry| range.covers(*entry)), kind),
+            (Some((range, kind)), _) => (entries.any(|entry| range.contains_network(*entry)), kind),
             (None, Some((_, kind))) => (self.base >= AddressScope::Private || entries.next().is_some(), kind),
             (None, None) if can_be_public(bits) => {
                 (self.base >= AddressScope::Public || entries.next().is_some(), "public")

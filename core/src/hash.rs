@@ -23,7 +23,7 @@ impl Fnv {
 }
 
 /// The finalizer of SplitMix64 (Steele, Lea, Flood 2014): every input bit affects all output bits.
-pub(crate) fn mix(bits: u64) -> u64 {
+pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
     let mut z = bits;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

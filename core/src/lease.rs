@@ -3,7 +3,7 @@
 /// Lease of a session, and the shortest of an attempt, in milliseconds.
 pub const SESSION_LEASE_MS: u64 = 10_000;
 /// Default lease of an action that survives its worker: longer than an upgrade, a restart or a short outage of the network.
-pub const LONG_DEFAULT_MS: u64 = 5 * 60 * 1000;
+pub const DETACHED_ACTION_LEASE_DEFAULT_MS: u64 = 5 * 60 * 1000;
 /// Longest lease: a dead machine holds the place of its runs for this long.
 pub const MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -20,9 +20,9 @@ pub const fn needs_grant(at_most_once: bool, lease_ms: u64) -> bool {
 /// Returns the default lease of an action that survives its worker. `period_ms` is the time between two occurrences of a recurring task.
 ///
 /// The leader's count ends within one period, so a dead machine costs at most one further occurrence.
-pub fn default_ms(period_ms: Option<u64>) -> u64 {
-    period_ms.map_or(LONG_DEFAULT_MS, |period| {
-        (period / 10 * 9).clamp(SESSION_LEASE_MS, LONG_DEFAULT_MS)
+pub fn default_detached_lease_ms(period_ms: Option<u64>) -> u64 {
+    period_ms.map_or(DETACHED_ACTION_LEASE_DEFAULT_MS, |period| {
+        (period / 10 * 9).clamp(SESSION_LEASE_MS, DETACHED_ACTION_LEASE_DEFAULT_MS)
     })
 }
 
@@ -33,11 +33,17 @@ mod tests {
     #[test]
     fn the_default_lease_of_a_recurring_task_ends_within_its_period() {
         assert_eq!(with_margin_ms(SESSION_LEASE_MS), 11_000);
-        assert_eq!(default_ms(None), LONG_DEFAULT_MS);
-        assert_eq!(default_ms(Some(1000)), SESSION_LEASE_MS);
-        assert_eq!(default_ms(Some(u64::MAX)), LONG_DEFAULT_MS);
+        assert_eq!(default_detached_lease_ms(None), DETACHED_ACTION_LEASE_DEFAULT_MS);
+        assert_eq!(default_detached_lease_ms(Some(1000)), SESSION_LEASE_MS);
+        assert_eq!(
+            default_detached_lease_ms(Some(u64::MAX)),
+            DETACHED_ACTION_LEASE_DEFAULT_MS
+        );
         for period in (12..4000).map(|seconds| seconds * 1000) {
-            assert!(with_margin_ms(default_ms(Some(period))) < period, "{period}");
+            assert!(
+                with_margin_ms(default_detached_lease_ms(Some(period))) < period,
+                "{period}"
+            );
         }
     }
 }

@@ -24,14 +24,14 @@ pub const RECORD_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub const ITEMS_PER_COMMAND_MAX: usize = 512;
 /// Changes of the tables after which such a command, or `SessionExpire`, leaves its other items to the next round: one item can change
 /// thousands of records.
-pub const ROUND_CHANGES_MAX: usize = 20_000;
+pub const CHANGES_PER_COMMAND_MAX: usize = 20_000;
 /// Changes of the tables after which an entry refuses further requests, which clients then repeat, and results of attempts, which the
 /// leader then proposes again. Only entries whose commands change a hundred records each reach it.
 pub const ENTRY_CHANGES_MAX: usize = 100_000;
 /// Runs of one task that one `Fire` may create.
-pub const FIRE_RUNS_MAX: usize = 64;
+pub const RUNS_PER_TASK_FIRING_MAX: usize = 64;
 /// Runs of one session that one `SessionExpire` or `SessionClose` looks at.
-pub const EXPIRE_RUNS_MAX: usize = 512;
+pub const RUNS_PER_SESSION_EXPIRY_MAX: usize = 512;
 /// Live runs of one task, deferred ones included. Further occurrences are skipped, with a ledger line.
 pub const LIVE_RUNS_MAX: usize = 1000;
 /// How long replies to requests of the client library are remembered.
@@ -64,7 +64,7 @@ pub const WORKER_LOSSES_MAX: u32 = 5;
 /// Age up to which an occurrence that came due without a leader is late, not missed.
 pub const MISSED_THRESHOLD_MS: i64 = 15_000;
 /// Longest wait within a burst that does not count as lateness. Beyond it the cluster is overloaded, and the missed-run policies reduce the load.
-pub const BURST_WAIT_MS_MAX: i64 = 15 * 60 * 1000;
+pub const BACKLOG_WAIT_MS_MAX: i64 = 15 * 60 * 1000;
 /// Attempts stored in full in a run's record; older ones are only counted.
 pub const ATTEMPTS_KEPT_MAX: usize = 8;
 /// Blocked runs that one change admits to a group: normally one, more only when tasks state different limits for the group.
@@ -82,7 +82,7 @@ pub const LEDGER_LINES_MAX: u64 = 100;
 /// Parameters of a manual trigger.
 pub const TRIGGER_PARAMS_MAX: usize = 32;
 /// How far an instant may lie ahead of the state's time: 400 years.
-pub const HORIZON_MS: i64 = 400 * 366 * 24 * 60 * 60 * 1000;
+pub const TIME_AHEAD_MS_MAX: i64 = 400 * 366 * 24 * 60 * 60 * 1000;
 /// Longest duration in a policy: ten years.
 pub const DURATION_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
 /// Ended runs of one kind that a task may keep.
@@ -122,7 +122,7 @@ pub const CALENDARS_TOTAL_MAX: u64 = 2000;
 /// Days and intervals of one calendar, which is one record: enough for one day a week over forty years.
 pub const CALENDAR_ENTRIES_MAX: usize = 2000;
 /// Texts of each kind with which a calendar's source chooses events, and times that it keeps open.
-pub const SOURCE_TEXTS_MAX: usize = 32;
+pub const CALENDAR_SOURCE_FILTERS_MAX: usize = 32;
 /// Longest stored reason for which a source could not be read, in characters.
 pub const SOURCE_PROBLEM_CHARS_MAX: usize = 500;
 /// Calendars of one task: each is checked for each occurrence.
@@ -144,7 +144,7 @@ pub const ALARMS_MAX: u64 = 200;
 /// Log entries between two comparisons of the replicas.
 pub const COMPARE_INTERVAL_ENTRIES: u64 = 10_000;
 /// Comparison points that are remembered, so that a member that lags a little has one in common with the others.
-pub const COMPARE_POINTS_KEPT: usize = 4;
+pub const HASH_CHECKPOINTS_KEPT: usize = 4;
 /// Time after which a cluster uses the features of a new release by itself, once all members run it.
 pub const UPGRADE_AFTER_MS: i64 = 24 * 60 * 60 * 1000;
 /// Drained workers, disconnected ones included: far more than are under repair at a time.
@@ -174,9 +174,9 @@ pub const AUDIT_LINES_MAX: u64 = 1_000_000;
 /// Age at which a line of the audit log is deleted: a year, plus time to review it.
 pub const AUDIT_AGE_MS_MAX: i64 = 400 * 86_400_000;
 /// Records of past minutes that one entry deletes: normally one, more after a time without a leader.
-pub const MINUTES_DELETED_MAX: usize = 64;
+pub const MINUTE_RECORDS_DELETED_PER_ENTRY_MAX: usize = 64;
 /// Distinct pairs of caller and call in the refusals of a minute.
-pub const REFUSALS_MAX: usize = 100;
+pub const REFUSAL_RECORDS_PER_MINUTE_MAX: usize = 100;
 
 /// Maximum number of occurrences that `missed = all` runs at once, regardless of the task's own limit.
 pub const CATCH_UP_MAX: u32 = 1000;

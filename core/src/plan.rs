@@ -4,10 +4,10 @@ mod demands;
 
 pub use demands::WorkerRequirements;
 
-use crate::command::{ClosedRange, FireItem, MissedRange};
+use crate::command::{CalendarSkippedRange, FireItem, MissedRange};
 use crate::error::Rejection;
 use crate::ids::TaskId;
-use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, FIRE_RUNS_MAX, MISSED_THRESHOLD_MS};
+use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, MISSED_THRESHOLD_MS, RUNS_PER_TASK_FIRING_MAX};
 use crate::schedule::{
     Calendars, Interval, NextOccurrence, Occurrences, Recurrence, Schedule, format_approx_duration, format_duration,
 };
@@ -15,13 +15,13 @@ use crate::task::{MissedRunPolicy, NextRun, Policy, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 
 /// Maximum shift of an occurrence after a data change: a year, if all days in between are closed.
-const SHIFT_MS_MAX: i64 = 366 * 86_400_000;
+const OCCURRENCE_SHIFT_MS_MAX: i64 = 366 * 86_400_000;
 /// Delay before a search that reached its limit continues.
 const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
 /// Maximum number of missed occurrences to count. Beyond it, the ledger says "at least".
 const MISSED_COUNT_MAX: u64 = 10_000;
 /// Maximum number of closed occurrences in one `Fire`. The next one continues the same ledger line.
-const CLOSED_COUNT_MAX: u64 = 1000;
+const CALENDAR_SKIPPED_COUNT_MAX: u64 = 1000;
 /// Computes the first run time of a new task.
 ///
 /// # Errors
@@ -121,7 +121,7 @@ pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) ->
     if after == Some(old) {
         return None;
     }
-    let from = old.plus_millis(-SHIFT_MS_MAX).max(decided.plus_millis(1));
+    let from = old.plus_millis(-OCCURRENCE_SHIFT_MS_MAX).max(decided.plus_millis(1));
     let before = occurrences.latest_in(from, old);
     let distance = |at: &Timestamp| at.millis_since(old).unsigned_abs();
     let nearest = before.into_iter().chain(after).min_by_key(distance);
@@ -246,7 +246,7 @@ fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timest
     let left = count.saturating_sub(status.occurrences).min(MISSED_COUNT_MAX);
     let mut last = cursor;
     for _ in 1..left {
-        match due.next_after_checked(last, now) {
+        match due.next_after_or_mark_incomplete(last, now) {
             NextOccurrence::At(at) if at <= now => last = at,
             // Fewer occurrences are due than the count allows.
             _ => return,
@@ -259,7 +259,13 @@ fn incomplete_count_prefix(all: bool) -> &'static str {
     if all { "" } else { "at least this many; " }
 }
 
-fn empty_item(id: TaskId, status: &TaskStatus, calendars: &Calendars, cursor: Timestamp, next: NextRun) -> FireItem {
+fn fire_item_without_runs(
+    id: TaskId,
+    status: &TaskStatus,
+    calendars: &Calendars,
+    cursor: Timestamp,
+    next: NextRun,
+) -> FireItem {
     FireItem {
         task: id,
         generation: status.generation,
@@ -278,13 +284,13 @@ fn empty_item(id: TaskId, status: &TaskStatus, calendars: &Calendars, cursor: Ti
 /// a calendar. If more are due than fit into one `Fire`, the new cursor is itself due: call again. One `Fire` does not cross the start or
 /// end of a closed time, so that each of its ranges has no gaps.
 pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<FireItem> {
-    let cursor = due_cursor(status, now)?;
+    let cursor = next_run_time_if_due(status, now)?;
     if status.kind != ScheduleKind::Periodic {
         return plan_single_occurrence(id, status, due.calendars(), NextRun::Never, now);
     }
     limit_to_count(status, due, cursor, now);
     let item = match due.calendars().closed_interval_at(cursor) {
-        Some((name, stretch)) => plan_closed_range(id, status, due, (name, stretch), now),
+        Some((name, stretch)) => plan_calendar_skipped_range(id, status, due, (name, stretch), now),
         None => plan_open_range(id, status, due, cursor, now),
     };
     if due.hit_step_limit() {
@@ -297,7 +303,7 @@ pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now
 /// Returns the time as of which [`plan_fire`] decides about a due task. It is before `now` if the task has waited long for its turn in a
 /// burst that began at `firing_since`, because that wait makes no occurrence missed. The task's own deadlines still count.
 pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestamp) -> Timestamp {
-    let Some(cursor) = due_cursor(status, now) else {
+    let Some(cursor) = next_run_time_if_due(status, now) else {
         return now;
     };
     let waited_ms = now.millis_since(cursor).unsigned_abs();
@@ -314,7 +320,7 @@ pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestam
 }
 
 /// Returns the task's cursor if it is due.
-fn due_cursor(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
+fn next_run_time_if_due(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
     match status.next {
         NextRun::At(cursor) if cursor <= now && status.pause.is_none() && !status.state.is_ended() => Some(cursor),
         _ => None,
@@ -330,12 +336,12 @@ pub fn plan_single_occurrence(
     next: NextRun,
     now: Timestamp,
 ) -> Option<FireItem> {
-    let cursor = due_cursor(status, now)?;
-    let mut item = empty_item(id, status, calendars, cursor, next);
+    let cursor = next_run_time_if_due(status, now)?;
+    let mut item = fire_item_without_runs(id, status, calendars, cursor, next);
     let closed = calendars.closed_interval_at(cursor).map(|(name, _)| name.to_owned());
     let missed = match closed {
         Some(calendar) if status.kind == ScheduleKind::Periodic => {
-            item.closed = Some(ClosedRange {
+            item.closed = Some(CalendarSkippedRange {
                 first: cursor,
                 last: cursor,
                 count: 1,
@@ -389,25 +395,25 @@ fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Opti
 }
 
 /// Skips the due occurrences within one closed time.
-fn plan_closed_range(
+fn plan_calendar_skipped_range(
     id: TaskId,
     status: &TaskStatus,
     due: &Occurrences<'_>,
     (calendar, stretch): (&str, Interval),
     now: Timestamp,
 ) -> Option<FireItem> {
-    let cursor = due_cursor(status, now)?;
+    let cursor = next_run_time_if_due(status, now)?;
     let (mut last, mut count) = (cursor, 1);
     let next = loop {
         match due.next_after(last) {
-            NextOccurrence::At(at) if at <= now && at < stretch.to && count < CLOSED_COUNT_MAX => {
+            NextOccurrence::At(at) if at <= now && at < stretch.to && count < CALENDAR_SKIPPED_COUNT_MAX => {
                 (last, count) = (at, count + 1)
             }
             next => break next,
         }
     };
-    let mut item = empty_item(id, status, due.calendars(), cursor, next_run(next, now));
-    item.closed = Some(ClosedRange {
+    let mut item = fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now));
+    item.closed = Some(CalendarSkippedRange {
         first: cursor,
         last,
         count,
@@ -438,7 +444,7 @@ fn plan_open_range(
         None => NextOccurrence::At(cursor),
     };
     while let NextOccurrence::At(at) = next {
-        if at >= end || runs.len() >= FIRE_RUNS_MAX {
+        if at >= end || runs.len() >= RUNS_PER_TASK_FIRING_MAX {
             break;
         }
         runs.push(at);
@@ -447,7 +453,7 @@ fn plan_open_range(
     }
     // `None` is impossible, because `cursor` is due.
     last?;
-    let mut item = empty_item(id, status, due.calendars(), cursor, next_run(next, now));
+    let mut item = fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now));
     item.runs = runs;
     // Counted last, so that counting does not use up the search limit.
     item.missed = old.missed.map(|missed| {
@@ -507,7 +513,7 @@ fn decide_overdue_occurrences(
             reason: "the schedule has changed and no longer includes it",
         });
     }
-    runs.truncate(FIRE_RUNS_MAX);
+    runs.truncate(RUNS_PER_TASK_FIRING_MAX);
     let last = runs.last().copied().or(missed.as_ref().map(|missed| missed.last));
     OverdueDecision { runs, missed, last }
 }
@@ -525,7 +531,7 @@ fn select_late_runs(
     let (want, reason) = match policy.missed {
         MissedRunPolicy::Skip => (0, "the missed-run policy is skip"),
         MissedRunPolicy::Latest => {
-            let newest = due.latest_open_in(cursor, fresh_from).unwrap_or(cursor);
+            let newest = due.latest_allowed_by_calendars_in(cursor, fresh_from).unwrap_or(cursor);
             let fresh = matches!(due.next_allowed_by_calendars(newest), NextOccurrence::At(at) if at <= now);
             (
                 u32::from(!fresh),
@@ -537,7 +543,7 @@ fn select_late_runs(
     let mut runs: Vec<Timestamp> = Vec::new();
     let mut to = fresh_from;
     while runs.len() < want as usize {
-        match due.latest_open_in(in_grace_from, to) {
+        match due.latest_allowed_by_calendars_in(in_grace_from, to) {
             Some(at) => {
                 runs.push(at);
                 to = at;

@@ -352,10 +352,10 @@ impl Run {
     /// namespace is one of them, unless it is `default`, because workers can be limited to namespaces. So
     /// runs that no worker can take do not block others. A hash collision only affects the order of runs: each run is still placed by its
     /// own requirements.
-    pub fn requirements_class(&self) -> u64 {
+    pub fn worker_requirements_key(&self) -> u64 {
         let avoids = self.worker_to_avoid();
         let is_default = self.namespace == DEFAULT_NAMESPACE;
-        if self.policy.placement.is_any() && avoids.is_none() && self.queue.is_none() && is_default {
+        if self.policy.placement.allows_any_worker() && avoids.is_none() && self.queue.is_none() && is_default {
             return 0;
         }
         let mut hash = Fnv::default();

@@ -12,7 +12,7 @@ mod value;
 pub use action::{EncodedAction, ExecutionLocation};
 pub use compile::{catch_panic, compile_schedule};
 pub use notify::{NotifyEvent, NotifyRule, NotifyTarget};
-pub use placement::{Group, Placement};
+pub use placement::{ConcurrencyGroup, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
 pub use status::{Pause, RetentionCursor, RunOutcome};

@@ -58,11 +58,11 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
         validate_name("owner", &spec.owner)?;
     }
     validate_text("description", &spec.description)?;
-    schedule(&spec.schedule)?;
+    validate_schedule(&spec.schedule)?;
     if let Some(zone) = &spec.zone {
         validate_name("schedule.tz", zone)?;
     }
-    bounds(&spec.bounds, &spec.schedule)?;
+    validate_bounds(&spec.bounds, &spec.schedule)?;
     spec.resolve_policy(defaults)
 }
 
@@ -72,7 +72,7 @@ fn id_digits(text: &str) -> Option<&str> {
     (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
 }
 
-fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection> {
+fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection> {
     let kind = ScheduleKind::from_schedule(schedule);
     let has_its_own_times = !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
     let Bounds {
@@ -145,10 +145,10 @@ fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection> {
         }
         validate_duration("schedule.jitter", jitter.ms)?;
     }
-    calendar_names(calendars)
+    validate_calendar_names(calendars)
 }
 
-fn calendar_names(calendars: &[String]) -> Result<(), Rejection> {
+fn validate_calendar_names(calendars: &[String]) -> Result<(), Rejection> {
     if calendars.len() > limits::TASK_CALENDARS_MAX {
         let (given, most) = (calendars.len(), limits::TASK_CALENDARS_MAX);
         return Err(Rejection::invalid(
@@ -229,8 +229,8 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
         ("except", &source.except),
         ("open", &source.open),
     ] {
-        if texts.len() > limits::SOURCE_TEXTS_MAX {
-            let (given, most) = (texts.len(), limits::SOURCE_TEXTS_MAX);
+        if texts.len() > limits::CALENDAR_SOURCE_FILTERS_MAX {
+            let (given, most) = (texts.len(), limits::CALENDAR_SOURCE_FILTERS_MAX);
             return Err(Rejection::invalid(field, format!("{given} given, at most {most}")));
         }
         texts.iter().try_for_each(|text| validate_name(field, text))?;
@@ -304,7 +304,7 @@ pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Reject
     Ok(())
 }
 
-fn schedule(schedule: &Schedule) -> Result<(), Rejection> {
+fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
     let instant = |field: &str, at: Timestamp| {
         if at <= Timestamp::MIN || at >= Timestamp::MAX {
             return Err(Rejection::invalid(field, "is outside the years 1 to 9999"));
@@ -395,16 +395,16 @@ mod tests {
             assert!(refusal.starts_with("url: ") && refusal.len() < 300, "{refusal}");
         }
         let texts = CalendarSource {
-            only: vec!["a".to_owned(); limits::SOURCE_TEXTS_MAX + 1],
+            only: vec!["a".to_owned(); limits::CALENDAR_SOURCE_FILTERS_MAX + 1],
             ..source("http://x")
         };
         assert!(validate_calendar_source(&texts).is_err());
     }
 
     #[test]
-    fn before_schedule_outside_supported_years_is_rejected() {
+    fn reminder_schedule_outside_supported_years_is_rejected() {
         let alarm = |event: i64, before_ms: u64| {
-            schedule(&Schedule::Before {
+            validate_schedule(&Schedule::Before {
                 event: Timestamp::from_millis(event),
                 before_ms,
             })

@@ -63,7 +63,7 @@ impl Action {
         let (queue, delivery, site) = match &self {
             Action::Worker(action) => (Some(action.queue.clone()), again, ExecutionLocation::Worker),
             Action::Mail(_) => (None, once, ExecutionLocation::Worker),
-            Action::Http(action) => (None, default_delivery(action), ExecutionLocation::Worker),
+            Action::Http(action) => (None, default_delivery_guarantee(action), ExecutionLocation::Worker),
             Action::Sample(_) => (None, again, ExecutionLocation::Worker),
             Action::Command(_) => (None, once, ExecutionLocation::Machine),
             Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionLocation::Machine),
@@ -153,10 +153,10 @@ fn check_secret_refs(
     input: Option<&SecretRef>,
     plain: &[u8],
 ) -> Result<(), Rejection> {
-    const INPUT: &str = "action.secret_input";
+    const SECRET_INPUT_FIELD: &str = "action.secret_input";
     if input.is_some() && !plain.is_empty() {
         return Err(Rejection::invalid(
-            INPUT,
+            SECRET_INPUT_FIELD,
             "is given together with a text; leave one of them out",
         ));
     }
@@ -168,7 +168,7 @@ fn check_secret_refs(
     values
         .values()
         .try_for_each(|secret| validate_name(field, &secret.name))?;
-    input.map_or(Ok(()), |secret| validate_name(INPUT, &secret.name))
+    input.map_or(Ok(()), |secret| validate_name(SECRET_INPUT_FIELD, &secret.name))
 }
 
 fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Rejection> {
@@ -342,7 +342,7 @@ fn is_header_name(name: &str) -> bool {
 }
 
 /// Returns the default delivery of a request: only a request that can be repeated without harm is tried again.
-fn default_delivery(action: &HttpAction) -> DeliveryGuarantee {
+fn default_delivery_guarantee(action: &HttpAction) -> DeliveryGuarantee {
     // RFC 9110, 9.2.2. With a key of the caller, the other side recognises a repeat.
     let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
     let is_key = |header: &Header| header.name.eq_ignore_ascii_case("idempotency-key");

@@ -119,7 +119,7 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
 pub fn status_from_failure(failure: &Failure) -> Status {
     let mut status = Status::new(grpc_code(failure.kind()), failure.message.clone());
     let encoded = MetadataValue::from_bytes(&failure.encode_to_vec());
-    status.metadata_mut().insert_bin(metadata::FAILURE, encoded);
+    status.metadata_mut().insert_bin(metadata::FAILURE_TRAILER_KEY, encoded);
     if !failure.leader.is_empty() {
         metadata::set_leader(status.metadata_mut(), &failure.leader);
     }
@@ -133,7 +133,14 @@ pub fn reject_status(refusal: &Rejection) -> Status {
 
 /// Returns the failure that a status carries; `None` when it comes from elsewhere (a proxy, the transport, another service).
 pub fn failure_from_status(status: &Status) -> Option<Failure> {
-    let failure = Failure::decode(status.metadata().get_bin(metadata::FAILURE)?.to_bytes().ok()?).ok()?;
+    let failure = Failure::decode(
+        status
+            .metadata()
+            .get_bin(metadata::FAILURE_TRAILER_KEY)?
+            .to_bytes()
+            .ok()?,
+    )
+    .ok()?;
     let kind = failure.kind();
     (kind != FailureKind::Unspecified && grpc_code(kind) == status.code()).then_some(failure)
 }

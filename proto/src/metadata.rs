@@ -6,7 +6,7 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 pub const LEADER_ADDRESS_KEY: &str = "sched-leader";
 /// Trailer of a refusal: an encoded `Failure`. `grpc-status-details-bin` is reserved for a `google.rpc.Status`, and gRPC for Go turns a status
 /// with anything else there into `Internal`.
-pub const FAILURE: &str = "sched-failure-bin";
+pub const FAILURE_TRAILER_KEY: &str = "sched-failure-bin";
 /// Request metadata: the node that forwarded the call and its term, `node,term`. Such a call is never forwarded again.
 pub const FORWARDED_FOR: &str = "sched-forwarded-for";
 /// Request metadata of a forwarded call: a number that stands for the client it came from.

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expressions_match_bytes_and_are_bounded() {
+    fn regexes_match_bytes_and_oversized_ones_are_rejected() {
         let ok = compile_pattern("(?i)status: *ok").expect("compiles");
         assert!(ok.is_match(b"\xff Status:  OK"));
         assert!(!ok.is_match(b"status: bad"));

@@ -12,11 +12,12 @@ use sched_core::text::{MASK, is_http_url, mask_passwords};
 /// Stands for a hidden value.
 pub const REDACTED_VALUE: &str = "(hidden)";
 /// Stands for the address of a webhook or heartbeat. It is a valid address itself, so that the task can still be read.
-const HIDDEN_URL: &str = "https://(hidden)";
+const REDACTED_URL: &str = "https://(hidden)";
 /// Stands for a Job. Without a container, the task could not be read.
-const HIDDEN_JOB: &str = r#"{"spec":{"template":{"spec":{"containers":[{"image":"hidden","name":"(hidden)"}]}}}}"#;
-/// Part of [`HIDDEN_JOB`]. No container can have this name.
-const HIDDEN_CONTAINER: &str = r#""name":"(hidden)""#;
+const REDACTED_KUBERNETES_JOB: &str =
+    r#"{"spec":{"template":{"spec":{"containers":[{"image":"hidden","name":"(hidden)"}]}}}}"#;
+/// Part of [`REDACTED_KUBERNETES_JOB`]. No container can have this name.
+const REDACTED_CONTAINER_NAME: &str = r#""name":"(hidden)""#;
 
 /// Hides the values of a task's environment, headers, input and payload, and the addresses of webhooks and heartbeats.
 pub fn redact(task: &mut v1::TaskSpec) {
@@ -35,7 +36,7 @@ fn redact_address(policy: &mut v1::Param) {
     };
     if is_http_url(address) {
         let start = policy.value.len() - address.len();
-        policy.value.replace_range(start.., HIDDEN_URL);
+        policy.value.replace_range(start.., REDACTED_URL);
     }
 }
 
@@ -56,7 +57,7 @@ fn redact_values(action: &mut Action) {
         Action::Sample(action) => redact_bytes(&mut action.payload),
         Action::Worker(action) => redact_bytes(&mut action.payload),
         Action::Container(action) => action.env.values_mut().for_each(redact_text),
-        Action::Kubernetes(action) => action.job = Bytes::from_static(HIDDEN_JOB.as_bytes()),
+        Action::Kubernetes(action) => action.job = Bytes::from_static(REDACTED_KUBERNETES_JOB.as_bytes()),
         Action::Mail(_) => {}
     }
 }
@@ -79,7 +80,7 @@ fn redact_bytes(value: &mut Bytes) {
 /// # Errors
 /// Names the field of a task document, and what is hidden in it.
 pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Rejection> {
-    if let Some((name, _)) = policy.pairs().find(|(_, text)| text.ends_with(HIDDEN_URL)) {
+    if let Some((name, _)) = policy.pairs().find(|(_, text)| text.ends_with(REDACTED_URL)) {
         return Err(redacted_value_error(&format!("policy.{name}"), "the address"));
     }
     let found = match action {
@@ -97,7 +98,7 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
         Action::Worker(action) => find_redacted_content("action.payload", &action.payload),
         Action::Container(action) => find_redacted_entry("action.env", &action.env),
         Action::Kubernetes(action) => {
-            let is_hidden = String::from_utf8_lossy(&action.job).contains(HIDDEN_CONTAINER);
+            let is_hidden = String::from_utf8_lossy(&action.job).contains(REDACTED_CONTAINER_NAME);
             is_hidden.then(|| redacted_value_error("action.kubernetes", "the Job"))
         }
         Action::Mail(_) => None,

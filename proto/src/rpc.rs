@@ -121,7 +121,7 @@ where
     /// # Errors
     /// The node refuses, or the connection fails.
     pub async fn unary<R: UnaryRpc>(mut self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
-        self.ready().await?;
+        self.wait_until_ready().await?;
         self.0
             .unary(request, PathAndQuery::from_static(R::PATH), ProstCodec::default())
             .await
@@ -132,13 +132,13 @@ where
     /// # Errors
     /// The node refuses, or the connection fails.
     pub async fn stream<R: Rpc>(mut self, request: Request<R>) -> Result<Response<Streaming<R::Reply>>, Status> {
-        self.ready().await?;
+        self.wait_until_ready().await?;
         self.0
             .server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default())
             .await
     }
 
-    async fn ready(&mut self) -> Result<(), Status> {
+    async fn wait_until_ready(&mut self) -> Result<(), Status> {
         self.0.ready().await.map_err(|error| Status::from_error(error.into()))
     }
 }

@@ -1,7 +1,7 @@
 //! The cluster key: the secret that creates a cluster.
 
 use crate::error::{Result, TrustError};
-use crate::fingerprint::{Fingerprint, encode, sha256};
+use crate::fingerprint::{Fingerprint, encode_base32, sha256};
 use crate::node_key::{self, NodeCertificate, NodeKey, to_pem};
 use crate::token::{ADMIN_TOKEN_ID, Secret, SecretHash, Token};
 use crate::{files, pkcs8};
@@ -14,7 +14,7 @@ use x509_parser::certificate::X509Certificate;
 use zeroize::Zeroizing;
 
 /// Separates keys derived by this program from those that others derive from the same key.
-const SALT: &[u8] = b"sched cluster key 1";
+const KEY_DERIVATION_SALT: &[u8] = b"sched cluster key 1";
 /// Maximum number of certificates in a key file: the cluster's own and a few authorities above it.
 // rustls accepts six authorities between a certificate and the trusted one.
 const CERTIFICATES_MAX: usize = 7;
@@ -40,7 +40,7 @@ impl ClusterKey {
     /// # Errors
     /// The system has no random numbers.
     pub fn generate() -> Result<Self> {
-        let key = pkcs8::generate()?;
+        let key = pkcs8::generate_private_key()?;
         let certificate = ca_certificate_params(&key).self_signed(&key)?;
         Self::new(key, vec![certificate.into()])
     }
@@ -56,7 +56,7 @@ impl ClusterKey {
                 "there are {CERTIFICATES_MAX} keys, each signed by the one before, which is the maximum; invalidate them"
             )));
         }
-        let key = pkcs8::generate()?;
+        let key = pkcs8::generate_private_key()?;
         let certificate = ca_certificate_params(&key).signed_by(&key, &self.issuer)?;
         let chain = std::iter::once(certificate.into()).chain(self.chain.iter().cloned());
         let successor = Self::new(key, chain.collect())?;
@@ -76,7 +76,9 @@ impl ClusterKey {
     pub fn from_pem(text: &str) -> Result<Self> {
         let blocks = pkcs8::parse_pem_blocks(text)?;
         let key = pkcs8::private_key(&blocks)?;
-        let certificates = blocks.into_iter().filter(|block| block.tag() == pkcs8::CERTIFICATE);
+        let certificates = blocks
+            .into_iter()
+            .filter(|block| block.tag() == pkcs8::CERTIFICATE_PEM_LABEL);
         let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.into_contents().into()).collect();
         check_chain(&chain, &key)?;
         let cluster = Self::new(key, chain)?;
@@ -86,7 +88,7 @@ impl ClusterKey {
     }
 
     fn new(key: KeyPair, chain: Vec<CertificateDer<'static>>) -> Result<Self> {
-        let root = Salt::new(HKDF_SHA256, SALT).extract(pkcs8::private_scalar(&key)?.as_ref());
+        let root = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT).extract(pkcs8::private_scalar(&key)?.as_ref());
         let own = chain.first().ok_or_else(no_certificate_error)?;
         let issuer = Issuer::from_ca_cert_der(own, key);
         let issuer = issuer.map_err(|_| TrustError::Key("the certificate's subject cannot be read".to_owned()))?;
@@ -102,7 +104,7 @@ impl ClusterKey {
     /// Returns the key and its certificates in PEM.
     pub fn to_pem(&self) -> Zeroizing<String> {
         let key = self.issuer.key().serialized_der();
-        let mut text = Zeroizing::new(pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY, key));
+        let mut text = Zeroizing::new(pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, key));
         text.push_str(&self.certificates());
         text
     }
@@ -125,7 +127,7 @@ impl ClusterKey {
         let Some(text) = files::read_private(path)? else {
             return Ok(None);
         };
-        Self::from_pem(&text).map(Some).map_err(|e| e.in_file(path))
+        Self::from_pem(&text).map(Some).map_err(|e| e.with_file_path(path))
     }
 
     /// Reads a key file, or creates it with a new key. Processes that do so at the same time get the same key.
@@ -137,10 +139,10 @@ impl ClusterKey {
             return Ok(key);
         }
         let key = Self::generate()?;
-        if files::create(path, &key.to_pem())? {
+        if files::create_private_file(path, &key.to_pem())? {
             return Ok(key);
         }
-        Self::read(path)?.ok_or_else(|| TrustError::file(path, "disappeared"))
+        Self::read(path)?.ok_or_else(|| TrustError::invalid_file(path, "disappeared"))
     }
 
     /// Writes a key file that only this user can read. A file with the same key stays as it is.
@@ -148,7 +150,7 @@ impl ClusterKey {
     /// # Errors
     /// The file cannot be written, or contains another key.
     pub fn save(&self, path: &Path) -> Result<()> {
-        if files::create(path, &self.to_pem())? {
+        if files::create_private_file(path, &self.to_pem())? {
             return Ok(());
         }
         match Self::read(path)? {
@@ -159,9 +161,9 @@ impl ClusterKey {
                     old.fingerprint(),
                     self.fingerprint()
                 );
-                Err(TrustError::file(path, problem))
+                Err(TrustError::invalid_file(path, problem))
             }
-            None => Err(TrustError::file(path, "disappeared")),
+            None => Err(TrustError::invalid_file(path, "disappeared")),
         }
     }
 
@@ -206,13 +208,13 @@ impl ClusterKey {
         version: u64,
     ) -> Zeroizing<[u8; 32]> {
         let parts = [salt, namespace.as_bytes(), name.as_bytes(), &version.to_be_bytes()];
-        derive(&self.root, "secret", &parts)
+        derive_key_bytes(&self.root, "secret", &parts)
     }
 }
 
 /// Returns the secret of the admin token.
 fn admin_secret(root: &Prk) -> Secret {
-    Secret::from_bytes(derive(root, "admin token", &[]))
+    Secret::from_bytes(derive_key_bytes(root, "admin token", &[]))
 }
 
 /// Derives a key. Each part is preceded by its length, so that different parts never give the same input.
@@ -220,7 +222,7 @@ fn admin_secret(root: &Prk) -> Secret {
     clippy::expect_used,
     reason = "HKDF fails only for more than 255 hashes of output; this is one"
 )]
-fn derive(root: &Prk, label: &str, parts: &[&[u8]]) -> Zeroizing<[u8; 32]> {
+fn derive_key_bytes(root: &Prk, label: &str, parts: &[&[u8]]) -> Zeroizing<[u8; 32]> {
     let mut info = Vec::new();
     for part in std::iter::once(&label.as_bytes()).chain(parts) {
         info.extend_from_slice(&(part.len() as u64).to_be_bytes());
@@ -243,7 +245,7 @@ impl fmt::Debug for ClusterKey {
 fn ca_certificate_params(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     // Browsers and OpenSSL confuse authorities that have the same name.
-    let id = encode(&sha256(&key.subject_public_key_info())[..5]);
+    let id = encode_base32(&sha256(&key.subject_public_key_info())[..5]);
     params
         .distinguished_name
         .push(DnType::CommonName, format!("sched cluster {id}"));
@@ -355,8 +357,8 @@ mod tests {
         let seeds = [key.to_pem().as_bytes().to_vec(), key.chain[0].to_vec()];
         sched_fuzz::run("key", &seeds, &["-----BEGIN PRIVATE KEY-----\n"], |input| {
             let as_certificate = [
-                Pem::new(pkcs8::PRIVATE_KEY, private.as_slice()),
-                Pem::new(pkcs8::CERTIFICATE, input),
+                Pem::new(pkcs8::PRIVATE_KEY_PEM_LABEL, private.as_slice()),
+                Pem::new(pkcs8::CERTIFICATE_PEM_LABEL, input),
             ];
             let texts = [
                 String::from_utf8_lossy(input).into_owned(),

@@ -45,7 +45,7 @@ impl SavedClusterLogins {
     /// The file cannot be read, others can read it, or it has an unknown field or a damaged token.
     pub fn read(path: &Path) -> Result<Self> {
         match files::read_private(path)? {
-            Some(text) => Self::parse(&text).map_err(|problem| TrustError::file(path, problem)),
+            Some(text) => Self::parse(&text).map_err(|problem| TrustError::invalid_file(path, problem)),
             None => Ok(Self::default()),
         }
     }
@@ -59,8 +59,8 @@ impl SavedClusterLogins {
         let mut contexts = Self::read(path)?;
         change(&mut contexts);
         let text = toml::to_string(&contexts).map(Zeroizing::new);
-        let text = text.map_err(|e| TrustError::file(path, format!("cannot be written: {e}")))?;
-        files::replace(path, &text)
+        let text = text.map_err(|e| TrustError::invalid_file(path, format!("cannot be written: {e}")))?;
+        files::replace_private_file(path, &text)
     }
 
     fn parse(text: &str) -> std::result::Result<Self, String> {

@@ -156,13 +156,13 @@ impl Credentials {
     /// # Errors
     /// The file cannot be read or contains no token.
     pub fn token(&self) -> Result<Token, TrustError> {
-        let missing = |path| TrustError::file(path, "does not exist");
+        let missing = |path| TrustError::invalid_file(path, "does not exist");
         let mut token = match &self.source {
             Source::Token(token) => token.clone(),
             Source::File(path) => {
                 let text = files::read(path)?.ok_or_else(|| missing(path))?;
                 text.parse()
-                    .map_err(|e: TokenError| TrustError::file(path, e.to_string()))?
+                    .map_err(|e: TokenError| TrustError::invalid_file(path, e.to_string()))?
             }
             Source::Key(path) => ClusterKey::read(path)?.ok_or_else(|| missing(path))?.admin_token(),
         };

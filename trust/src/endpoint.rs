@@ -25,7 +25,7 @@ pub fn endpoint(
         .domain_name(CLUSTER_TLS_SERVER_NAME)
         .timeout(connect_timeout);
     if let Some(certificate) = certificate {
-        tls = tls.identity(certificate.to_identity());
+        tls = tls.identity(certificate.to_tonic_identity());
     }
     Endpoint::from_shared(format!("https://{address}"))?
         .origin(Uri::from_static("https://sched.internal"))

@@ -37,7 +37,7 @@ impl TrustError {
         Self::Io { path, action, source }
     }
 
-    pub(crate) fn file(path: &Path, problem: impl Into<String>) -> Self {
+    pub(crate) fn invalid_file(path: &Path, problem: impl Into<String>) -> Self {
         Self::File {
             path: path.to_owned(),
             problem: problem.into(),
@@ -45,9 +45,9 @@ impl TrustError {
     }
 
     /// Names the file from which a key or certificate was read.
-    pub(crate) fn in_file(self, path: &Path) -> Self {
+    pub(crate) fn with_file_path(self, path: &Path) -> Self {
         match self {
-            Self::Key(problem) => Self::file(path, problem),
+            Self::Key(problem) => Self::invalid_file(path, problem),
             other => other,
         }
     }

@@ -41,20 +41,20 @@ fn read_checked(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Res
     // The metadata of the open file, which cannot be exchanged between check and use.
     let meta = file.metadata().map_err(|e| TrustError::io(path, "read the owner", e))?;
     if !meta.is_file() {
-        return Err(TrustError::file(path, "is not a file"));
+        return Err(TrustError::invalid_file(path, "is not a file"));
     }
     check(&meta)?;
     let mut text = Zeroizing::new(String::new());
     let read = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
     match read {
-        Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(TrustError::file(path, "is not a text file")),
+        Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(TrustError::invalid_file(path, "is not a text file")),
         Err(e) => Err(TrustError::io(path, "read", e)),
         Ok(bytes) if bytes as u64 > FILE_BYTES_MAX => {
             let problem = format!(
                 "has more than {} KiB; it cannot be the right file",
                 FILE_BYTES_MAX / 1024
             );
-            Err(TrustError::file(path, problem))
+            Err(TrustError::invalid_file(path, problem))
         }
         Ok(_) => Ok(Some(text)),
     }
@@ -68,13 +68,13 @@ fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
             "belongs to user {owner}, but this process runs as user {}; change the file's owner",
             this.as_raw()
         );
-        return Err(TrustError::file(path, problem));
+        return Err(TrustError::invalid_file(path, problem));
     }
     let mode = meta.mode() & 0o777;
     let forbidden = if owner == 0 { 0o037 } else { 0o077 };
     if mode & forbidden != 0 {
         let problem = format!("other users have access to it (mode {mode:04o}); run `chmod 600` on it");
-        return Err(TrustError::file(path, problem));
+        return Err(TrustError::invalid_file(path, problem));
     }
     Ok(())
 }
@@ -83,7 +83,7 @@ fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
 ///
 /// # Errors
 /// The file cannot be written.
-pub(crate) fn create(path: &Path, text: &str) -> Result<bool> {
+pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
     let file = write_temp_file(path, text)?;
     match file.persist_noclobber(path) {
         // The other process may not have synced it yet.
@@ -97,7 +97,7 @@ pub(crate) fn create(path: &Path, text: &str) -> Result<bool> {
 ///
 /// # Errors
 /// The file cannot be written. Then the old one is unchanged.
-pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn replace_private_file(path: &Path, text: &str) -> Result<()> {
     let file = write_temp_file(path, text)?;
     file.persist(path)
         .map_err(|e| TrustError::io(path, "replace", e.error))?;
@@ -172,11 +172,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b/key");
         assert_eq!(read_private(&path).unwrap(), None);
-        assert!(create(&path, "first").unwrap());
-        assert!(!create(&path, "second").unwrap());
+        assert!(create_private_file(&path, "first").unwrap());
+        assert!(!create_private_file(&path, "second").unwrap());
         assert_eq!(read_private(&path).unwrap().unwrap().as_str(), "first");
         assert_eq!((mode(&path), mode(&dir.path().join("a"))), (0o600, 0o700));
-        replace(&path, "third").unwrap();
+        replace_private_file(&path, "third").unwrap();
         assert_eq!(read_private(&path).unwrap().unwrap().as_str(), "third");
         assert_eq!(mode(&path), 0o600);
         let left = fs::read_dir(path.parent().unwrap()).unwrap().count();
@@ -187,7 +187,7 @@ mod tests {
     fn files_that_others_can_read_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        create(&path, "x").unwrap();
+        create_private_file(&path, "x").unwrap();
         let is_root = rustix::process::geteuid().is_root();
         for (mode, accepted) in [
             (0o600, true),
@@ -231,7 +231,7 @@ mod tests {
         for not_a_file in [dir.path(), &pipe] {
             assert!(refusal(not_a_file).ends_with("is not a file"));
         }
-        create(&path, &"x".repeat(FILE_BYTES_MAX as usize + 1)).unwrap();
+        create_private_file(&path, &"x".repeat(FILE_BYTES_MAX as usize + 1)).unwrap();
         assert!(refusal(&path).contains("more than 256 KiB"));
         fs::write(&path, [0xff]).unwrap();
         assert!(refusal(&path).ends_with("is not a text file"));

@@ -20,7 +20,7 @@ impl Fingerprint {
 
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&encode(&self.0))
+        f.write_str(&encode_base32(&self.0))
     }
 }
 
@@ -39,7 +39,8 @@ impl FromStr for Fingerprint {
     type Err = ParseFingerprintError;
 
     fn from_str(text: &str) -> Result<Self, ParseFingerprintError> {
-        let bytes = decode(text.trim()).ok_or_else(|| ParseFingerprintError(text.chars().take(100).collect()))?;
+        let bytes =
+            decode_base32(text.trim()).ok_or_else(|| ParseFingerprintError(text.chars().take(100).collect()))?;
         Ok(Self(bytes))
     }
 }
@@ -51,12 +52,12 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 }
 
 /// Writes bytes in base32, in lower case: a double click selects all of it, and it survives being read aloud.
-pub(crate) fn encode(bytes: &[u8]) -> String {
+pub(crate) fn encode_base32(bytes: &[u8]) -> String {
     BASE32_NOPAD_NOCASE.encode(bytes).to_ascii_lowercase()
 }
 
 /// Reads exactly `N` bytes. Each value has one form, except for upper and lower case.
-pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
+pub(crate) fn decode_base32<const N: usize>(text: &str) -> Option<[u8; N]> {
     // Before decoding, so that the length of the input limits the memory.
     if text.len() != BASE32_NOPAD_NOCASE.encode_len(N) {
         return None;

@@ -24,7 +24,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Smallest limit of these connections. A handshake takes about a millisecond, so a few clients never reach it.
 const HANDSHAKE_LIMIT_MIN: usize = 256;
 /// First byte of a TLS connection: a record of the type "handshake". HTTP begins with a letter.
-const TLS_HANDSHAKE: u8 = 22;
+const TLS_HANDSHAKE_FIRST_BYTE: u8 = 22;
 /// Pause after a failed accept. Usually the process is out of file handles, and an immediate retry only wastes CPU time.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -53,8 +53,8 @@ impl Listener {
     ) -> Self {
         // One, so that few connections complete their handshake and then wait for a busy server.
         let (sender, ready) = mpsc::channel(1);
-        let port = Port { tls, plain, sender };
-        let handshakes = Handshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));
+        let port = ConnectionHandler { tls, plain, sender };
+        let handshakes = PendingHandshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));
         let accepting = tokio::spawn(accept(listener, Arc::new(port), handshakes));
         Self {
             ready,
@@ -70,13 +70,13 @@ impl Listener {
     }
 }
 
-struct Port {
+struct ConnectionHandler {
     tls: ServerTls,
     plain: PlaintextHandler,
     sender: mpsc::Sender<Connection>,
 }
 
-async fn accept(listener: TcpListener, port: Arc<Port>, mut handshakes: Handshakes) {
+async fn accept(listener: TcpListener, port: Arc<ConnectionHandler>, mut handshakes: PendingHandshakes) {
     loop {
         tokio::select! {
             Some(ended) = handshakes.tasks.join_next_with_id() => {
@@ -95,7 +95,7 @@ async fn accept(listener: TcpListener, port: Arc<Port>, mut handshakes: Handshak
 
 /// Connections without a complete handshake.
 #[derive(Default)]
-struct Handshakes {
+struct PendingHandshakes {
     max: usize,
     tasks: JoinSet<()>,
     /// Number of the newest one.
@@ -108,7 +108,7 @@ struct Handshakes {
     surplus: BTreeSet<(Reverse<usize>, u64, IpAddr)>,
 }
 
-impl Handshakes {
+impl PendingHandshakes {
     fn new(max: usize) -> Self {
         Self { max, ..Self::default() }
     }
@@ -124,17 +124,17 @@ impl Handshakes {
         self.last += 1;
         let (network, number, task) = (network_prefix(from.ip()), self.last, self.tasks.spawn(handshake));
         self.running.insert(task.id(), (network, number));
-        self.update_network(network, |tasks| drop(tasks.insert(number, task)));
+        self.update_handshakes_of_network(network, |tasks| drop(tasks.insert(number, task)));
     }
 
     fn remove(&mut self, id: Id) {
         if let Some((network, number)) = self.running.remove(&id) {
-            self.update_network(network, |tasks| drop(tasks.remove(&number)));
+            self.update_handshakes_of_network(network, |tasks| drop(tasks.remove(&number)));
         }
     }
 
     /// Changes the tasks of a network, and its place in the surplus.
-    fn update_network(&mut self, network: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>)) {
+    fn update_handshakes_of_network(&mut self, network: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>)) {
         let place = |tasks: &BTreeMap<u64, _>| Some((Reverse(tasks.len()), *tasks.keys().next()?, network));
         let mut tasks = self.by_network.remove(&network).unwrap_or_default();
         if let Some(before) = place(&tasks) {
@@ -156,7 +156,7 @@ fn network_prefix(address: IpAddr) -> IpAddr {
     }
 }
 
-impl Port {
+impl ConnectionHandler {
     async fn serve(self: Arc<Self>, stream: TcpStream, from: SocketAddr) {
         match timeout(HANDSHAKE_TIMEOUT, self.handshake_or_serve_plain(stream, from)).await {
             Ok(Ok(())) => {}
@@ -176,7 +176,7 @@ impl Port {
         if stream.peek(&mut first).await? == 0 {
             return Ok(());
         }
-        if first != [TLS_HANDSHAKE] {
+        if first != [TLS_HANDSHAKE_FIRST_BYTE] {
             return self.plain.serve(stream).await;
         }
         let stream = self.tls.accept(stream).await?;
@@ -198,7 +198,7 @@ mod tests {
             (&["10.0.0.1", "2001:db8::1", "2001:db8::2", "2001:db8:0:1::"], 1),
             (&["10.0.0.1", "::ffff:10.0.0.2", "10.0.0.2"], 1),
         ] {
-            let mut handshakes = Handshakes::new(addresses.len());
+            let mut handshakes = PendingHandshakes::new(addresses.len());
             let mut ids = Vec::new();
             for address in addresses.iter().chain(&["10.0.0.9"]) {
                 handshakes.start(SocketAddr::new(address.parse().unwrap(), 1), std::future::pending());

@@ -1,7 +1,7 @@
 //! A node's own key, and its certificate.
 
 use crate::error::{Result, TrustError};
-use crate::fingerprint::{Fingerprint, encode, sha256};
+use crate::fingerprint::{Fingerprint, encode_base32, sha256};
 use crate::trusted::{UntrustedServerError, verify_chain};
 use crate::{CLUSTER_TLS_SERVER_NAME, files, pkcs8};
 use rcgen::{
@@ -15,7 +15,7 @@ use tonic::transport::Identity;
 use zeroize::Zeroizing;
 
 /// Follows the node's number in its certificate.
-const NODE_SUFFIX: &str = ".node.sched.internal";
+const NODE_CERTIFICATE_NAME_SUFFIX: &str = ".node.sched.internal";
 
 /// A node's private key. It is created with the data folder and never leaves it.
 pub struct NodeKey(KeyPair);
@@ -26,7 +26,7 @@ impl NodeKey {
     /// # Errors
     /// The system has no random numbers.
     pub fn generate() -> Result<Self> {
-        pkcs8::generate().map(Self)
+        pkcs8::generate_private_key().map(Self)
     }
 
     /// Reads the key of a node, or creates it at the first start. See [`paths::node_key`](crate::paths::node_key).
@@ -37,11 +37,11 @@ impl NodeKey {
         if files::read_private(path)?.is_none() {
             let text = Zeroizing::new(Self::generate()?.0.serialize_pem());
             // If another process was faster, its key counts.
-            files::create(path, &text)?;
+            files::create_private_file(path, &text)?;
         }
-        let text = files::read_private(path)?.ok_or_else(|| TrustError::file(path, "disappeared"))?;
+        let text = files::read_private(path)?.ok_or_else(|| TrustError::invalid_file(path, "disappeared"))?;
         let read = pkcs8::parse_pem_blocks(&text).and_then(|blocks| pkcs8::private_key(&blocks));
-        read.map(Self).map_err(|e| e.in_file(path))
+        read.map(Self).map_err(|e| e.with_file_path(path))
     }
 
     /// Returns the hash of the public key, by which the other members know this node.
@@ -81,7 +81,7 @@ impl KeyHash {
 
 impl fmt::Display for KeyHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&encode(&self.0))
+        f.write_str(&encode_base32(&self.0))
     }
 }
 
@@ -123,8 +123,8 @@ impl NodeCertificate {
     }
 
     /// Returns the form that tonic expects.
-    pub(crate) fn to_identity(&self) -> Identity {
-        let key = pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY, self.key.secret_pkcs8_der());
+    pub(crate) fn to_tonic_identity(&self) -> Identity {
+        let key = pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY_PEM_LABEL, self.key.secret_pkcs8_der());
         Identity::from_pem(to_pem(&self.chain()), Zeroizing::new(key).as_bytes())
     }
 }
@@ -138,13 +138,16 @@ impl fmt::Debug for NodeCertificate {
 pub(crate) fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
     certificates
         .iter()
-        .map(|der| pkcs8::encode_pem_block(pkcs8::CERTIFICATE, der))
+        .map(|der| pkcs8::encode_pem_block(pkcs8::CERTIFICATE_PEM_LABEL, der))
         .collect()
 }
 
 /// Returns the content of a node's certificate.
 pub(crate) fn node_certificate_params(node: u64) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new([CLUSTER_TLS_SERVER_NAME.to_owned(), format!("{node}{NODE_SUFFIX}")])?;
+    let mut params = CertificateParams::new([
+        CLUSTER_TLS_SERVER_NAME.to_owned(),
+        format!("{node}{NODE_CERTIFICATE_NAME_SUFFIX}"),
+    ])?;
     params
         .distinguished_name
         .push(DnType::CommonName, format!("sched node {node}"));
@@ -170,6 +173,6 @@ pub(crate) fn set_unlimited_validity(params: &mut CertificateParams) {
 /// Returns the node's number from the names in its certificate.
 pub(crate) fn parse_node_id<'a>(names: impl Iterator<Item = &'a str>) -> Option<u64> {
     names
-        .filter_map(|name| name.strip_suffix(NODE_SUFFIX))
+        .filter_map(|name| name.strip_suffix(NODE_CERTIFICATE_NAME_SUFFIX))
         .find_map(|number| number.parse().ok())
 }

@@ -6,13 +6,13 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use zeroize::Zeroizing;
 
-pub(crate) const PRIVATE_KEY: &str = "PRIVATE KEY";
-pub(crate) const CERTIFICATE: &str = "CERTIFICATE";
+pub(crate) const PRIVATE_KEY_PEM_LABEL: &str = "PRIVATE KEY";
+pub(crate) const CERTIFICATE_PEM_LABEL: &str = "CERTIFICATE";
 /// How to get a usable key.
 const KEY_FORMAT_HINT: &str =
     "expected a P-256 key in PKCS#8, as from `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256`";
 
-pub(crate) fn generate() -> Result<KeyPair> {
+pub(crate) fn generate_private_key() -> Result<KeyPair> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| TrustError::Key(format!("cannot generate a key: {e}")))
 }
 
@@ -33,7 +33,9 @@ pub(crate) fn parse_pem_blocks(text: &str) -> Result<Vec<Pem>> {
 /// Returns the only private key among the blocks of a file.
 pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
     let refuse = |problem: &str| Err(TrustError::Key(problem.to_owned()));
-    let mut keys = blocks.iter().filter(|block| block.tag().ends_with(PRIVATE_KEY));
+    let mut keys = blocks
+        .iter()
+        .filter(|block| block.tag().ends_with(PRIVATE_KEY_PEM_LABEL));
     let (key, another) = (keys.next(), keys.next());
     let key = match (key, another) {
         (Some(key), None) => key,
@@ -41,7 +43,7 @@ pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
         (Some(_), Some(_)) => return refuse("contains several private keys; expected one"),
     };
     match key.tag() {
-        PRIVATE_KEY => {}
+        PRIVATE_KEY_PEM_LABEL => {}
         "EC PRIVATE KEY" => {
             return refuse("the key is in the format SEC1; convert it with `openssl pkcs8 -topk8 -nocrypt`");
         }

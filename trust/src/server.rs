@@ -17,7 +17,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 /// Protocols offered by ALPN. gRPC clients refuse a server that offers none.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The certificates of a port. Clones share them.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ impl ServerTls {
 }
 
 fn node_config(certificate: &NodeCertificate) -> std::result::Result<Arc<ServerConfig>, rustls::Error> {
-    config(certificate.chain(), certificate.key(), Arc::new(AnyClientVerifier))
+    build_server_config(certificate.chain(), certificate.key(), Arc::new(AnyClientVerifier))
 }
 
 fn is_cluster_name(name: Option<&str>) -> bool {
@@ -75,27 +75,27 @@ fn is_cluster_name(name: Option<&str>) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-pub(crate) fn provider() -> CryptoProvider {
+pub(crate) fn crypto_provider() -> CryptoProvider {
     ring::default_provider()
 }
 
 /// Error of verifiers for older versions, which this crate never offers as a server.
-pub(crate) fn tls13_required() -> rustls::Error {
+pub(crate) fn tls13_required_error() -> rustls::Error {
     rustls::Error::General("TLS 1.3 is required".to_owned())
 }
 
 /// Returns the configuration for one certificate. Fails if the key does not belong to it.
-pub(crate) fn config(
+pub(crate) fn build_server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     clients: Arc<dyn ClientCertVerifier>,
 ) -> std::result::Result<Arc<ServerConfig>, rustls::Error> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(provider()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(crypto_provider()));
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
     let mut config = builder
         .with_client_cert_verifier(clients)
         .with_single_cert(chain, key)?;
-    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+    config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
     // A resumed session would keep the identity of a node that has been removed, and clients connect rarely.
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
@@ -106,7 +106,7 @@ pub(crate) fn web_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> std::result::Result<Arc<ServerConfig>, rustls::Error> {
-    config(chain, key, Arc::new(NoClientAuth))
+    build_server_config(chain, key, Arc::new(NoClientAuth))
 }
 
 /// Accepts clients with any certificate or none. rustls makes each prove that it has the key; [`Peer`](crate::Peer) determines its
@@ -138,7 +138,7 @@ impl ClientCertVerifier for AnyClientVerifier {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        Err(tls13_required())
+        Err(tls13_required_error())
     }
 
     fn verify_tls13_signature(
@@ -151,12 +151,12 @@ impl ClientCertVerifier for AnyClientVerifier {
             message,
             certificate,
             signature,
-            &provider().signature_verification_algorithms,
+            &crypto_provider().signature_verification_algorithms,
         )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Bearer tokens.
 
 use crate::TrustError;
-use crate::fingerprint::{Fingerprint, decode, encode, sha256};
+use crate::fingerprint::{Fingerprint, decode_base32, encode_base32, sha256};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -87,7 +87,7 @@ impl Token {
 
     /// Returns the whole token as text, with its secret. There is no `Display`, so that no log shows it by accident.
     pub fn to_text(&self) -> Zeroizing<String> {
-        let secret = Zeroizing::new(encode(self.secret.0.as_ref()));
+        let secret = Zeroizing::new(encode_base32(self.secret.0.as_ref()));
         Zeroizing::new(format!("{PREFIX}{}_{}_{}", self.cluster, self.id, *secret))
     }
 
@@ -177,14 +177,14 @@ impl FromStr for Token {
                 rest.split('_').filter(|part| !part.is_empty()).count(),
             ));
         };
-        let cluster = decode(cluster).map(Fingerprint).ok_or(TokenError::Fingerprint)?;
+        let cluster = decode_base32(cluster).map(Fingerprint).ok_or(TokenError::Fingerprint)?;
         // A number has one form: `parse` alone would take `+7` and `007`.
         let number = id.parse().ok().filter(|number: &u64| number.to_string() == id);
         let id = number.ok_or(TokenError::Id)?;
         if secret.chars().count() != SECRET_CHARACTERS {
             return Err(TokenError::Length(secret.chars().count()));
         }
-        let secret = decode(secret).ok_or(TokenError::Secret)?;
+        let secret = decode_base32(secret).ok_or(TokenError::Secret)?;
         Ok(Self::new(cluster, id, Secret(Zeroizing::new(secret))))
     }
 }

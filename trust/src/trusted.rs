@@ -92,7 +92,11 @@ impl From<rustls::Error> for UntrustedServerError {
 }
 
 impl TrustAnchor {
-    fn check(self, node: &CertificateDer<'_>, above: &[CertificateDer<'_>]) -> Result<(), UntrustedServerError> {
+    fn verify_server_certificate(
+        self,
+        node: &CertificateDer<'_>,
+        above: &[CertificateDer<'_>],
+    ) -> Result<(), UntrustedServerError> {
         match self {
             Self::Cluster(fingerprint) => verify_chain(node, above, fingerprint),
             Self::Node(expected) => {
@@ -130,7 +134,7 @@ pub(crate) fn verify_chain(
         &anchors,
         above,
         VERIFICATION_TIME,
-        algorithms().all,
+        signature_algorithms().all,
     )?)
 }
 
@@ -143,7 +147,7 @@ impl ServerCertVerifier for TrustAnchor {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        match self.check(node, above) {
+        match self.verify_server_certificate(node, above) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
             Err(reason) => Err(rustls::Error::Other(OtherError(Arc::new(reason)))),
         }
@@ -155,7 +159,7 @@ impl ServerCertVerifier for TrustAnchor {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(server::tls13_required())
+        Err(server::tls13_required_error())
     }
 
     fn verify_tls13_signature(
@@ -164,14 +168,14 @@ impl ServerCertVerifier for TrustAnchor {
         node: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, node, signature, &algorithms())
+        verify_tls13_signature(message, node, signature, &signature_algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        algorithms().supported_schemes()
+        signature_algorithms().supported_schemes()
     }
 }
 
-fn algorithms() -> WebPkiSupportedAlgorithms {
-    server::provider().signature_verification_algorithms
+fn signature_algorithms() -> WebPkiSupportedAlgorithms {
+    server::crypto_provider().signature_verification_algorithms
 }

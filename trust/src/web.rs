@@ -24,7 +24,7 @@ const RENEWAL_AGE_S: u64 = 10 * DAY_S;
 /// A client whose clock is behind still accepts a new certificate.
 const CLOCK_SKEW_MARGIN_S: u64 = DAY_S;
 /// End of the time for which certificates can be generated, far before the last year that their format can express.
-const TIME_S_MAX: u64 = 2000 * 365 * DAY_S;
+const CERTIFICATE_UNIX_TIME_S_MAX: u64 = 2000 * 365 * DAY_S;
 
 /// The operator's own certificate: two files in PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,7 +64,7 @@ impl WebCertificate {
         files: Option<WebCertificateFiles>,
         now_unix_s: u64,
     ) -> Result<Self> {
-        let config = generate(&cluster, &names, now_unix_s)?;
+        let config = generate_server_config(&cluster, &names, now_unix_s)?;
         Ok(Self {
             cluster,
             names,
@@ -89,15 +89,16 @@ impl WebCertificate {
         if let ActiveCertificate::Generated { at } = *served
             && !(at..at.saturating_add(RENEWAL_AGE_S)).contains(&now_unix_s)
         {
-            self.config.store(generate(&self.cluster, &self.names, now_unix_s)?);
+            self.config
+                .store(generate_server_config(&self.cluster, &self.names, now_unix_s)?);
             *served = ActiveCertificate::Generated { at: now_unix_s };
         }
         loaded
     }
 
     fn load(&self, files: &WebCertificateFiles, served: &mut ActiveCertificate, now_unix_s: u64) -> Result<()> {
-        let (certificate, key) = (read(&files.certificate)?, read(&files.key)?);
-        let hash = hash(&certificate, &key);
+        let (certificate, key) = (read_required_file(&files.certificate)?, read_required_file(&files.key)?);
+        let hash = hash_certificate_and_key(&certificate, &key);
         let known = match *served {
             ActiveCertificate::Files { hash: old, expires_at } if old == hash => Some(expires_at),
             _ => None,
@@ -114,7 +115,7 @@ impl WebCertificate {
         if i64::try_from(now_unix_s).is_ok_and(|now| now < expires_at) {
             return Ok(());
         }
-        Err(TrustError::file(
+        Err(TrustError::invalid_file(
             &files.certificate,
             "the certificate has expired; replace it and its key",
         ))
@@ -140,13 +141,19 @@ impl WebCertificateFiles {
     fn parse(&self, certificate: &str, key: &str) -> Result<(Arc<ServerConfig>, i64)> {
         let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<std::result::Result<Vec<_>, _>>();
         let chain = chain.ok().filter(|chain| !chain.is_empty());
-        let chain =
-            chain.ok_or_else(|| TrustError::file(&self.certificate, "contains no certificate in PEM format"))?;
+        let chain = chain
+            .ok_or_else(|| TrustError::invalid_file(&self.certificate, "contains no certificate in PEM format"))?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
-        let key = key.map_err(|_| TrustError::file(&self.key, "contains no unencrypted private key in PEM format"))?;
+        let key =
+            key.map_err(|_| TrustError::invalid_file(&self.key, "contains no unencrypted private key in PEM format"))?;
         let expires_at = match x509_parser::parse_x509_certificate(&chain[0]) {
             Ok((_, parsed)) => parsed.validity().not_after.timestamp(),
-            Err(_) => return Err(TrustError::file(&self.certificate, "the first certificate is damaged")),
+            Err(_) => {
+                return Err(TrustError::invalid_file(
+                    &self.certificate,
+                    "the first certificate is damaged",
+                ));
+            }
         };
         let config = server::web_config(chain, key).map_err(|error| {
             let problem = match error {
@@ -158,17 +165,17 @@ impl WebCertificateFiles {
                     self.certificate.display()
                 ),
             };
-            TrustError::file(&self.key, problem)
+            TrustError::invalid_file(&self.key, problem)
         })?;
         Ok((config, expires_at))
     }
 }
 
-fn read(path: &Path) -> Result<Zeroizing<String>> {
-    files::read(path)?.ok_or_else(|| TrustError::file(path, "does not exist"))
+fn read_required_file(path: &Path) -> Result<Zeroizing<String>> {
+    files::read(path)?.ok_or_else(|| TrustError::invalid_file(path, "does not exist"))
 }
 
-fn hash(certificate: &str, key: &str) -> [u8; 32] {
+fn hash_certificate_and_key(certificate: &str, key: &str) -> [u8; 32] {
     let mut context = Context::new(&SHA256);
     // The length separates the two.
     context.update(&(certificate.len() as u64).to_be_bytes());
@@ -179,12 +186,12 @@ fn hash(certificate: &str, key: &str) -> [u8; 32] {
     hash
 }
 
-fn generate(cluster: &ClusterKey, names: &[String], now_unix_s: u64) -> Result<Arc<ServerConfig>> {
+fn generate_server_config(cluster: &ClusterKey, names: &[String], now_unix_s: u64) -> Result<Arc<ServerConfig>> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, "sched");
     set_tls_usages(&mut params);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let now = now_unix_s.min(TIME_S_MAX);
+    let now = now_unix_s.min(CERTIFICATE_UNIX_TIME_S_MAX);
     let date = |unix_s| date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_s);
     params.not_before = date(now.saturating_sub(CLOCK_SKEW_MARGIN_S));
     params.not_after = date(now + GENERATED_LIFETIME_S);

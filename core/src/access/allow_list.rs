@@ -41,7 +41,7 @@ impl AllowList {
     }
 
     /// Whether everything that another list allows is allowed.
-    pub fn covers(&self, other: &AllowList) -> bool {
+    pub fn is_superset_of(&self, other: &AllowList) -> bool {
         match (&self.0, &other.0) {
             (None, _) => true,
             (Some(_), None) => false,

@@ -27,7 +27,8 @@ pub struct RefusalCounter(pub(crate) BTreeMap<(Option<Principal>, Call), Refusal
 impl RefusalCounter {
     /// Counts a refused call. Beyond the maximum of callers, further ones are counted as unauthenticated.
     pub fn record(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
-        let is_full = self.0.len() >= limits::REFUSALS_MAX && !self.0.contains_key(&(principal, call));
+        let is_full =
+            self.0.len() >= limits::REFUSAL_RECORDS_PER_MINUTE_MAX && !self.0.contains_key(&(principal, call));
         let principal = principal.filter(|_| !is_full);
         let refusal = self.0.entry((principal, call)).or_insert(Refusal {
             principal,

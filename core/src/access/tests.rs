@@ -79,7 +79,7 @@ fn refusals_are_counted_for_a_limited_number_of_callers() {
     let Some(AccessChange::CallsRefused(counts)) = refusals.take() else {
         panic!("no report")
     };
-    assert_eq!(counts.len(), limits::REFUSALS_MAX + 1);
+    assert_eq!(counts.len(), limits::REFUSAL_RECORDS_PER_MINUTE_MAX + 1);
     assert_eq!(counts.iter().map(|refusal| refusal.times).sum::<u64>(), 20_000);
     let of = |principal| {
         counts
@@ -88,7 +88,7 @@ fn refusals_are_counted_for_a_limited_number_of_callers() {
             .map(|found| found.times)
     };
     assert_eq!(of(Some(Principal::Token(1))), Some(10_001));
-    assert_eq!(of(None), Some(10_000 - limits::REFUSALS_MAX as u64));
+    assert_eq!(of(None), Some(10_000 - limits::REFUSAL_RECORDS_PER_MINUTE_MAX as u64));
     assert!(refusals.take().is_none(), "a new minute");
 }
 

@@ -4,7 +4,7 @@
 //! Such a task is fired like any other, so that pauses, shutdown and ledger apply to it, and a chain of failures is processed in bounded
 //! steps.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{TaskId, TaskRef};
 use crate::limits;
@@ -12,7 +12,7 @@ use crate::schedule::RequiredOutcome;
 use crate::tables::{Key, Table, View, decode_trailing_task_id};
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Finds the parents of a new task. The caller writes `status`.
     pub(super) fn find_parents(
         &self,
@@ -167,7 +167,7 @@ impl<V: View> Ctx<'_, V> {
             let mut new = old.clone();
             if old.kind == ScheduleKind::Chained {
                 left += 1;
-                self.chain_after_parent_run(child, &mut new, parent, ended);
+                self.make_due_after_parent_run(child, &mut new, parent, ended);
             } else {
                 self.delete(&Key::Dependent(parent, child));
                 new.waits_for.retain(|id| *id != parent);
@@ -180,7 +180,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Makes a task due after a run of a parent, unless the run ended in the wrong way or the task is paused. The caller writes `status`.
-    fn chain_after_parent_run(&mut self, id: TaskId, status: &mut TaskStatus, parent: TaskId, ended: TaskState) {
+    fn make_due_after_parent_run(&mut self, id: TaskId, status: &mut TaskStatus, parent: TaskId, ended: TaskState) {
         let now = self.now();
         let success = ended == TaskState::Finished;
         if !status.waits_on.is_met_by(success) {

@@ -1,6 +1,6 @@
 //! `Assign` and `Grant`: assigns runs to sessions, and grants the start of attempts.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use super::runs::begin_attempt;
 use super::session::update_reporting_session;
 use crate::codec::Kind;
@@ -16,14 +16,14 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 /// Assigns runs to sessions. The state may have changed since the plan, so each item is checked again; a rejected item changes nothing.
-pub(super) fn assign<V: View>(ctx: &mut Ctx<'_, V>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
+pub(super) fn assign<V: View>(ctx: &mut ApplyContext<'_, V>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.is_some() {
         return Err(super::spool::shutdown_error());
     }
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
     let mut tokens = Vec::with_capacity(items.len());
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
-        if ctx.is_round_full() {
+        if ctx.is_command_change_limit_reached() {
             tokens.push(None);
             continue;
         }
@@ -48,7 +48,10 @@ pub(super) fn assign<V: View>(ctx: &mut Ctx<'_, V>, items: &[AssignItem]) -> Res
 }
 
 /// Assigns the run of the task that the command before has created. A repeated or rejected `Submit` creates none.
-pub(super) fn assign_submitted<V: View>(ctx: &mut Ctx<'_, V>, session: SessionId) -> Result<Reply, HandlerError> {
+pub(super) fn assign_run_of_submitted_task<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    session: SessionId,
+) -> Result<Reply, HandlerError> {
     let Some(task) = ctx.submitted else {
         return Ok(Reply::Assigned(vec![None]));
     };
@@ -57,7 +60,7 @@ pub(super) fn assign_submitted<V: View>(ctx: &mut Ctx<'_, V>, session: SessionId
 }
 
 /// Whether a worker may get new runs: it is not drained, and its token is valid.
-fn may_get_runs<V: View>(ctx: &mut Ctx<'_, V>, session: &Session) -> Result<bool, StorageFault> {
+fn may_get_runs<V: View>(ctx: &mut ApplyContext<'_, V>, session: &Session) -> Result<bool, StorageFault> {
     if super::worker::is_drained(ctx, &session.worker)? {
         return Ok(false);
     }
@@ -69,7 +72,7 @@ fn may_get_runs<V: View>(ctx: &mut Ctx<'_, V>, session: &Session) -> Result<bool
 }
 
 fn assign_one<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     item: AssignItem,
     session: &Session,
 ) -> Result<Option<AttemptToken>, HandlerError> {
@@ -96,7 +99,7 @@ fn assign_one<V: View>(
         ctx.set_status(item.run.task, Some(&status), Some(&new_status))?;
         return Ok(None);
     }
-    let (token, holder) = (ctx.new_token(), item.session);
+    let (token, holder) = (ctx.new_attempt_token(), item.session);
     let mut new = old.clone();
     let lease_ms = status.lease_ms();
     new.state = if lease::needs_grant(status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce), lease_ms) {
@@ -137,7 +140,7 @@ fn assign_one<V: View>(
 /// The worker records the start in its journal before it asks, and sends the journal's position. If the journal is shorter later on, it has
 /// lost this record.
 pub(super) fn grant<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: RunId,
     token: AttemptToken,
     holder: SessionId,

@@ -1,6 +1,6 @@
 //! Writes the audit log. Changes of one caller in one entry share a line.
 
-use super::ctx::Ctx;
+use super::ctx::ApplyContext;
 use crate::access::{AuditLine, AuditOutcome, Principal, Refusal};
 use crate::call::Call;
 use crate::codec::{Kind, encode};
@@ -51,7 +51,7 @@ impl PendingAuditLines {
 }
 
 /// Notes an accepted command. Of the leader's own, only changes of access records count.
-pub(super) fn record_command<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin, reply: &Reply) {
+pub(super) fn record_command<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin, reply: &Reply) {
     if item.principal == Principal::Leader && !matches!(item.command, Command::Access(_)) {
         return;
     }
@@ -98,7 +98,7 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
     })
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Writes the lines of the entry, and deletes the oldest ones beyond the limit.
     pub(super) fn write_audit(&mut self) {
         for (shared, line) in std::mem::take(&mut self.lines).0 {

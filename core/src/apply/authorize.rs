@@ -3,7 +3,7 @@
 //! Nodes check calls before they propose them, to answer early. The binding decision is made here, at the command's place in the log: once
 //! a revocation is applied, no command under that token has an effect, whichever node has proposed or forwarded it.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{Access, Principal};
 use crate::call::Call;
 use crate::command::{AccessChange, Command, CommandWithOrigin};
@@ -13,7 +13,7 @@ use crate::tables::View;
 use std::rc::Rc;
 
 /// Rejects a command that its caller may not ask for, and makes the caller the current one.
-pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
+pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
     let access = ctx.load_access(item.principal)?;
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
@@ -69,7 +69,7 @@ pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin)
 }
 
 /// Whether a command changes or starts a stored task of [`NODE_QUEUE`], or one of its runs. The handler refuses what is missing or hidden.
-fn changes_node_queue_task<V: View>(ctx: &Ctx<'_, V>, command: &Command) -> Result<bool, HandlerError> {
+fn changes_node_queue_task<V: View>(ctx: &ApplyContext<'_, V>, command: &Command) -> Result<bool, HandlerError> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {
         // A run keeps its queue when its task gets another one.
@@ -103,7 +103,7 @@ fn node_queue_error(problem: &str) -> Rejection {
     }
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Returns what a principal may do. It is read once per entry, and again after access records have changed.
     pub(super) fn load_access(&mut self, principal: Principal) -> Result<Rc<Access>, HandlerError> {
         if let Some(known) = self.callers.get(&principal) {

@@ -1,6 +1,6 @@
 //! `Backfill`: creates runs for past occurrences, which the leader computed from the given generation.
 
-use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::runs::{InitialRunState, NewRun};
 use super::spool::shutdown_error;
 use crate::command::{CommandWithOrigin, Reply};
@@ -13,7 +13,7 @@ use crate::task::{ScheduleKind, TaskState};
 use crate::time::Timestamp;
 
 pub(super) fn backfill<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     item: &CommandWithOrigin,
     task: &TaskRef,
     generation: u64,

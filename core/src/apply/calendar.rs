@@ -1,6 +1,6 @@
 //! `SetCalendar`, `DeleteCalendar` and `SourceRead`. They move no cursors: calendars are applied when an occurrence is due.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
 use crate::codec::Kind;
 use crate::command::Reply;
@@ -10,7 +10,7 @@ use crate::schedule::Bounds;
 use crate::tables::{Key, Table, View, decode_trailing_task_id};
 
 pub(super) fn set<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     (namespace, name): (&str, &str),
     spec: &CalendarSpec,
     generation: Option<u64>,
@@ -39,7 +39,7 @@ pub(super) fn set<V: View>(
 }
 
 pub(super) fn delete<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     namespace: &str,
     name: &str,
     generation: Option<u64>,
@@ -59,8 +59,8 @@ pub(super) fn delete<V: View>(
 }
 
 /// Records an attempt to read the source of a calendar. The calendar stays as it is, and so does its generation.
-pub(super) fn record_source_read<V: View>(
-    ctx: &mut Ctx<'_, V>,
+pub(super) fn record_source_fetch_attempt<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
     (namespace, name): (&str, &str),
     generation: u64,
     problem: Option<&str>,
@@ -79,7 +79,7 @@ pub(super) fn record_source_read<V: View>(
 }
 
 /// Numbers each change, so that `Fire` items planned before it are rejected.
-fn next_generation<V: View>(ctx: &mut Ctx<'_, V>) -> u64 {
+fn next_generation<V: View>(ctx: &mut ApplyContext<'_, V>) -> u64 {
     ctx.meta.calendar_generation += 1;
     ctx.meta.calendar_generation
 }
@@ -96,7 +96,7 @@ fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Opt
     }
 }
 
-fn require_unused<V: View>(ctx: &Ctx<'_, V>, namespace: &str, name: &str) -> Result<(), HandlerError> {
+fn require_unused<V: View>(ctx: &ApplyContext<'_, V>, namespace: &str, name: &str) -> Result<(), HandlerError> {
     let (from, to) = Key::calendar_uses_range(namespace, name);
     let most = limits::CALENDAR_USERS_NAMED_MAX;
     let users = ctx.staged.scan(Table::Calendars, &from, &to, most + 1)?;
@@ -119,7 +119,11 @@ fn require_unused<V: View>(ctx: &Ctx<'_, V>, namespace: &str, name: &str) -> Res
 }
 
 /// Adjusts the number of calendars.
-fn update_calendar_count<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change: i64) -> Result<(), HandlerError> {
+fn update_calendar_count<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    namespace: &str,
+    change: i64,
+) -> Result<(), HandlerError> {
     let key = Key::CalendarCount(namespace);
     let before: u64 = ctx.get(&key, Kind::CalendarCount)?.unwrap_or(0);
     if change > 0 && (before >= limits::CALENDARS_MAX || ctx.meta.calendars >= limits::CALENDARS_TOTAL_MAX) {
@@ -135,7 +139,7 @@ fn update_calendar_count<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change:
     Ok(())
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     fn calendar(&self, namespace: &str, name: &str) -> Result<Option<Calendar>, StorageFault> {
         self.get(&Key::Calendar(namespace, name), Kind::Calendar)
     }

@@ -1,12 +1,12 @@
 //! `Cancel` and `CancelAll`: end runs that have not ended yet.
 
-use super::ctx::{Ctx, HandlerError, wrong_run_state};
+use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::command::Reply;
 use crate::ids::{RunId, TaskRef};
 use crate::run::RunState;
 use crate::tables::View;
 
-pub(super) fn cancel<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
+pub(super) fn cancel<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
     let run = ctx.run(id)?;
     if run.state.is_terminal() {
         return Err(wrong_run_state(&run, "it has already ended").into());
@@ -21,7 +21,7 @@ pub(super) fn cancel<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, 
     })
 }
 
-pub(super) fn cancel_all<V: View>(ctx: &mut Ctx<'_, V>, task: &TaskRef) -> Result<Reply, HandlerError> {
+pub(super) fn cancel_all<V: View>(ctx: &mut ApplyContext<'_, V>, task: &TaskRef) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     // Deferred runs come first: the end of a live one would start them.

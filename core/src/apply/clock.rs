@@ -1,13 +1,17 @@
 //! `ResetClock`: sets the time of the state back after a wrong clock moved it far ahead.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::minute::start_of_minute;
 use crate::tables::{ClockReset, Key, Table, View};
 use crate::time::Timestamp;
 
-pub(super) fn reset<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, to: Timestamp) -> Result<Reply, HandlerError> {
+pub(super) fn reset<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    principal: &str,
+    to: Timestamp,
+) -> Result<Reply, HandlerError> {
     let from = ctx.now();
     if to >= from {
         return Err(Rejection::wrong_state(

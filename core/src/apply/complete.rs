@@ -1,6 +1,6 @@
 //! `Complete`, `Nack` and `NotStarted`: ends an attempt, if the worker that holds it reports its current token.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use super::runs::end_attempt;
 use super::session::update_reporting_session;
 use crate::command::Reply;
@@ -22,7 +22,7 @@ pub(super) struct AttemptReport {
 }
 
 pub(super) fn complete<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     report: &AttemptReport,
     result: &RunResult,
 ) -> Result<Reply, HandlerError> {
@@ -38,7 +38,7 @@ pub(super) fn complete<V: View>(
     check_assigned_to(&old, token, &session)?;
     let old_status = ctx.status(id.task)?;
     let mut status = old_status.clone();
-    if !is_current(&old, token) {
+    if !is_current_attempt(&old, token) {
         record_stale_report(ctx, &mut status, &old, token, &session, result)?;
         ctx.set_status(id.task, Some(&old_status), Some(&status))?;
         return Ok(Reply::Completed { current: false });
@@ -91,7 +91,7 @@ fn record_result(run: &mut Run, result: &RunResult) {
 }
 
 /// A late report of the lost attempt itself is still current.
-fn is_current(run: &Run, token: AttemptToken) -> bool {
+fn is_current_attempt(run: &Run, token: AttemptToken) -> bool {
     match run.state {
         RunState::Lost { token: lost, .. } => lost == token,
         state => state
@@ -110,13 +110,13 @@ fn is_at_most_once(run: &Run, token: AttemptToken) -> bool {
 }
 
 /// Whether another worker can follow the action of an attempt.
-fn can_be_followed(run: &Run, token: AttemptToken) -> bool {
+fn can_other_worker_reattach(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| attempt.can_be_followed)
 }
 
 /// Notes that the action of the current try may exist, so that the next attempt does not start an at-most-once action again.
-fn mark_try_as_followed(run: &mut Run, token: AttemptToken) {
-    if can_be_followed(run, token) && is_at_most_once(run, token) {
+fn mark_try_as_possibly_started(run: &mut Run, token: AttemptToken) {
+    if can_other_worker_reattach(run, token) && is_at_most_once(run, token) {
         run.followed_try = Some(run.tries);
     }
 }
@@ -142,7 +142,7 @@ fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Resul
 
 /// Records a report with an outdated token once; repeated reports are only acknowledged. The caller writes `status`.
 fn record_stale_report<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     token: AttemptToken,
@@ -150,7 +150,7 @@ fn record_stale_report<V: View>(
     result: &RunResult,
 ) -> Result<(), StorageFault> {
     // Two workers that follow the same action are no overlap.
-    if is_result_recorded(old, token) || can_be_followed(old, token) {
+    if is_result_recorded(old, token) || can_other_worker_reattach(old, token) {
         return Ok(());
     }
     ctx.meta.stale_reports += 1;
@@ -180,7 +180,7 @@ pub(super) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
 
 /// Ends a run if it was asked to stop, and returns whether it was.
 fn end_if_stopping<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     new: &Run,
@@ -191,7 +191,7 @@ fn end_if_stopping<V: View>(
 }
 
 fn handle_failure<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
@@ -213,7 +213,7 @@ fn handle_failure<V: View>(
 
 /// Postpones a run at its executor's request. This uses up no try, but the number of snoozes and their total time are limited.
 fn snooze<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
@@ -221,7 +221,7 @@ fn snooze<V: View>(
     (delay_ms, reason): (u64, &str),
 ) -> Result<(), StorageFault> {
     end_attempt(&mut new, token, AttemptEnd::Snoozed);
-    mark_try_as_followed(&mut new, token);
+    mark_try_as_possibly_started(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
     new.snoozes = new.snoozes.saturating_add(1);
     let delay = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
@@ -247,7 +247,7 @@ fn snooze<V: View>(
 
 /// Requeues a run after a delay.
 fn requeue<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
@@ -299,7 +299,7 @@ pub(super) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
 
 /// Handles an attempt that its worker ended by itself. No process is left, and the task itself has no outcome.
 fn handle_abandoned_attempt<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
@@ -307,7 +307,7 @@ fn handle_abandoned_attempt<V: View>(
     reason: &str,
     stopping: bool,
 ) -> Result<(), StorageFault> {
-    if is_at_most_once(old, token) && !can_be_followed(old, token) {
+    if is_at_most_once(old, token) && !can_other_worker_reattach(old, token) {
         // It has started and must not start again.
         return handle_failure(ctx, status, old, new, token, reason);
     }
@@ -315,25 +315,25 @@ fn handle_abandoned_attempt<V: View>(
         return handle_worker_loss(ctx, status, old, new, token, reason);
     }
     end_attempt(&mut new, token, AttemptEnd::WorkerStopped);
-    mark_try_as_followed(&mut new, token);
+    mark_try_as_possibly_started(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
     requeue(ctx, status, old, new, 0, reason.to_owned())
 }
 
 /// Handles an attempt whose worker is lost. If another worker can follow its action, that goes on, and the run has lost nothing.
 pub(super) fn handle_worker_loss<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
     token: AttemptToken,
     reason: &str,
 ) -> Result<(), StorageFault> {
-    if !can_be_followed(old, token) || !matches!(old.state, RunState::Running { .. }) {
+    if !can_other_worker_reattach(old, token) || !matches!(old.state, RunState::Running { .. }) {
         return handle_unknown_outcome(ctx, status, old, new, token, reason);
     }
     end_attempt(&mut new, token, AttemptEnd::WorkerLost);
-    mark_try_as_followed(&mut new, token);
+    mark_try_as_possibly_started(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
     let reason = format!("continues, and waits for a worker to follow it: {reason}");
     requeue(ctx, status, old, new, 0, reason)
@@ -341,7 +341,7 @@ pub(super) fn handle_worker_loss<V: View>(
 
 /// Handles an attempt whose outcome is unknown. Losses are counted and limited apart from tries.
 fn handle_unknown_outcome<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
@@ -385,7 +385,7 @@ fn handle_unknown_outcome<V: View>(
 /// Marks a run as lost: an at-most-once attempt has started, and its outcome is unknown. A one-shot task counts as failed until the outcome
 /// is reported.
 fn mark_run_lost<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
@@ -400,7 +400,7 @@ fn mark_run_lost<V: View>(
     status.recent.failing_since.get_or_insert(ctx.now());
     ctx.notify_of_run(status, &new, false);
     status.remove_live_run(new.id.number);
-    ctx.release_deferred(status, new.id.task)?;
+    ctx.release_oldest_deferred_run(status, new.id.task)?;
     if status.lost.len() > limits::LOST_RUNS_MAX {
         let oldest = RunId {
             number: status.lost[0],
@@ -418,7 +418,7 @@ fn mark_run_lost<V: View>(
 /// Requeues a run that its worker did not and will not start. This uses up no try. With `reconcile` it also applies to lost runs. The
 /// worker's journal must not have lost the record of the start.
 pub(super) fn requeue_unstarted_run<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     report: &AttemptReport,
     reason: &str,
     reconcile: bool,
@@ -432,7 +432,7 @@ pub(super) fn requeue_unstarted_run<V: View>(
     };
     check_assigned_to(&old, token, &session)?;
     let lost = matches!(old.state, RunState::Lost { .. });
-    if !is_current(&old, token) || (lost && !reconcile) {
+    if !is_current_attempt(&old, token) || (lost && !reconcile) {
         return Ok(Reply::Completed { current: false });
     }
     let granted_at = find_attempt(&old, token).map_or(0, |attempt| attempt.journal_length);

@@ -1,12 +1,16 @@
 //! `Configure`: changes cluster settings individually; the last write wins.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::config::Config;
 use crate::tables::{Key, View};
 
-pub(super) fn configure<V: View>(ctx: &mut Ctx<'_, V>, set: &Config, unset: &[String]) -> Result<Reply, HandlerError> {
+pub(super) fn configure<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    set: &Config,
+    unset: &[String],
+) -> Result<Reply, HandlerError> {
     let mut config = Config::read(&*ctx.staged)?;
     for key in unset {
         config.unset(key);

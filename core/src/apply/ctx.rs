@@ -46,7 +46,7 @@ impl From<StorageFault> for HandlerError {
     }
 }
 
-pub(super) struct Ctx<'a, V> {
+pub(super) struct ApplyContext<'a, V> {
     pub(super) staged: &'a mut StagedView<V>,
     pub(super) meta: SchedulerMetadata,
     stored: SchedulerMetadata,
@@ -71,13 +71,13 @@ pub(super) struct Ctx<'a, V> {
     pub(super) lines: PendingAuditLines,
 }
 
-/// State that [`Ctx::rollback`] restores, besides the staged changes.
+/// State that [`ApplyContext::rollback`] restores, besides the staged changes.
 pub(super) struct Savepoint {
     meta: SchedulerMetadata,
     next_position: u32,
 }
 
-impl<'a, V: View> Ctx<'a, V> {
+impl<'a, V: View> ApplyContext<'a, V> {
     pub(super) fn begin(staged: &'a mut StagedView<V>, at: LogPosition, now: Timestamp) -> Result<Self, StorageFault> {
         let stored: SchedulerMetadata = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
         if stored.level > SUPPORTED_FEATURE_LEVEL_MAX {
@@ -105,12 +105,12 @@ impl<'a, V: View> Ctx<'a, V> {
             submitted: None,
             lines: PendingAuditLines::default(),
         };
-        ctx.close_minute()?;
+        ctx.flush_minute_totals()?;
         Ok(ctx)
     }
 
     /// Writes the totals of a minute once it has passed, and deletes old ones: normally one, more after a time without a leader.
-    fn close_minute(&mut self) -> Result<(), StorageFault> {
+    fn flush_minute_totals(&mut self) -> Result<(), StorageFault> {
         let begins = start_of_minute(self.now());
         let began = std::mem::replace(&mut self.meta.minute_began, begins);
         if began == begins {
@@ -122,7 +122,10 @@ impl<'a, V: View> Ctx<'a, V> {
             self.put(&Key::Minute(began), Kind::Minute, &totals);
         }
         let (from, to) = Key::minutes_range(Timestamp::MIN, oldest);
-        for (key, _) in self.staged.scan(Table::Meta, &from, &to, limits::MINUTES_DELETED_MAX)? {
+        for (key, _) in self
+            .staged
+            .scan(Table::Meta, &from, &to, limits::MINUTE_RECORDS_DELETED_PER_ENTRY_MAX)?
+        {
             self.staged.delete(Table::Meta, key);
         }
         Ok(())
@@ -159,8 +162,8 @@ impl<'a, V: View> Ctx<'a, V> {
 
     /// Whether the current command has changed so much that it leaves its other items to a later entry. It has done at least one by then,
     /// so each entry makes progress.
-    pub(super) fn is_round_full(&self) -> bool {
-        self.staged.change_count() - self.changes_before >= limits::ROUND_CHANGES_MAX
+    pub(super) fn is_command_change_limit_reached(&self) -> bool {
+        self.staged.change_count() - self.changes_before >= limits::CHANGES_PER_COMMAND_MAX
     }
 
     /// Refuses the current command for now if those before it in the entry have changed very many records.
@@ -188,7 +191,7 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 
     /// Returns a unique token: the index of this entry and the next position in it.
-    pub(super) fn new_token(&mut self) -> AttemptToken {
+    pub(super) fn new_attempt_token(&mut self) -> AttemptToken {
         let token = AttemptToken {
             index: self.at.index,
             position: self.next_position,
@@ -269,12 +272,16 @@ impl<'a, V: View> Ctx<'a, V> {
             LedgerLineContent::Missed { count, .. } => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
                 self.meta.minute.missed = self.meta.minute.missed.saturating_add(*count);
-                status.recent.record_without_run(OccurrenceOutcome::Missed, *count);
+                status
+                    .recent
+                    .record_occurrences_without_run(OccurrenceOutcome::Missed, *count);
             }
             LedgerLineContent::Skipped { .. } => {
                 self.meta.skipped += 1;
                 self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(1);
-                status.recent.record_without_run(OccurrenceOutcome::Skipped, 1);
+                status
+                    .recent
+                    .record_occurrences_without_run(OccurrenceOutcome::Skipped, 1);
             }
             // `record_closed` counts closed occurrences, because only it knows how many are new.
             LedgerLineContent::DrainFailed { .. }

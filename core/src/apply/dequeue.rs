@@ -1,6 +1,6 @@
 //! `Dequeue`: removes a task from the schedule and frees its name. Its history is kept according to its retention rules.
 
-use super::ctx::{Ctx, HandlerError, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, wrong_task_state};
 use super::submit::task_reply;
 use crate::command::{Reply, SpoolAction};
 use crate::error::Rejection;
@@ -10,14 +10,14 @@ use crate::tables::{Key, View};
 use crate::task::{NextRun, TaskState, TaskStatus};
 
 pub(super) fn dequeue<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     principal: &str,
     task: &TaskRef,
     kill: bool,
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     let status = ctx.status(id)?;
-    refuse_terminated(id, &status)?;
+    reject_if_task_terminated(id, &status)?;
     if ctx.is_spooling() {
         ctx.spool(principal, SpoolAction::Dequeue { task: id, kill });
         return Ok(task_reply(id, ctx.task(id)?.spec.name, &status));
@@ -25,9 +25,13 @@ pub(super) fn dequeue<V: View>(
     dequeue_now(ctx, id, kill)
 }
 
-pub(super) fn dequeue_now<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, kill: bool) -> Result<Reply, HandlerError> {
+pub(super) fn dequeue_now<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    id: TaskId,
+    kill: bool,
+) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
-    refuse_terminated(id, &old)?;
+    reject_if_task_terminated(id, &old)?;
     let task = ctx.task(id)?;
     if let Some(name) = &task.spec.name {
         ctx.delete(&Key::Name(&task.spec.namespace, name));
@@ -64,7 +68,7 @@ pub(super) fn dequeue_now<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, kill: bool)
     Ok(task_reply(id, task.spec.name, &status))
 }
 
-fn refuse_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
+fn reject_if_task_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
     if status.state == TaskState::Terminated {
         return Err(wrong_task_state(id, status, "it was already dequeued"));
     }

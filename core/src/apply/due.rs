@@ -1,6 +1,6 @@
 //! `Due`: makes delayed runs ready, and stops runs that have not finished in time.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::ids::RunId;
 use crate::limits;
@@ -30,10 +30,10 @@ fn deadline(run: &Run) -> Option<Timestamp> {
     Some(run.scheduled_at.plus_millis(within))
 }
 
-pub(super) fn process_due_runs<V: View>(ctx: &mut Ctx<'_, V>, runs: &[RunId]) -> Result<Reply, HandlerError> {
+pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[RunId]) -> Result<Reply, HandlerError> {
     let (mut count, mut more) = (0, false);
     for id in runs.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
-        if ctx.is_round_full() {
+        if ctx.is_command_change_limit_reached() {
             more = true;
             break;
         }

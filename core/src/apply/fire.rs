@@ -1,18 +1,18 @@
 //! `Fire`: turns due occurrences into runs or ledger lines and advances the cursor, in one step.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use super::runs::{InitialRunState, NewRun};
 use super::spool::shutdown_error;
 use crate::command::{FireItem, Reply};
 use crate::ids::RunId;
 use crate::limits;
 use crate::run::RunOrigin;
-use crate::tables::{Burst, SchedulerMetadata, View};
+use crate::tables::{BacklogPeriod, SchedulerMetadata, View};
 use crate::task::{NextRun, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-pub(super) fn fire<V: View>(
-    ctx: &mut Ctx<'_, V>,
+pub(super) fn fire_due_tasks<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
     leader_since: Timestamp,
     items: &[FireItem],
 ) -> Result<Reply, HandlerError> {
@@ -22,7 +22,7 @@ pub(super) fn fire<V: View>(
     let (mut runs, mut refused, mut closed) = (Vec::new(), 0, 0u64);
     let missed_before = ctx.meta.missed;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
-        if ctx.is_round_full() {
+        if ctx.is_command_change_limit_reached() {
             refused += 1;
             continue;
         }
@@ -44,10 +44,10 @@ pub(super) fn fire<V: View>(
     })
 }
 
-pub(super) fn update_burst<V: View>(ctx: &mut Ctx<'_, V>, has_more: bool) -> Reply {
+pub(super) fn update_backlog_period<V: View>(ctx: &mut ApplyContext<'_, V>, has_more: bool) -> Reply {
     let last = ctx.now();
     let since = ctx.meta.backlog_start_or_now(last);
-    ctx.meta.burst = has_more.then_some(Burst { since, last });
+    ctx.meta.burst = has_more.then_some(BacklogPeriod { since, last });
     Reply::Done
 }
 
@@ -84,11 +84,11 @@ fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMeta
         (NextRun::At(next), Some(last)) => next > last,
         (NextRun::Never | NextRun::GaveUp { .. }, Some(_)) => true,
     };
-    fits && ordered && moves_on && item.runs.len() <= limits::FIRE_RUNS_MAX
+    fits && ordered && moves_on && item.runs.len() <= limits::RUNS_PER_TASK_FIRING_MAX
 }
 
 fn fire_task<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     leader_since: Timestamp,
     item: &FireItem,
     old: &TaskStatus,
@@ -99,10 +99,10 @@ fn fire_task<V: View>(
     status.next = item.next;
     let is_end = status.kind == ScheduleKind::Chained && status.fail_reason.is_some();
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
-        ctx.record_missed(id, &mut status, missed);
+        ctx.record_missed_occurrences(id, &mut status, missed);
     }
     if let Some(closed) = &item.closed {
-        ctx.record_closed(id, &mut status, closed)?;
+        ctx.record_calendar_skipped_occurrences(id, &mut status, closed)?;
     }
     status.occurrences += item.runs.len() as u64;
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {

@@ -2,7 +2,7 @@
 //!
 //! A run uses capacity from when it becomes ready, not from its assignment, so that every run in the ready list may start.
 
-use super::ctx::Ctx;
+use super::ctx::ApplyContext;
 use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::limits;
@@ -10,7 +10,7 @@ use crate::run::{Run, RunState};
 use crate::tables::{GroupCapacity, Key, Table, View, decode_run};
 use crate::task::TaskStatus;
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Returns the new state of a run that is due and that no other run of its task holds up.
     pub(super) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         if status.pause.is_some() {

@@ -1,7 +1,7 @@
 //! `DeleteHistory`: deletes ended runs and ledger lines, in bounded steps. Also allowed while the scheduler is shut down, because it only
 //! affects the past.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -11,7 +11,7 @@ use crate::tables::{Key, Table, View};
 use crate::time::Timestamp;
 
 pub(super) fn delete<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     task: &TaskRef,
     numbers: &[u64],
     lines_before: Option<Timestamp>,
@@ -29,7 +29,7 @@ pub(super) fn delete<V: View>(
         }
     }
     let lines = match lines_before {
-        Some(before) => delete_lines(ctx, id, before)?,
+        Some(before) => delete_ledger_lines(ctx, id, before)?,
         None => 0,
     };
     ctx.set_status(id, Some(&old), Some(&status))?;
@@ -37,7 +37,11 @@ pub(super) fn delete<V: View>(
 }
 
 /// Reads all ledger lines of the task, whose number is limited.
-fn delete_lines<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, before: Timestamp) -> Result<u64, HandlerError> {
+fn delete_ledger_lines<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    id: TaskId,
+    before: Timestamp,
+) -> Result<u64, HandlerError> {
     let (from, to) = Key::ledger_range(id, 0);
     let most = usize::try_from(limits::LEDGER_LINES_MAX).unwrap_or(usize::MAX);
     let mut count = 0;

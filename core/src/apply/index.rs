@@ -1,6 +1,6 @@
 //! Keeps records and indexes consistent. Only this module derives index entries from records.
 
-use super::ctx::Ctx;
+use super::ctx::ApplyContext;
 use super::due::due_at;
 use crate::calendar::calendars_in_use;
 use crate::codec::Kind;
@@ -56,7 +56,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 3] {
     let (policy, at) = (&run.policy, run.scheduled_at);
     let list = match run.state {
         RunState::Ready => Some(Key::Ready(ReadyPosition {
-            class: run.requirements_class(),
+            class: run.worker_requirements_key(),
             priority: policy.priority,
             due: at,
             run: run.id,
@@ -94,7 +94,7 @@ pub(crate) fn run_outcome(state: RunState) -> RunOutcome {
     }
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Writes or deletes (`None`) a task's status and updates its index entry.
     ///
     /// If the task has ended and its outcome is known, tasks that wait for it are updated too.
@@ -128,7 +128,7 @@ impl<V: View> Ctx<'_, V> {
             (None, None) => self.delete(&Key::Status(id)),
         }
         self.update_calendar_uses(id, old, new);
-        self.update_lists(id, old, new);
+        self.update_task_list_indexes(id, old, new);
         self.update_task_count(old, new)?;
         let waits = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::Waiting(..))));
         self.meta.waiting = self.meta.waiting + waits(&after) - waits(&before);
@@ -164,7 +164,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Updates the lists of tasks, of the task's namespace and of all.
-    fn update_lists(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
+    fn update_task_list_indexes(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
         let times = |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
         let (before, after) = (times(old), times(new));
         let Some(status) = new.or(old).filter(|_| before != after) else {

@@ -46,7 +46,7 @@ use crate::session::JournalPosition;
 use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
 pub use ctx::LogPosition;
-use ctx::{Ctx, HandlerError};
+use ctx::{ApplyContext, HandlerError};
 
 pub(crate) use index::{run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
 
@@ -70,7 +70,7 @@ pub fn apply_entry<V: View>(
         };
         return Ok(vec![refused; entry.items.len()]);
     }
-    let mut ctx = Ctx::begin(staged, at, entry.now)?;
+    let mut ctx = ApplyContext::begin(staged, at, entry.now)?;
     let mut outcomes = Vec::with_capacity(entry.items.len());
     for item in &entry.items {
         let last_task = ctx.meta.last_task;
@@ -101,7 +101,7 @@ impl MemTables {
     }
 }
 
-fn apply_item<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<Outcome, StorageFault> {
+fn apply_item<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<Outcome, StorageFault> {
     let mark = ctx.savepoint();
     match authorize::authorize(ctx, item).and_then(|()| requests::apply_once(ctx, item, execute)) {
         Ok(reply) => Ok(Outcome {
@@ -119,13 +119,13 @@ fn apply_item<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result
     }
 }
 
-fn execute<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
+fn execute<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     let reply = dispatch(ctx, item)?;
     audit::record_command(ctx, item, &reply);
     Ok(reply)
 }
 
-fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
+fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     let by = ctx.by.clone();
     match &item.command {
         Command::Submit { spec, policy, first } => submit::submit(ctx, &by, (spec, policy), *first),
@@ -149,13 +149,13 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<R
         } => pause::resume(ctx, task, *generation, *next, paused.as_ref()),
         Command::ClearSpool { upto } => spool::clear(ctx, *upto),
         Command::Shutdown { message } => switch::shutdown(ctx, message),
-        Command::Start => switch::start(ctx),
-        Command::Drain { items } => spool::release(ctx, items),
-        Command::Fire { leader_since, items } => fire::fire(ctx, *leader_since, items),
-        Command::Burst { has_more } => Ok(fire::update_burst(ctx, *has_more)),
+        Command::Start => switch::start_scheduler(ctx),
+        Command::Drain { items } => spool::apply_spooled_operations(ctx, items),
+        Command::Fire { leader_since, items } => fire::fire_due_tasks(ctx, *leader_since, items),
+        Command::Burst { has_more } => Ok(fire::update_backlog_period(ctx, *has_more)),
         Command::Due { runs } => due::process_due_runs(ctx, runs),
         Command::Assign { items } => assign::assign(ctx, items),
-        Command::AssignSubmitted { session } => assign::assign_submitted(ctx, *session),
+        Command::AssignSubmitted { session } => assign::assign_run_of_submitted_task(ctx, *session),
         Command::Grant {
             run,
             token,
@@ -182,7 +182,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<R
             position,
             reason,
         } => complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, *position), reason, true),
-        Command::Resolve { run, resolution } => resolve::resolve(ctx, &by, *run, *resolution),
+        Command::Resolve { run, resolution } => resolve::resolve_lost_run(ctx, &by, *run, *resolution),
         Command::ResetClock { to } => clock::reset(ctx, &by, *to),
         Command::SetZoneData { version } => {
             ctx.meta.zone_data.clone_from(version);
@@ -205,7 +205,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<R
                 node: *node,
                 slots: *slots,
                 labels: labels.clone(),
-                bound: ctx.new_token(),
+                bound: ctx.new_attempt_token(),
                 opened_at: ctx.now(),
                 closing: false,
                 silence: None,
@@ -275,7 +275,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &CommandWithOrigin) -> Result<R
             name,
             generation,
             problem,
-        } => calendar::record_source_read(ctx, (namespace, name), *generation, problem.as_deref()),
+        } => calendar::record_source_fetch_attempt(ctx, (namespace, name), *generation, problem.as_deref()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! `Move`: changes the start of a task; the leader computed the new schedule from the given generation.
 
-use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::submit::{queue_task, task_reply};
 use crate::codec::Kind;
 use crate::command::Reply;
@@ -11,7 +11,7 @@ use crate::tables::{Key, View};
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
 pub(super) fn move_task<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     task: &TaskRef,
     generation: u64,
     schedule: &Schedule,
@@ -19,7 +19,7 @@ pub(super) fn move_task<V: View>(
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
-    refuse_ended(id, &old)?;
+    reject_if_task_ended(id, &old)?;
     require_generation(id, &old, generation)?;
     // An ended task does not protect its calendars from deletion, but a manual run can revive it.
     ctx.require_calendars(&old.namespace, &old.bounds)?;
@@ -36,7 +36,7 @@ pub(super) fn move_task<V: View>(
 /// Gives a task another schedule, with the parents and the ending that it waits for. A task in the spool stays there. The caller writes
 /// `status`.
 pub(super) fn reschedule<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: TaskId,
     status: &mut TaskStatus,
     schedule: &Schedule,
@@ -61,7 +61,7 @@ pub(super) fn reschedule<V: View>(
     Ok(())
 }
 
-fn refuse_ended(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
+fn reject_if_task_ended(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
     let one_shot_started = status.kind == ScheduleKind::OneShot && status.state == TaskState::Running;
     if status.state.is_ended() || one_shot_started {
         let expected = "only a task that has not started or will run again can be moved; enqueue a new one";

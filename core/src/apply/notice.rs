@@ -1,6 +1,6 @@
 //! Notifications: each is stored with the change that causes it. Alarms.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::config::Config;
@@ -12,7 +12,7 @@ use crate::run::{LedgerLineContent, Run, RunState};
 use crate::tables::{Key, View};
 use crate::task::{NotifyEvent, NotifyTarget, TaskStatus};
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Notifies the receivers of a run's new state. `recovered`: it finished after a failure.
     pub(super) fn notify_of_run(&mut self, status: &TaskStatus, run: &Run, recovered: bool) {
         let applies = |on| match on {
@@ -85,7 +85,7 @@ impl<V: View> Ctx<'_, V> {
 }
 
 /// Deletes notifications, and moves the head behind those that are gone.
-pub(super) fn delete_notices<V: View>(ctx: &mut Ctx<'_, V>, numbers: &[u64]) -> Result<Reply, HandlerError> {
+pub(super) fn delete_notices<V: View>(ctx: &mut ApplyContext<'_, V>, numbers: &[u64]) -> Result<Reply, HandlerError> {
     let mut count = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let key = Key::Notice(*number);
@@ -106,7 +106,7 @@ pub(super) fn delete_notices<V: View>(ctx: &mut Ctx<'_, V>, numbers: &[u64]) -> 
 
 /// Raises and ends alarms.
 pub(super) fn update_alarms<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     raised: &[Alarm],
     over: &[String],
 ) -> Result<Reply, HandlerError> {
@@ -144,7 +144,12 @@ pub(super) fn update_alarms<V: View>(
     Ok(Reply::Count { count, more: false })
 }
 
-fn notify_alarm_receivers<V: View>(ctx: &mut Ctx<'_, V>, receivers: &[NotifyTarget], alarm: &Alarm, over: bool) {
+fn notify_alarm_receivers<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    receivers: &[NotifyTarget],
+    alarm: &Alarm,
+    over: bool,
+) {
     for to in receivers {
         let alarm = alarm.clone();
         ctx.notify(to, "", Event::Alarm { alarm, over });

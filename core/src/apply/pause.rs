@@ -1,6 +1,6 @@
 //! `Pause` and `Resume`: a paused task keeps its records, but is not fired, and none of its runs gets an attempt.
 
-use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::submit::{queue_task, task_reply};
 use crate::command::{MissedRange, Reply};
 use crate::error::Rejection;
@@ -12,7 +12,7 @@ use crate::task::{NextRun, Pause, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 pub(super) fn pause<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     task: &TaskRef,
     until: Option<Timestamp>,
     note: &str,
@@ -41,7 +41,7 @@ pub(super) fn pause<V: View>(
 }
 
 pub(super) fn resume<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     task: &TaskRef,
     generation: u64,
     next: NextRun,
@@ -59,7 +59,7 @@ pub(super) fn resume<V: View>(
     status.generation += 1;
     if status.state != TaskState::Spooled {
         if let Some(range) = paused {
-            ctx.record_missed(id, &mut status, range);
+            ctx.record_missed_occurrences(id, &mut status, range);
         }
         if matches!(task.spec.schedule, Schedule::After { .. }) {
             // It keeps waiting for its parents, paused or not.
@@ -75,7 +75,11 @@ pub(super) fn resume<V: View>(
 }
 
 /// Gives the due runs of a task the state that fits its pause. [`crate::limits::LIVE_RUNS_MAX`] limits their number.
-fn pause_or_resume_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &TaskStatus) -> Result<(), HandlerError> {
+fn pause_or_resume_runs<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    task: TaskId,
+    status: &TaskStatus,
+) -> Result<(), HandlerError> {
     for number in &status.live {
         let old = ctx.run(RunId::new(task, *number))?;
         let changes = match old.state {

@@ -1,6 +1,6 @@
 //! Exactly-once requests: a repeated request gets the stored reply.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::{CommandWithOrigin, Reply, StoredReply};
 use crate::config::Config;
@@ -10,11 +10,11 @@ use crate::limits;
 use crate::schedule::format_duration;
 use crate::tables::{Key, View};
 
-type Handler<'a, V> = fn(&mut Ctx<'a, V>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
+type Handler<'a, V> = fn(&mut ApplyContext<'a, V>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
 
 /// Applies a command unless its request has a stored reply. Rejects are not stored.
 pub(super) fn apply_once<'a, V: View>(
-    ctx: &mut Ctx<'a, V>,
+    ctx: &mut ApplyContext<'a, V>,
     item: &CommandWithOrigin,
     handler: Handler<'a, V>,
 ) -> Result<Reply, HandlerError> {
@@ -57,7 +57,7 @@ pub(super) fn apply_once<'a, V: View>(
         }
         RequestKey::Client { .. } => ctx.meta.requests += 1,
         RequestKey::Caller { namespace, key } => {
-            let charged = charge_key_quota(ctx, namespace)?;
+            let charged = count_request_key_against_quota(ctx, namespace)?;
             let expiry = Key::CallerKeyExpiry(now.plus_millis(limits::CALLER_KEY_TTL_MS), namespace, key, owner);
             ctx.put(&expiry, Kind::RequestExpiry, &charged);
         }
@@ -69,7 +69,10 @@ pub(super) fn apply_once<'a, V: View>(
 }
 
 /// Counts a caller's key for its namespace, and returns that. A caller without access to it uses up its own first namespace instead.
-fn charge_key_quota<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str) -> Result<String, HandlerError> {
+fn count_request_key_against_quota<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    namespace: &str,
+) -> Result<String, HandlerError> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own
         .filter(|_| !ctx.caller.can_access_namespace(namespace))
@@ -88,7 +91,7 @@ fn charge_key_quota<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str) -> Result<St
 
 /// Changes the number of a namespace's request keys, and returns it.
 pub(super) fn update_key_count<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     namespace: &str,
     change: i64,
 ) -> Result<u64, StorageFault> {

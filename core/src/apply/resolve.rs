@@ -1,17 +1,17 @@
 //! `Resolve`: sets the outcome of a lost run, or of one whose worker is silent.
 
 use super::complete::restore_lost_run;
-use super::ctx::{Ctx, HandlerError, wrong_run_state, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
 use super::runs::{InitialRunState, end_attempt};
-use super::session::is_silent;
+use super::session::is_lease_expired;
 use crate::command::{LostRunOutcome, Reply};
 use crate::ids::RunId;
 use crate::run::{AttemptEnd, LedgerLineContent, RunState};
 use crate::tables::View;
 use crate::task::TaskState;
 
-pub(super) fn resolve<V: View>(
-    ctx: &mut Ctx<'_, V>,
+pub(super) fn resolve_lost_run<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
     principal: &str,
     id: RunId,
     resolution: LostRunOutcome,
@@ -19,7 +19,7 @@ pub(super) fn resolve<V: View>(
     let old = ctx.run(id)?;
     let token = match old.state {
         RunState::Lost { token } => token,
-        RunState::Running { token, session } if is_silent(ctx, session)? => token,
+        RunState::Running { token, session } if is_lease_expired(ctx, session)? => token,
         _ => {
             return Err(wrong_run_state(
                 &old,

@@ -1,6 +1,6 @@
 //! `Retain`: applies the retention rules, in bounded steps.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use super::requests::update_key_count;
 use crate::codec::Kind;
 use crate::command::Reply;
@@ -18,7 +18,7 @@ const RUNS_PER_PAGE: usize = 8;
 const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
 pub(super) fn apply_retention<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     expired: &[TaskId],
     oldest: &[TaskId],
     requests_until: Timestamp,
@@ -31,13 +31,13 @@ pub(super) fn apply_retention<V: View>(
         .enumerate()
         .take(limits::ITEMS_PER_COMMAND_MAX)
     {
-        if ctx.is_round_full() {
+        if ctx.is_command_change_limit_reached() {
             break;
         }
         let too_many = position >= expired.len() && ctx.meta.ended_tasks > ended_max;
         count += u64::from(prune_task(ctx, *id, too_many)?);
     }
-    let is_cut = ctx.is_round_full();
+    let is_cut = ctx.is_command_change_limit_reached();
     count += ctx.prune_expired_tokens()? + ctx.prune_audit_log()?;
     let (dropped, more) = prune_stored_replies(ctx, requests_until.min(ctx.now()))?;
     Ok(Reply::Count {
@@ -47,7 +47,7 @@ pub(super) fn apply_retention<V: View>(
 }
 
 /// Deletes what has expired of a task. Returns whether anything has changed.
-fn prune_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, too_many: bool) -> Result<bool, HandlerError> {
+fn prune_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, too_many: bool) -> Result<bool, HandlerError> {
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
@@ -70,7 +70,7 @@ fn prune_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, too_many: bool) -> Resu
 ///
 /// Runs do not end in the order of their numbers. But none ends before a run with a lower number was due, so the walk stops there.
 fn expire_runs<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: TaskId,
     status: &mut TaskStatus,
     outcome: RunOutcome,
@@ -116,10 +116,10 @@ fn expire_runs<V: View>(
 }
 
 /// Deletes an ended task and everything that belongs to it. One with many runs takes several steps.
-fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
+fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
     let mut status = old.clone();
     for number in &old.lost {
-        if ctx.is_round_full() {
+        if ctx.is_command_change_limit_reached() {
             break;
         }
         // No result was reported in all that time.
@@ -133,7 +133,7 @@ fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus
             continue;
         };
         for number in ctx.ended_run_numbers(id, outcome, oldest.number, limits::ITEMS_PER_COMMAND_MAX)? {
-            if ctx.is_round_full() {
+            if ctx.is_command_change_limit_reached() {
                 break;
             }
             ctx.delete_run(&mut status, &ctx.ended_run(RunId::new(id, number))?)?;
@@ -151,7 +151,7 @@ fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus
 }
 
 /// Deletes expired replies: counts them, then deletes them as one range.
-fn prune_stored_replies<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u64, bool), StorageFault> {
+fn prune_stored_replies<V: View>(ctx: &mut ApplyContext<'_, V>, until: Timestamp) -> Result<(u64, bool), StorageFault> {
     const REPLIES_PER_STEP: usize = 8 * limits::ITEMS_PER_COMMAND_MAX;
     let (from, to) = Key::client_requests_range_until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;

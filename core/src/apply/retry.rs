@@ -1,6 +1,6 @@
 //! `Retry`: gives a failed or terminated run a new round of tries.
 
-use super::ctx::{Ctx, HandlerError, wrong_run_state, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
 use super::runs::InitialRunState;
 use crate::command::Reply;
 use crate::ids::RunId;
@@ -8,7 +8,7 @@ use crate::run::RunState;
 use crate::tables::View;
 use crate::task::TaskState;
 
-pub(super) fn retry<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
+pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
     let old_run = ctx.run(id)?;
     if !matches!(old_run.state, RunState::Failed | RunState::Terminated) {
         let expected = "only a FAILED or TERMINATED run can be retried; use `resolve` for a LOST one";

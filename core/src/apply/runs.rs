@@ -1,9 +1,9 @@
 //! The life cycle of a run within its task.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use super::index::run_outcome;
 use crate::codec::Kind;
-use crate::command::{ClosedRange, LeaderHint, MissedRange};
+use crate::command::{CalendarSkippedRange, LeaderHint, MissedRange};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, TaskId};
 use crate::limits;
@@ -31,7 +31,7 @@ pub(super) enum InitialRunState {
     Deferred,
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Creates the next run of a task. The caller writes `status`.
     pub(super) fn create_run(
         &mut self,
@@ -187,7 +187,7 @@ impl<V: View> Ctx<'_, V> {
                 status.failed_kept += 1;
             }
         }
-        self.release_deferred(status, new.id.task)?;
+        self.release_oldest_deferred_run(status, new.id.task)?;
         self.update_task_state(status, Some(state));
         let recurs = status.kind != ScheduleKind::OneShot && status.state != TaskState::Terminated;
         if recurs && status.dependents > 0 {
@@ -204,7 +204,11 @@ impl<V: View> Ctx<'_, V> {
 
     /// Releases the oldest deferred run if no other run is in its way. If runs may overlap, only runs that must run one after the other
     /// wait for each other.
-    pub(super) fn release_deferred(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), StorageFault> {
+    pub(super) fn release_oldest_deferred_run(
+        &mut self,
+        status: &mut TaskStatus,
+        task: TaskId,
+    ) -> Result<(), StorageFault> {
         if status.deferred.is_empty() || !status.can_start_sequential_run() {
             return Ok(());
         }
@@ -372,7 +376,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Records occurrences that were missed for the same reason. The caller writes `status`.
-    pub(super) fn record_missed(&mut self, task: TaskId, status: &mut TaskStatus, range: &MissedRange) {
+    pub(super) fn record_missed_occurrences(&mut self, task: TaskId, status: &mut TaskStatus, range: &MissedRange) {
         status.last_scheduled = status.last_scheduled.max(Some(range.last));
         status.occurrences += range.count;
         status.recent.missed_at = Some(self.now());
@@ -387,11 +391,11 @@ impl<V: View> Ctx<'_, V> {
 
     /// Records occurrences that a calendar closes. Extends the newest ledger line if they directly follow its occurrences. The caller
     /// writes `status`.
-    pub(super) fn record_closed(
+    pub(super) fn record_calendar_skipped_occurrences(
         &mut self,
         task: TaskId,
         status: &mut TaskStatus,
-        range: &ClosedRange,
+        range: &CalendarSkippedRange,
     ) -> Result<(), StorageFault> {
         let newest = match status.ledger_lines.checked_sub(1) {
             Some(number) => self.get::<LedgerLine>(&Key::Ledger(task, number), Kind::LedgerLine)?,
@@ -426,7 +430,7 @@ impl<V: View> Ctx<'_, V> {
         self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(range.count);
         status
             .recent
-            .record_without_run(OccurrenceOutcome::Skipped, range.count);
+            .record_occurrences_without_run(OccurrenceOutcome::Skipped, range.count);
         self.append_ledger_line(task, status, fact);
         Ok(())
     }

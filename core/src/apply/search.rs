@@ -1,6 +1,6 @@
 //! `SearchedAgain`: stores the result of a repeated search for the next run time. Nothing else about the task changes.
 
-use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::spool::shutdown_error;
 use super::submit::task_reply;
 use crate::command::Reply;
@@ -9,7 +9,7 @@ use crate::tables::View;
 use crate::task::NextRun;
 
 pub(super) fn store_search_result<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: TaskId,
     generation: u64,
     next: NextRun,

@@ -1,7 +1,7 @@
 //! Worker sessions: opened, reopened with the same journal, expired, closed.
 
 use super::complete::{handle_worker_loss, is_result_recorded};
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::access::Principal;
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 /// Rejects a journal that contradicts its session, because it was restored or copied. If the worker has a new journal, the old session
 /// stays until its leases expire, because its processes may still run.
 pub(super) fn open<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     session: Session,
     openings: &[u64],
     held: &[(RunId, AttemptToken)],
@@ -64,7 +64,7 @@ pub(super) fn open<V: View>(
     };
     let mut dispositions = Vec::with_capacity(held.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX));
     for (run, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
-        let disposition = attempt_disposition(ctx.find_run(*run)?.as_ref(), *token, id, journal);
+        let disposition = decide_held_attempt_action(ctx.find_run(*run)?.as_ref(), *token, id, journal);
         dispositions.push((*run, *token, disposition));
     }
     Ok(Reply::Session {
@@ -110,7 +110,7 @@ fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Re
 /// Returns the reporting session and updates its journal position. Reports can arrive out of order, so a lower position is valid; the same
 /// length with another hash is not.
 pub(super) fn update_reporting_session<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: SessionId,
     position: Option<JournalPosition>,
 ) -> Result<Session, HandlerError> {
@@ -134,7 +134,12 @@ pub(super) fn update_reporting_session<V: View>(
     Ok(session)
 }
 
-fn attempt_disposition(run: Option<&Run>, token: AttemptToken, session: SessionId, journal: u128) -> HeldAttemptAction {
+fn decide_held_attempt_action(
+    run: Option<&Run>,
+    token: AttemptToken,
+    session: SessionId,
+    journal: u128,
+) -> HeldAttemptAction {
     let Some(run) = run else {
         return HeldAttemptAction::Stale;
     };
@@ -169,7 +174,7 @@ fn attempt_disposition(run: Option<&Run>, token: AttemptToken, session: SessionI
 ///
 /// A session that was reopened since the leader's decision stays: its worker was told to continue.
 pub(super) fn expire<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: SessionId,
     bound: AttemptToken,
     silent_ms: u64,
@@ -189,11 +194,11 @@ pub(super) fn expire<V: View>(
         silence.next_ms = u64::MAX;
     }
     let mut count = 0;
-    for (seen, run) in held_run_ids(ctx, id, from, limits::EXPIRE_RUNS_MAX + 1)?
+    for (seen, run) in held_run_ids(ctx, id, from, limits::RUNS_PER_SESSION_EXPIRY_MAX + 1)?
         .into_iter()
         .enumerate()
     {
-        if seen == limits::EXPIRE_RUNS_MAX || ctx.is_round_full() {
+        if seen == limits::RUNS_PER_SESSION_EXPIRY_MAX || ctx.is_command_change_limit_reached() {
             silence.resume = Some(run);
             break;
         }
@@ -221,18 +226,18 @@ pub(super) fn expire<V: View>(
 ///
 /// A session that was reopened since the worker left stays: the request is late.
 pub(super) fn close<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: SessionId,
     bound: AttemptToken,
     kept: &BTreeSet<RunId>,
 ) -> Result<Reply, HandlerError> {
     let session = load_session_unless_reopened(ctx, id, bound)?;
-    let most = kept.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX) + limits::EXPIRE_RUNS_MAX + 1;
+    let most = kept.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX) + limits::RUNS_PER_SESSION_EXPIRY_MAX + 1;
     let mut others = held_run_ids(ctx, id, None, most)?;
     others.retain(|run| !kept.contains(run));
     let mut count = 0;
-    for run in others.iter().take(limits::EXPIRE_RUNS_MAX) {
-        if ctx.is_round_full() {
+    for run in others.iter().take(limits::RUNS_PER_SESSION_EXPIRY_MAX) {
+        if ctx.is_command_change_limit_reached() {
             break;
         }
         let (run, token) = held_run(ctx, *run)?;
@@ -246,7 +251,7 @@ pub(super) fn close<V: View>(
 
 /// Returns the first runs of a session, beginning with `first`.
 fn held_run_ids<V: View>(
-    ctx: &Ctx<'_, V>,
+    ctx: &ApplyContext<'_, V>,
     id: SessionId,
     first: Option<RunId>,
     most: usize,
@@ -260,14 +265,14 @@ fn held_run_ids<V: View>(
     keys.iter().map(|(key, _)| run(key)).collect()
 }
 
-fn held_run<V: View>(ctx: &Ctx<'_, V>, id: RunId) -> Result<(Run, AttemptToken), StorageFault> {
+fn held_run<V: View>(ctx: &ApplyContext<'_, V>, id: RunId) -> Result<(Run, AttemptToken), StorageFault> {
     let run = ctx.find_run(id)?;
     let held = run.and_then(|run| run.state.current_attempt_and_session().map(|(token, _)| (run, token)));
     held.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} is in the running list but has no session")))
 }
 
 fn reclaim_run<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     run: &Run,
     token: AttemptToken,
     reason: &str,
@@ -279,7 +284,11 @@ fn reclaim_run<V: View>(
 }
 
 /// Deletes a session without runs. Any other gets no new ones. Returns whether it stays.
-fn close_or_remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, mut session: Session) -> Result<bool, StorageFault> {
+fn close_or_remove<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    id: SessionId,
+    mut session: Session,
+) -> Result<bool, StorageFault> {
     let stays = !held_run_ids(ctx, id, None, 1)?.is_empty();
     if stays {
         session.closing = true;
@@ -291,12 +300,12 @@ fn close_or_remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, mut session: Se
 }
 
 /// Whether the lease of a session has expired.
-pub(super) fn is_silent<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<bool, StorageFault> {
+pub(super) fn is_lease_expired<V: View>(ctx: &ApplyContext<'_, V>, id: SessionId) -> Result<bool, StorageFault> {
     let session: Option<Session> = ctx.get(&Key::Session(id), Kind::Session)?;
     Ok(session.is_some_and(|session| session.silence.is_some()))
 }
 
-fn load_session<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, HandlerError> {
+fn load_session<V: View>(ctx: &ApplyContext<'_, V>, id: SessionId) -> Result<Session, HandlerError> {
     let session: Option<Session> = ctx.get(&Key::Session(id), Kind::Session)?;
     let caller = ctx.caller.principal;
     // A worker can only act on its own session.
@@ -306,7 +315,7 @@ fn load_session<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, Han
 
 /// Returns a session whose newest opening is still `bound`.
 fn load_session_unless_reopened<V: View>(
-    ctx: &Ctx<'_, V>,
+    ctx: &ApplyContext<'_, V>,
     id: SessionId,
     bound: AttemptToken,
 ) -> Result<Session, HandlerError> {
@@ -322,7 +331,7 @@ fn load_session_unless_reopened<V: View>(
     .into())
 }
 
-fn remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, session: &Session) -> Result<(), StorageFault> {
+fn remove<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, session: &Session) -> Result<(), StorageFault> {
     ctx.meta.sessions -= 1;
     ctx.meta.slots -= u64::from(session.slots);
     ctx.delete(&Key::Session(id));
@@ -333,7 +342,7 @@ fn remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, session: &Session) -> Re
 }
 
 /// Removes the name of a session, unless a newer session has it.
-fn delete_worker_name<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, worker: &str) -> Result<(), StorageFault> {
+fn delete_worker_name<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, worker: &str) -> Result<(), StorageFault> {
     let worker = Key::Worker(worker);
     if ctx.get::<SessionId>(&worker, Kind::WorkerEntry)? == Some(id) {
         ctx.delete(&worker);

@@ -1,6 +1,6 @@
 //! `Drain` and `ClearSpool`: releases or deletes operations that were accepted while the scheduler was shut down.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use super::{dequeue, submit, trigger};
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply, SpoolAction, SpoolOp, SpoolReleaseItem};
@@ -12,7 +12,10 @@ use crate::tables::{Key, View};
 use crate::task::{NextRun, TaskState};
 
 /// Applies the oldest operations, in order, with the run times that the leader recomputed.
-pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[SpoolReleaseItem]) -> Result<Reply, HandlerError> {
+pub(super) fn apply_spooled_operations<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    items: &[SpoolReleaseItem],
+) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.is_some() {
         return Err(shutdown_error());
     }
@@ -22,7 +25,7 @@ pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[SpoolReleaseItem])
         if item.seq < ctx.meta.spool_head {
             continue;
         }
-        if item.seq > ctx.meta.spool_head || ctx.is_round_full() {
+        if item.seq > ctx.meta.spool_head || ctx.is_command_change_limit_reached() {
             break;
         }
         let key = Key::Spool(item.seq);
@@ -48,7 +51,7 @@ pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[SpoolReleaseItem])
 }
 
 /// Applies a spooled operation. If it is rejected, writes a ledger line.
-fn apply_operation<V: View>(ctx: &mut Ctx<'_, V>, op: &SpoolOp, next: NextRun) -> Result<(), HandlerError> {
+fn apply_operation<V: View>(ctx: &mut ApplyContext<'_, V>, op: &SpoolOp, next: NextRun) -> Result<(), HandlerError> {
     let id = op.action.task();
     ctx.by.clone_from(&op.principal);
     ctx.trace = op.trace;
@@ -75,7 +78,7 @@ fn apply_operation<V: View>(ctx: &mut Ctx<'_, V>, op: &SpoolOp, next: NextRun) -
     }
 }
 
-fn enqueue<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
+fn enqueue<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
     let task = ctx.task(id)?;
     let old = ctx.status(id)?;
     let mut status = old.clone();
@@ -88,11 +91,11 @@ fn enqueue<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, next: NextRun) -> Result<(
 }
 
 /// Deletes operations. With an `enqueue`, also deletes its task.
-pub(super) fn clear<V: View>(ctx: &mut Ctx<'_, V>, upto: u64) -> Result<Reply, HandlerError> {
+pub(super) fn clear<V: View>(ctx: &mut ApplyContext<'_, V>, upto: u64) -> Result<Reply, HandlerError> {
     let mut count = 0;
     while ctx.meta.spool_head < upto.min(ctx.meta.spool_tail)
         && count < limits::ITEMS_PER_COMMAND_MAX as u64
-        && !ctx.is_round_full()
+        && !ctx.is_command_change_limit_reached()
     {
         let key = Key::Spool(ctx.meta.spool_head);
         if let Some(op) = ctx.get::<SpoolOp>(&key, Kind::SpoolOp)? {
@@ -114,7 +117,7 @@ pub(super) fn shutdown_error() -> HandlerError {
     Rejection::wrong_state("the scheduler", "shut down", "start it first").into()
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Deletes a task, its name and its labels. The caller deletes its runs and ledger lines.
     pub(super) fn delete_task(&mut self, id: TaskId) -> Result<(), HandlerError> {
         let task = self.task(id)?;

@@ -1,6 +1,6 @@
 //! `Submit`: accepts a task into the waiting queue, or into the spool if that is in use.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use super::runs::{InitialRunState, NewRun};
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply, SpoolAction};
@@ -24,7 +24,7 @@ struct NewTask<'a> {
 }
 
 pub(super) fn submit<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     principal: &str,
     (spec, policy): (&TaskSpec, &Policy),
     first: NextRun,
@@ -66,7 +66,7 @@ pub(super) fn submit<V: View>(
 
 /// Moves a task into the waiting queue, or creates its run if it is due now. The caller writes `status`.
 pub(super) fn queue_task<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: TaskId,
     status: &mut TaskStatus,
     schedule: &Schedule,
@@ -111,7 +111,7 @@ pub(super) fn task_reply(id: TaskId, name: Option<String>, status: &TaskStatus) 
     }
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     /// Appends an operation to the spool.
     pub(super) fn spool(&mut self, principal: &str, action: SpoolAction) {
         let op = crate::command::SpoolOp {

@@ -1,12 +1,12 @@
 //! `Shutdown` and `Start` of the whole scheduler.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::command::{LeaderHint, Reply};
 use crate::error::Rejection;
 use crate::tables::View;
 
 /// Stops firing tasks. Runs that have started continue, and new operations stay in the spool.
-pub(super) fn shutdown<V: View>(ctx: &mut Ctx<'_, V>, message: &str) -> Result<Reply, HandlerError> {
+pub(super) fn shutdown<V: View>(ctx: &mut ApplyContext<'_, V>, message: &str) -> Result<Reply, HandlerError> {
     if let Some(message) = &ctx.meta.shutdown {
         return Err(Rejection::wrong_state(
             "the scheduler",
@@ -20,7 +20,7 @@ pub(super) fn shutdown<V: View>(ctx: &mut Ctx<'_, V>, message: &str) -> Result<R
 }
 
 /// Releases the spool, then fires tasks again.
-pub(super) fn start<V: View>(ctx: &mut Ctx<'_, V>) -> Result<Reply, HandlerError> {
+pub(super) fn start_scheduler<V: View>(ctx: &mut ApplyContext<'_, V>) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.take().is_none() {
         return Err(Rejection::wrong_state("the scheduler", "running", "nothing to start").into());
     }

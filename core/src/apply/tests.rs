@@ -7,8 +7,8 @@ use crate::command::{AssignItem, Command, CommandWithOrigin, Entry, FireItem, Re
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::limits::{
-    DEPENDENTS_MAX, ENTRY_CHANGES_MAX, EXPIRE_RUNS_MAX, FIRE_RUNS_MAX, ITEMS_PER_COMMAND_MAX, LIVE_RUNS_MAX,
-    ROUND_CHANGES_MAX,
+    CHANGES_PER_COMMAND_MAX, DEPENDENTS_MAX, ENTRY_CHANGES_MAX, ITEMS_PER_COMMAND_MAX, LIVE_RUNS_MAX,
+    RUNS_PER_SESSION_EXPIRY_MAX, RUNS_PER_TASK_FIRING_MAX,
 };
 use crate::run::{RunResult, Verdict};
 use crate::schedule::{RequiredOutcome, Schedule};
@@ -161,7 +161,7 @@ impl State {
             };
             runs.extend(created);
         }
-        assert_eq!(runs.len(), 5 * FIRE_RUNS_MAX);
+        assert_eq!(runs.len(), 5 * RUNS_PER_TASK_FIRING_MAX);
         runs
     }
 
@@ -224,7 +224,7 @@ fn full_fire_item(task: TaskId, from: i64) -> FireItem {
         task,
         generation: 1,
         cursor: at_ms(from),
-        runs: (0..FIRE_RUNS_MAX as i64).map(|n| at_ms(from + n)).collect(),
+        runs: (0..RUNS_PER_TASK_FIRING_MAX as i64).map(|n| at_ms(from + n)).collect(),
         missed: None,
         next: NextRun::At(at_ms(from + 1000)),
         closed: None,
@@ -300,7 +300,7 @@ fn retention_deletes_many_runs_in_several_entries() {
         oldest: Vec::new(),
         requests_until: Timestamp::EPOCH,
     };
-    let most = ROUND_CHANGES_MAX + ITEM_CHANGES_MAX;
+    let most = CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX;
     let (_, entries) = repeat_until_done(&mut state, &retain, most);
     assert!(entries > 1);
     // A task with more runs than one step deletes needs several.
@@ -320,14 +320,14 @@ fn tasks_that_are_due_with_many_runs_are_fired_in_several_entries() {
     let mut created = 0;
     for is_first in [true, false] {
         let (reply, changes) = state.apply_one(fire(items.clone()));
-        assert_changes_at_most(changes, ROUND_CHANGES_MAX + ITEM_CHANGES_MAX);
+        assert_changes_at_most(changes, CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX);
         let Reply::Fired { runs, refused, .. } = reply else {
             panic!("{reply:?}");
         };
         assert!(refused > 0 && !runs.is_empty(), "first: {is_first}");
         created += runs.len();
     }
-    assert_eq!(created, tasks.len() * FIRE_RUNS_MAX);
+    assert_eq!(created, tasks.len() * RUNS_PER_TASK_FIRING_MAX);
     state.check();
 }
 
@@ -341,7 +341,7 @@ fn a_spool_with_large_operations_is_released_in_several_entries() {
     }
     state.apply_one(Command::Start);
     let drain = state.drain_command(usize::MAX, 0);
-    let (done, entries) = repeat_until_done(&mut state, &drain, ROUND_CHANGES_MAX + TASK_CHANGES_MAX);
+    let (done, entries) = repeat_until_done(&mut state, &drain, CHANGES_PER_COMMAND_MAX + TASK_CHANGES_MAX);
     assert!(done == 8 && entries > 1, "{done} in {entries}");
     state.check();
 }
@@ -371,7 +371,7 @@ fn overdue_runs_with_many_dependents_are_stopped_in_several_entries() {
     state.now += 10_000;
     let due = Command::Due { runs: runs.clone() };
     let (reply, changes) = state.apply_one(due.clone());
-    assert_changes_at_most(changes, ROUND_CHANGES_MAX + ITEM_CHANGES_MAX);
+    assert_changes_at_most(changes, CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX);
     let Reply::Count {
         count: first,
         more: true,
@@ -398,7 +398,7 @@ fn session_expiry_with_many_dependents_spans_several_entries() {
         .map(|run| CommandWithOrigin::from_leader(Command::Cancel { run: *run }));
     state.apply(cancel.collect());
     let expire = expire(session, bound, u64::MAX);
-    let (done, entries) = repeat_until_done(&mut state, &expire, ROUND_CHANGES_MAX + ITEM_CHANGES_MAX);
+    let (done, entries) = repeat_until_done(&mut state, &expire, CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX);
     assert!(done == runs.len() as u64 && entries > 1, "{done} in {entries}");
     state.check();
 }
@@ -422,7 +422,7 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
     let (session, bound, _) = state.open_session(&[]);
     let held = state.assign(&runs, session);
-    let granted = EXPIRE_RUNS_MAX + 10;
+    let granted = RUNS_PER_SESSION_EXPIRY_MAX + 10;
     let grant = |&(run, token): &(RunId, AttemptToken)| {
         let position = None;
         CommandWithOrigin::from_leader(Command::Grant {
@@ -433,7 +433,7 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
         })
     };
     state.apply(held[..granted].iter().map(grant).collect());
-    let (first, rest) = (EXPIRE_RUNS_MAX as u64, (runs.len() - granted) as u64);
+    let (first, rest) = (RUNS_PER_SESSION_EXPIRY_MAX as u64, (runs.len() - granted) as u64);
     // The leases end between the two parts of the second pass, so a third one follows.
     for (silent_ms, count, more) in [
         (11_000, 0, true),
@@ -459,7 +459,7 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
     let (Reply::Count { more: true, .. }, _) = state.apply_one(expire.clone()) else {
         panic!("expired in one entry");
     };
-    let mut expected = vec![HeldAttemptAction::Stale; EXPIRE_RUNS_MAX];
+    let mut expected = vec![HeldAttemptAction::Stale; RUNS_PER_SESSION_EXPIRY_MAX];
     expected.resize(runs.len(), HeldAttemptAction::Continue);
     // The worker may lose its connection again, and the rest of the expiry comes late.
     for _ in 0..2 {
@@ -471,7 +471,7 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
             "{replies:?}"
         );
     }
-    assert_eq!(state.meta().running, (runs.len() - EXPIRE_RUNS_MAX) as u64);
+    assert_eq!(state.meta().running, (runs.len() - RUNS_PER_SESSION_EXPIRY_MAX) as u64);
     state.check();
 }
 

@@ -1,6 +1,6 @@
 //! `Trigger`: creates a run now, independent of the schedule.
 
-use super::ctx::{Ctx, HandlerError, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, wrong_task_state};
 use super::runs::NewRun;
 use crate::command::{CommandWithOrigin, Reply, SpoolAction};
 use crate::error::Rejection;
@@ -10,13 +10,13 @@ use crate::tables::View;
 use crate::task::{OverlapPolicy, TaskState, TaskStatus};
 
 pub(super) fn trigger<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     item: &CommandWithOrigin,
     task: &TaskRef,
     params: &[(String, String)],
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
-    refuse_terminated(id, &ctx.status(id)?)?;
+    reject_if_task_terminated(id, &ctx.status(id)?)?;
     if ctx.is_spooling() {
         let action = SpoolAction::Trigger {
             task: id,
@@ -31,13 +31,13 @@ pub(super) fn trigger<V: View>(
 }
 
 pub(super) fn trigger_now<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     id: TaskId,
     params: &[(String, String)],
     request: Option<RequestKey>,
 ) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
-    refuse_terminated(id, &old)?;
+    reject_if_task_terminated(id, &old)?;
     let place = ctx.manual_run_state(id, &old)?;
     let mut status = old.clone();
     if status.policy.overlap == OverlapPolicy::Replace {
@@ -63,7 +63,7 @@ pub(super) fn trigger_now<V: View>(
     })
 }
 
-fn refuse_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
+fn reject_if_task_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {
     if status.state == TaskState::Terminated {
         let expected = "a dequeued task cannot run; enqueue a new one";
         return Err(wrong_task_state(id, status, expected));

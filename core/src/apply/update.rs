@@ -3,7 +3,7 @@
 //! An attempt that has started keeps the old definition. Later tries, waiting runs and future occurrences use the new one; waiting runs are
 //! requeued accordingly.
 
-use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::move_task::reschedule;
 use super::submit::task_reply;
 use crate::codec::Kind;
@@ -18,7 +18,7 @@ use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, Task
 use std::collections::BTreeSet;
 
 pub(super) fn update<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     task: &TaskRef,
     generation: u64,
     (spec, policy): (&TaskSpec, &Policy),
@@ -65,7 +65,7 @@ pub(super) fn update<V: View>(
 }
 
 fn check_update<V: View>(
-    ctx: &Ctx<'_, V>,
+    ctx: &ApplyContext<'_, V>,
     id: TaskId,
     status: &TaskStatus,
     stored: &Task,
@@ -99,7 +99,7 @@ fn check_update<V: View>(
 
 /// Returns the parents and the required ending of the new schedule, if the schedule changes.
 fn resolve_new_parents<V: View>(
-    ctx: &Ctx<'_, V>,
+    ctx: &ApplyContext<'_, V>,
     id: TaskId,
     status: &TaskStatus,
     spec: &TaskSpec,
@@ -111,7 +111,7 @@ fn resolve_new_parents<V: View>(
             wanted.kind = ScheduleKind::from_schedule(&spec.schedule);
             wanted.waits_for.clear();
             ctx.find_parents(&mut wanted, parents, *on)?;
-            refuse_cycle(ctx, id, &wanted)?;
+            reject_dependency_cycle(ctx, id, &wanted)?;
             Ok((wanted.waits_for, wanted.waits_on))
         }
         _ => Ok((Vec::new(), RequiredOutcome::default())),
@@ -119,7 +119,7 @@ fn resolve_new_parents<V: View>(
 }
 
 /// Updates the index of names and labels.
-fn update_name_and_label_indexes<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskSpec, new: &TaskSpec) {
+fn update_name_and_label_indexes<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &TaskSpec, new: &TaskSpec) {
     if old.name != new.name {
         if let Some(name) = &old.name {
             ctx.delete(&Key::Name(&old.namespace, name));
@@ -139,7 +139,11 @@ fn update_name_and_label_indexes<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old:
 }
 
 /// Requeues waiting runs according to the new policies and queue. [`limits::LIVE_RUNS_MAX`] limits their number.
-fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
+fn requeue_waiting_runs<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    task: TaskId,
+    status: &TaskStatus,
+) -> Result<(), StorageFault> {
     for number in status.live.iter().chain(&status.deferred) {
         let id = RunId::new(task, *number);
         let Some(old) = ctx.find_run(id)? else {
@@ -166,7 +170,11 @@ fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &Ta
 }
 
 /// Rejects an update after which tasks would wait for each other forever. New tasks cannot cause this, because no task waits for them yet.
-fn refuse_cycle<V: View>(ctx: &Ctx<'_, V>, id: TaskId, wanted: &TaskStatus) -> Result<(), HandlerError> {
+fn reject_dependency_cycle<V: View>(
+    ctx: &ApplyContext<'_, V>,
+    id: TaskId,
+    wanted: &TaskStatus,
+) -> Result<(), HandlerError> {
     let refuse = |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
     let mut open: Vec<TaskId> = wanted.waits_for.clone();

@@ -1,6 +1,6 @@
 //! `Upgrade` and `Restored`: the feature level of the cluster, and the beginning of a restored one.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::level::SUPPORTED_FEATURE_LEVEL_MAX;
@@ -10,7 +10,7 @@ use crate::tables::View;
 ///
 /// A level that this release does not know still changes the state, and the next entry then stops this node: the others have the newer
 /// release, and continue.
-pub(super) fn upgrade<V: View>(ctx: &mut Ctx<'_, V>, level: u32, now: bool) -> Result<Reply, HandlerError> {
+pub(super) fn upgrade<V: View>(ctx: &mut ApplyContext<'_, V>, level: u32, now: bool) -> Result<Reply, HandlerError> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
         return Err(Rejection::wrong_state(
             "the cluster",
@@ -32,7 +32,7 @@ pub(super) fn upgrade<V: View>(ctx: &mut Ctx<'_, V>, level: u32, now: bool) -> R
 }
 
 /// Shuts the scheduler down for the operator of a restored cluster, who starts it when the old one is gone.
-pub(super) fn mark_restored<V: View>(ctx: &mut Ctx<'_, V>, message: &str) -> Result<Reply, HandlerError> {
+pub(super) fn mark_restored<V: View>(ctx: &mut ApplyContext<'_, V>, message: &str) -> Result<Reply, HandlerError> {
     ctx.meta.shutdown = Some(message.to_owned());
     ctx.meta.restored_from = Some(ctx.now());
     Ok(Reply::Done)

@@ -1,6 +1,6 @@
 //! `DrainWorker` and `UndrainWorker`: stops and resumes the assignment of runs to a worker.
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
@@ -12,7 +12,7 @@ use crate::tables::{Key, Table, View};
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
 /// Draining a drained worker changes nothing.
 pub(super) fn drain<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     principal: &str,
     worker: &str,
     note: &str,
@@ -50,7 +50,7 @@ pub(super) fn drain<V: View>(
 }
 
 /// Ends a drain. It also applies to another worker that takes the name.
-pub(super) fn undrain<V: View>(ctx: &mut Ctx<'_, V>, worker: &str) -> Result<Reply, HandlerError> {
+pub(super) fn undrain<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> Result<Reply, HandlerError> {
     if !is_drained(ctx, worker)? {
         require_worker(ctx, worker)?;
         return Ok(Reply::Done);
@@ -64,14 +64,14 @@ pub(super) fn undrain<V: View>(ctx: &mut Ctx<'_, V>, worker: &str) -> Result<Rep
 }
 
 /// Whether an operator has drained the worker.
-pub(super) fn is_drained<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<bool, StorageFault> {
+pub(super) fn is_drained<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
     Ok(ctx
         .get::<DrainedWorker>(&Key::Drained(worker), Kind::Drained)?
         .is_some())
 }
 
 /// Rejects unknown worker names, which are usually typing errors.
-fn require_worker<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<(), HandlerError> {
+fn require_worker<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<(), HandlerError> {
     match ctx.get::<SessionId>(&Key::Worker(worker), Kind::WorkerEntry)? {
         Some(_) => Ok(()),
         None => Err(Rejection::not_found(format!("worker {worker:?}")).into()),

@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Access records, as far as other records depend on them.
 #[derive(Clone, PartialEq, Default)]
-pub(super) struct Records {
+pub(super) struct AccessRecords {
     tokens: BTreeMap<u64, AccessToken>,
     /// By encoded key.
     task_counts: BTreeMap<Vec<u8>, u64>,
 }
 
-impl Records {
+impl AccessRecords {
     /// Inserts or replaces a record. Decodes all of them, so that damaged ones are found.
     pub(super) fn put(&mut self, at: &RecordLocation<'_>, value: &[u8]) -> Result<(), StorageFault> {
         let (table, key) = (at.table, at.key);

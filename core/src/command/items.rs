@@ -21,14 +21,14 @@ pub struct FireItem {
     /// New cursor.
     pub next: NextRun,
     /// Occurrences closed by a calendar. If set, the item contains no others.
-    pub closed: Option<ClosedRange>,
+    pub closed: Option<CalendarSkippedRange>,
     /// Calendar generation that the leader saw; ignored for tasks without calendars.
     pub calendars: u64,
 }
 
 /// Due occurrences that are skipped because of a calendar.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ClosedRange {
+pub struct CalendarSkippedRange {
     /// First occurrence.
     pub first: Timestamp,
     /// Last occurrence.

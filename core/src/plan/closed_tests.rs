@@ -61,7 +61,7 @@ fn plan_all_due(
 
 /// Every ten seconds from 100 on: closed times, now, policy, count -> decisions. Times in seconds.
 #[test]
-fn closed_occurrences_are_listed_apart_from_missed_ones() {
+fn calendar_skipped_occurrences_are_listed_apart_from_missed_ones() {
     type Row = (
         &'static [(i64, i64)],
         i64,
@@ -157,7 +157,7 @@ fn closed_occurrences_are_listed_apart_from_missed_ones() {
 }
 
 #[test]
-fn first_closing_calendar_is_named() {
+fn skipped_range_names_the_first_calendar_that_excludes_it() {
     let calendars = calendars(&[("a", &[(120, 130)]), ("b", &[(100, 150)])]);
     let status = status(ScheduleKind::Periodic, t(100), Policy::default());
     let (found, _) = plan_all_due(status, &every(10).1, &calendars, 125);
@@ -211,7 +211,7 @@ fn one_shot_in_closed_time_is_refused_or_missed() {
 }
 
 #[test]
-fn backfill_skips_closed_occurrences() {
+fn backfill_skips_occurrences_excluded_by_calendars() {
     let calendars = calendars(&[("a", &[(105, 125)])]);
     let (_, recurrence) = every(10);
     let occurrences = Occurrences::new(&recurrence, &calendars);

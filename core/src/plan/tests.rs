@@ -142,7 +142,10 @@ fn many_due_occurrences_need_several_plans() {
     let mut all = Vec::new();
     let mut rounds = 0;
     while let Some(item) = plan_fire(TaskId(1), &status, &recurrence, t(1150)) {
-        assert!(item.runs.len() <= FIRE_RUNS_MAX && item.missed.is_none(), "{item:?}");
+        assert!(
+            item.runs.len() <= RUNS_PER_TASK_FIRING_MAX && item.missed.is_none(),
+            "{item:?}"
+        );
         all.extend(seconds(&item.runs));
         status.next = item.next;
         rounds += 1;
@@ -200,7 +203,7 @@ fn first_run_in_the_past_requires_grace_period_or_late_ok() {
 }
 
 #[test]
-fn bounds_limit_a_schedule() {
+fn occurrences_stay_between_not_before_and_until() {
     let bounds = Bounds {
         not_before: Some(t(95)),
         until: Some(t(120)),
@@ -273,7 +276,7 @@ fn jitter_is_repeatable_and_keeps_the_order() {
 }
 
 #[test]
-fn paused_range_covers_the_missed_occurrences() {
+fn occurrences_during_a_pause_are_reported_as_missed() {
     let mut status = status(ScheduleKind::Periodic, t(100), Policy::default());
     let (_, recurrence) = every(10);
     let none = Calendars::default();

@@ -5,13 +5,13 @@
 //! and period directly. Its cost does not depend on the distance to the start, and a year without occurrences costs one step.
 
 use super::civil::{self, DAY_S};
-use super::days::Days;
-use super::positions::Positions;
-use super::search::{SearchError, SearchResult, Steps};
+use super::days::SelectedDays;
+use super::positions::BySetPositions;
+use super::search::{RemainingSearchSteps, SearchError, SearchResult};
 use super::times::TimesOfDay;
 
 /// Cost of counting the days of a period, in steps.
-const COUNT_STEPS: u32 = 4;
+const DAY_COUNTING_STEP_COST: u32 = 4;
 
 /// The unit of the interval.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,11 +60,11 @@ pub(super) struct WallClockRule {
     /// Interval in periods, at least 1.
     pub(super) interval: i64,
     /// The selected days.
-    pub(super) days: Days,
+    pub(super) days: SelectedDays,
     /// The selected times of day.
     pub(super) times: TimesOfDay,
     /// The members of each period that BYSETPOS keeps.
-    pub(super) positions: Positions,
+    pub(super) positions: BySetPositions,
     /// Start of the rule, as a local second. No occurrence is earlier.
     pub(super) start: i64,
     /// The last local second at which the rule can occur.
@@ -73,12 +73,12 @@ pub(super) struct WallClockRule {
 
 impl WallClockRule {
     /// Returns the first occurrence at or after local second `from`.
-    pub(super) fn next(&self, from: i64, steps: &mut Steps) -> SearchResult {
+    pub(super) fn next_occurrence(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let from = from.max(self.start);
         let found = if self.positions.keeps_all() {
-            self.next_without_positions(from, steps)
+            self.next_without_bysetpos(from, steps)
         } else {
-            self.next_with_positions(from, steps)
+            self.next_with_bysetpos(from, steps)
         }?;
         if found <= self.end {
             Ok(found)
@@ -87,7 +87,7 @@ impl WallClockRule {
         }
     }
 
-    fn next_without_positions(&self, from: i64, steps: &mut Steps) -> SearchResult {
+    fn next_without_bysetpos(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let first = from.div_euclid(DAY_S);
         let mut day = self.next_day(first, steps)?;
         if day == first {
@@ -99,7 +99,7 @@ impl WallClockRule {
         Ok(day * DAY_S + self.times.first())
     }
 
-    fn next_with_positions(&self, from: i64, steps: &mut Steps) -> SearchResult {
+    fn next_with_bysetpos(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut day = from.div_euclid(DAY_S);
         loop {
             // The occurrence is on a selected day: evaluate the whole period of the next one.
@@ -108,17 +108,19 @@ impl WallClockRule {
             let (first, end) = self.period_bounds(day);
             let per_day = self.times.len();
             let set_len = self.days.count(first, end) * per_day;
-            if let Some(index) = self.positions.next(set_len, self.rank(first, from))
-                && let Some(found) = self.days.select(first, end, index / per_day)
+            if let Some(index) = self
+                .positions
+                .next_kept_index(set_len, self.count_candidates_before(first, from))
+                && let Some(found) = self.days.nth_selected_day(first, end, index / per_day)
             {
-                return Ok(found * DAY_S + self.times.select(index % per_day));
+                return Ok(found * DAY_S + self.times.nth_second(index % per_day));
             }
             day = end;
         }
     }
 
     /// Returns how many members of a period are before local second `from`; `first` is the period's first day.
-    fn rank(&self, first: i64, from: i64) -> u64 {
+    fn count_candidates_before(&self, first: i64, from: i64) -> u64 {
         let day = from.div_euclid(DAY_S);
         if day < first {
             return 0;
@@ -126,7 +128,7 @@ impl WallClockRule {
         // At most one period: the search never evaluates past periods.
         let whole = self.days.count(first, day) * self.times.len();
         if self.days.contains(day) {
-            whole + self.times.rank(from.rem_euclid(DAY_S))
+            whole + self.times.count_before(from.rem_euclid(DAY_S))
         } else {
             whole
         }
@@ -139,11 +141,11 @@ impl WallClockRule {
     }
 
     /// Returns the first selected day from `day` on in a period of the rule.
-    fn next_day(&self, day: i64, steps: &mut Steps) -> SearchResult {
+    fn next_day(&self, day: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let last = self.end.div_euclid(DAY_S).min(civil::LAST_DAY);
         let mut day = day;
         loop {
-            day = self.days.next(day, last, steps)?;
+            day = self.days.next_selected_day(day, last, steps)?;
             if self.interval == 1 {
                 return Ok(day);
             }
@@ -161,7 +163,7 @@ impl WallClockRule {
     }
 
     /// Whether BYSETPOS removes every member of every period.
-    pub(super) fn positions_exclude_all(&self) -> bool {
+    pub(super) fn bysetpos_excludes_all(&self) -> bool {
         if self.positions.keeps_all() {
             return false;
         }
@@ -175,11 +177,11 @@ impl WallClockRule {
     }
 
     /// Returns the nth occurrence, counted from 1.
-    pub(super) fn nth(&self, number: u64, steps: &mut Steps) -> SearchResult {
+    pub(super) fn nth(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let found = if self.positions.keeps_all() {
-            self.nth_without_positions(number, steps)
+            self.nth_without_bysetpos(number, steps)
         } else {
-            self.nth_with_positions(number, steps)
+            self.nth_with_bysetpos(number, steps)
         }?;
         if found <= self.end {
             Ok(found)
@@ -189,21 +191,21 @@ impl WallClockRule {
     }
 
     /// Counts by days, because each day has the same times; skips the times before the start on the first day.
-    fn nth_without_positions(&self, number: u64, steps: &mut Steps) -> SearchResult {
+    fn nth_without_bysetpos(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let first = self.start.div_euclid(DAY_S);
         let on_first = self.next_day(first, steps)? == first;
         let skipped = if on_first {
-            self.times.rank(self.start.rem_euclid(DAY_S))
+            self.times.count_before(self.start.rem_euclid(DAY_S))
         } else {
             0
         };
         let index = number - 1 + skipped;
         let day = self.nth_day(index / self.times.len(), steps)?;
-        Ok(day * DAY_S + self.times.select(index % self.times.len()))
+        Ok(day * DAY_S + self.times.nth_second(index % self.times.len()))
     }
 
     /// Counts the members that BYSETPOS keeps in each period.
-    fn nth_with_positions(&self, number: u64, steps: &mut Steps) -> SearchResult {
+    fn nth_with_bysetpos(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut left = number;
         let mut day = self.start.div_euclid(DAY_S);
         loop {
@@ -211,16 +213,16 @@ impl WallClockRule {
             steps.consume(self.positions.cost(), day * DAY_S)?;
             let (first, end) = self.period_bounds(day);
             let set_len = self.days.count(first, end) * self.times.len();
-            let mut from = self.rank(first, self.start);
-            while let Some(index) = self.positions.next(set_len, from) {
+            let mut from = self.count_candidates_before(first, self.start);
+            while let Some(index) = self.positions.next_kept_index(set_len, from) {
                 steps.consume(self.positions.cost(), day * DAY_S)?;
                 left -= 1;
                 if left == 0 {
                     let day = self
                         .days
-                        .select(first, end, index / self.times.len())
+                        .nth_selected_day(first, end, index / self.times.len())
                         .ok_or(SearchError::End)?;
-                    return Ok(day * DAY_S + self.times.select(index % self.times.len()));
+                    return Ok(day * DAY_S + self.times.nth_second(index % self.times.len()));
                 }
                 from = index + 1;
             }
@@ -229,7 +231,7 @@ impl WallClockRule {
     }
 
     /// Returns the nth selected day, counted from 0 on the day the rule begins.
-    fn nth_day(&self, number: u64, steps: &mut Steps) -> SearchResult {
+    fn nth_day(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut left = number;
         let mut day = self.start.div_euclid(DAY_S);
         loop {
@@ -239,10 +241,10 @@ impl WallClockRule {
                 1 => civil::year_start(civil::year_from_day(day) + 1),
                 _ => self.period_bounds(day).1,
             };
-            steps.consume(COUNT_STEPS, day * DAY_S)?;
+            steps.consume(DAY_COUNTING_STEP_COST, day * DAY_S)?;
             match left.checked_sub(self.days.count(day, end)) {
                 Some(rest) => (left, day) = (rest, end),
-                None => return self.days.select(day, end, left).ok_or(SearchError::End),
+                None => return self.days.nth_selected_day(day, end, left).ok_or(SearchError::End),
             }
         }
     }

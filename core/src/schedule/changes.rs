@@ -1,8 +1,10 @@
 //! Clock changes (daylight saving time) that affect a schedule, for display.
 
 use super::rule::{LocalTimeRule, RuleSet};
-use super::search::Steps;
-use super::{Kind, Recurrence, RepeatedTimePolicy, SkippedTimePolicy, format_duration, to_unix_seconds, words};
+use super::search::RemainingSearchSteps;
+use super::{
+    Recurrence, RecurrenceKind, RepeatedTimePolicy, SkippedTimePolicy, format_duration, to_unix_seconds, words,
+};
 use crate::time::Timestamp;
 
 /// Local times listed per clock change; the rest is "and more".
@@ -37,7 +39,7 @@ pub enum ClockBehavior {
 impl Recurrence {
     /// Returns how clock changes between `from` and `to` affect the schedule.
     pub fn clock_behavior(&self, from: Timestamp, to: Timestamp) -> ClockBehavior {
-        let Kind::Rules(set) = &self.kind else {
+        let RecurrenceKind::Rules(set) = &self.kind else {
             return ClockBehavior::Untouched;
         };
         match set.zone().next_change(to_unix_seconds(from)) {
@@ -56,7 +58,7 @@ impl Recurrence {
     ///
     /// Only wall-clock rules are affected. `zone` is the name to show.
     pub fn clock_changes(&self, from: Timestamp, to: Timestamp, zone: &str) -> Vec<ClockChange> {
-        let Kind::Rules(set) = &self.kind else {
+        let RecurrenceKind::Rules(set) = &self.kind else {
             return Vec::new();
         };
         let to = to.min(self.until.plus_millis(1));
@@ -101,7 +103,7 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
     let several = readings.len() > 1;
     let say = |one: &'static str, many: &'static str| if several { many } else { one };
     let text = if gap {
-        let runs = match set.dst().gap() {
+        let runs = match set.dst().skipped_time_policy() {
             SkippedTimePolicy::Shift => {
                 let then = if words::format_date(end) == date {
                     words::format_time(end)
@@ -119,7 +121,7 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
         let exist = say("does not exist", "do not exist");
         format!("{times} {exist} in {zone}; {runs} (dst={})", set.dst().as_str())
     } else {
-        let passes = match set.dst().fold() {
+        let passes = match set.dst().repeated_time_policy() {
             RepeatedTimePolicy::First => "the first time only",
             RepeatedTimePolicy::Second => "the second time only",
             RepeatedTimePolicy::Both => "both times",
@@ -138,7 +140,7 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
 
 /// Returns the first occurrences from local second `first` on and before `end`, at most one more than are shown.
 fn local_times_in_range(wall: &LocalTimeRule<'_>, first: i64, end: i64) -> Vec<i64> {
-    let steps = &mut Steps::new(Steps::PER_SEARCH_MAX);
+    let steps = &mut RemainingSearchSteps::new(RemainingSearchSteps::PER_SEARCH_MAX);
     let mut found = Vec::new();
     let mut from = first;
     while found.len() <= LISTED_TIMES_MAX

@@ -1,11 +1,11 @@
 //! Cron expressions: five to seven fields, names, ranges, steps, lists, `L`, `W`, `#`, `+`, `?`, `H` and the `@` words.
 
 use super::civil;
-use super::days::{DaySet, Days, YearKind, Years};
+use super::days::{DaySet, SelectedDays, YearKind, Years};
 use super::duration::parse_duration;
 use super::error::{ScheduleError, truncate_for_message};
 use super::times::{ALL_HOURS, TimesOfDay};
-use crate::hash::{Fnv, mix};
+use crate::hash::{Fnv, splitmix64_finalize};
 
 /// Longest expression in bytes: enough for complete lists in all fields.
 const EXPR_BYTES_MAX: usize = 4096;
@@ -29,14 +29,14 @@ pub(super) enum Cron {
     /// `@every D`: an interval in milliseconds from the Unix epoch.
     Every(u64),
     /// Days and times; an occurrence of any of them counts.
-    Fields(Vec<Fields>),
+    Fields(Vec<ExpressionFields>),
 }
 
 /// The days and times of an expression.
 #[derive(Clone, Debug)]
-pub(super) struct Fields {
+pub(super) struct ExpressionFields {
     /// The days.
-    pub(super) days: Days,
+    pub(super) days: SelectedDays,
     /// The times of each day.
     pub(super) times: TimesOfDay,
     /// Whether the hours are fixed. Such a rule follows the wall clock, any other absolute time.
@@ -74,12 +74,12 @@ impl Cron {
                 )
             });
         }
-        let each = text.split(';').map(|expr| Fields::parse(expr, key));
+        let each = text.split(';').map(|expr| ExpressionFields::parse(expr, key));
         Ok(Cron::Fields(each.collect::<Result<_, _>>()?))
     }
 }
 
-impl Fields {
+impl ExpressionFields {
     /// Parses a single expression.
     fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let lower = text.trim().to_ascii_lowercase();
@@ -259,7 +259,7 @@ impl Field {
             None => (item, None),
         };
         if let Some(bounds) = range.strip_prefix('h') {
-            return self.parse_hash(bounds, step, key).ok_or_else(bad);
+            return self.parse_hashed_value(bounds, step, key).ok_or_else(bad);
         }
         let wildcard = matches!(range, "*" | "?");
         // 0 and 7 are both Sunday: without this, a wildcard with a step would count it twice.
@@ -276,10 +276,10 @@ impl Field {
             (only, if step.is_some() { most.max(only) } else { only })
         };
         let bits = if first <= last {
-            stepped_bits(first, last, step.unwrap_or(1))
+            range_with_step_to_bitmask(first, last, step.unwrap_or(1))
         } else if self.most == 7 && step.is_none() {
             // A range such as FRI-MON continues over the end of the week.
-            stepped_bits(first, 6, 1) | stepped_bits(0, last, 1)
+            range_with_step_to_bitmask(first, 6, 1) | range_with_step_to_bitmask(0, last, 1)
         } else {
             return Err(bad());
         };
@@ -290,7 +290,7 @@ impl Field {
     }
 
     /// Parses the part after an `H`.
-    fn parse_hash(&self, bounds: &str, step: Option<u8>, key: &str) -> Option<FieldValues> {
+    fn parse_hashed_value(&self, bounds: &str, step: Option<u8>, key: &str) -> Option<FieldValues> {
         let (first, last) = match bounds {
             "" => (self.least, self.hash_most),
             _ => {
@@ -306,7 +306,7 @@ impl Field {
                 stepped: false,
             },
             Some(step) => FieldValues {
-                bits: stepped_bits(first + hash(step.min(size)), last, step),
+                bits: range_with_step_to_bitmask(first + hash(step.min(size)), last, step),
                 stepped: bounds.is_empty(),
             },
         })
@@ -363,7 +363,7 @@ fn parse_small_number(text: &str) -> Option<u8> {
         .flatten()
 }
 
-fn stepped_bits(first: u8, last: u8, step: u8) -> u64 {
+fn range_with_step_to_bitmask(first: u8, last: u8, step: u8) -> u64 {
     (first..=last)
         .step_by(usize::from(step))
         .fold(0, |bits, n| bits | 1 << n)
@@ -375,7 +375,7 @@ fn stable_hash(key: &str, field: &str) -> u64 {
     for part in [field.as_bytes(), &[0], key.as_bytes()] {
         hash.add(part);
     }
-    mix(hash.finish())
+    splitmix64_finalize(hash.finish())
 }
 
 /// The day-of-month field.
@@ -506,7 +506,7 @@ pub(super) struct DayRule {
 
 impl DayRule {
     /// Returns the selected days of all years. Those of a month depend only on its length and its first weekday.
-    fn days(&self) -> Days {
+    fn days(&self) -> SelectedDays {
         let by_shape =
             [28, 29, 30, 31].map(|length| [0, 1, 2, 3, 4, 5, 6].map(|first| self.days_in_month(length, first)));
         let of_year = |kind: YearKind| {
@@ -519,7 +519,7 @@ impl DayRule {
             }
             days
         };
-        Days::new(of_year, Vec::new()).with_years(self.years)
+        SelectedDays::new(of_year, Vec::new()).with_years(self.years)
     }
 
     /// Returns the selected days of a month; bit 0 is the first. As in every cron, if both day fields are restricted, a day needs to match

@@ -4,7 +4,7 @@
 //! the year before. All kinds are computed when the rule is compiled, so that a search only reads bits.
 
 use super::civil::{self, DAY_S};
-use super::search::{SearchError, SearchResult, Steps};
+use super::search::{RemainingSearchSteps, SearchError, SearchResult};
 
 /// A set of days of one year; day 0 is 1 January.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -46,7 +46,7 @@ impl DaySet {
     }
 
     /// Returns the nth day from `from` on, counted from 0.
-    fn select(&self, from: i64, number: u64) -> Option<i64> {
+    fn nth_day_from(&self, from: i64, number: u64) -> Option<i64> {
         let mut left = number;
         for (word, bits) in self.0.iter().enumerate() {
             let start = word as i64 * 64;
@@ -70,7 +70,7 @@ impl DaySet {
     }
 
     /// Returns the first day from `day` on; `day` may be beyond the year.
-    fn next(&self, day: i64) -> Option<i64> {
+    fn first_day_from(&self, day: i64) -> Option<i64> {
         if day >= 366 {
             return None;
         }
@@ -130,7 +130,7 @@ impl YearKind {
     }
 
     /// Returns the length of the year.
-    pub(super) fn days(self) -> i64 {
+    pub(super) fn day_count(self) -> i64 {
         365 + i64::from(self.leap)
     }
 
@@ -168,7 +168,7 @@ impl Years {
 
 /// The selected days of every year.
 #[derive(Clone, Debug)]
-pub(super) struct Days {
+pub(super) struct SelectedDays {
     kinds: Box<[DaySet; YearKind::COUNT]>,
     /// Years with selected days; `None` for all.
     years: Option<Years>,
@@ -178,7 +178,7 @@ pub(super) struct Days {
 
 /// The selected days of one year; a search keeps it while it stays in that year.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Year {
+pub(super) struct SelectedDaysOfYear {
     number: i64,
     /// The first day.
     start: i64,
@@ -187,7 +187,7 @@ pub(super) struct Year {
     days: DaySet,
 }
 
-impl Year {
+impl SelectedDaysOfYear {
     fn contains(&self, day: i64) -> bool {
         self.days.contains(day - self.start)
     }
@@ -201,7 +201,7 @@ impl Year {
     }
 }
 
-impl Days {
+impl SelectedDays {
     /// Computes the days of all kinds of years. `easter` holds offsets to Easter Sunday, of a year at most; if it is not empty, it
     /// restricts the days.
     pub(super) fn new(of_kind: impl Fn(YearKind) -> DaySet, easter: Vec<i16>) -> Self {
@@ -228,7 +228,7 @@ impl Days {
     }
 
     /// Returns the last day of the last selected year, if there is one.
-    pub(super) fn last(&self) -> Option<i64> {
+    pub(super) fn end_of_last_selected_year(&self) -> Option<i64> {
         let last = self.years.as_ref()?.iter().next_back()?;
         Some(civil::year_start(last + 1) - 1)
     }
@@ -271,7 +271,7 @@ impl Days {
         for (index, days) in self.kinds.iter().enumerate() {
             let kind = YearKind::from_index(index);
             let mut from = 0;
-            while let Some(day) = days.next(from) {
+            while let Some(day) = days.first_day_from(from) {
                 weekdays |= 1 << kind.weekday(day);
                 from = day + 1;
             }
@@ -280,13 +280,13 @@ impl Days {
     }
 
     /// Returns the year that contains a day.
-    pub(super) fn year_at(&self, day: i64) -> Year {
+    pub(super) fn year_at(&self, day: i64) -> SelectedDaysOfYear {
         let number = civil::year_from_day(day);
         self.year(number, civil::year_start(number))
     }
 
     /// Returns a year by its number; `start` is its first day.
-    fn year(&self, number: i64, start: i64) -> Year {
+    fn year(&self, number: i64, start: i64) -> SelectedDaysOfYear {
         let mut days = match &self.years {
             Some(years) if !years.contains(number) => DaySet::default(),
             _ => self.kinds[YearKind::index_for_year(number, start)],
@@ -301,7 +301,7 @@ impl Days {
             }
             days = days.intersection(around);
         }
-        Year {
+        SelectedDaysOfYear {
             number,
             start,
             end: start + 365 + i64::from(civil::is_leap(number)),
@@ -309,7 +309,7 @@ impl Days {
         }
     }
 
-    fn year_after(&self, year: &Year) -> Year {
+    fn year_after(&self, year: &SelectedDaysOfYear) -> SelectedDaysOfYear {
         self.year(year.number + 1, year.end)
     }
 
@@ -319,7 +319,7 @@ impl Days {
     }
 
     /// Returns the first selected day in `day..=last`.
-    pub(super) fn next(&self, day: i64, last: i64, steps: &mut Steps) -> SearchResult {
+    pub(super) fn next_selected_day(&self, day: i64, last: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         if day > last {
             return Err(SearchError::End);
         }
@@ -328,7 +328,13 @@ impl Days {
     }
 
     /// Returns the first selected day in `day..=last`. `year` may be any year, and becomes the year of the result.
-    pub(super) fn next_from(&self, year: &mut Year, day: i64, last: i64, steps: &mut Steps) -> SearchResult {
+    pub(super) fn next_from(
+        &self,
+        year: &mut SelectedDaysOfYear,
+        day: i64,
+        last: i64,
+        steps: &mut RemainingSearchSteps,
+    ) -> SearchResult {
         if day > last {
             return Err(SearchError::End);
         }
@@ -337,7 +343,7 @@ impl Days {
         }
         let mut from = day - year.start;
         loop {
-            if let Some(found) = year.days.next(from) {
+            if let Some(found) = year.days.first_day_from(from) {
                 let found = year.start + found;
                 return if found <= last {
                     Ok(found)
@@ -366,12 +372,12 @@ impl Days {
     }
 
     /// Returns the nth selected day in `from..to`, counted from 0.
-    pub(super) fn select(&self, from: i64, to: i64, number: u64) -> Option<i64> {
+    pub(super) fn nth_selected_day(&self, from: i64, to: i64, number: u64) -> Option<i64> {
         let mut year = self.year_at(from);
         let mut left = number;
         while year.start < to {
             let first = (from - year.start).max(0);
-            if let Some(found) = year.days.select(first, left) {
+            if let Some(found) = year.days.nth_day_from(first, left) {
                 return Some(year.start + found).filter(|day| *day < to);
             }
             left -= year.count(from, year.end);
@@ -387,10 +393,10 @@ mod tests {
 
     #[test]
     fn count_and_select_match_a_day_by_day_loop() {
-        let days = Days::new(
+        let days = SelectedDays::new(
             |kind| {
                 let mut set = DaySet::default();
-                (0..kind.days())
+                (0..kind.day_count())
                     .filter(|d| kind.weekday(*d) == 2 || d % 61 == 60)
                     .for_each(|d| set.insert(d));
                 set
@@ -402,25 +408,31 @@ mod tests {
         let each: Vec<i64> = (from..to).filter(|d| days.contains(*d)).collect();
         assert_eq!(days.count(from, to), each.len() as u64);
         for (number, day) in each.iter().enumerate() {
-            assert_eq!(days.select(from, to, number as u64), Some(*day));
-            assert_eq!(days.next(*day, to, &mut Steps::new(1)), Ok(*day));
+            assert_eq!(days.nth_selected_day(from, to, number as u64), Some(*day));
+            assert_eq!(
+                days.next_selected_day(*day, to, &mut RemainingSearchSteps::new(1)),
+                Ok(*day)
+            );
             let next = each.get(number + 1).copied().ok_or(SearchError::End);
-            assert_eq!(days.next(day + 1, to - 1, &mut Steps::new(9)), next);
+            assert_eq!(
+                days.next_selected_day(day + 1, to - 1, &mut RemainingSearchSteps::new(9)),
+                next
+            );
         }
-        assert_eq!(days.select(from, to, each.len() as u64), None);
+        assert_eq!(days.nth_selected_day(from, to, each.len() as u64), None);
         let leap_day = days.contains(civil::year_start(2024) + 365);
         assert_eq!(leap_day, each.contains(&(civil::year_start(2024) + 365)));
     }
 
     #[test]
     fn all_days_follow_the_length_of_the_year() {
-        let all = Days::new(|_| DaySet::ALL, Vec::new());
+        let all = SelectedDays::new(|_| DaySet::ALL, Vec::new());
         assert!(all.contains_every_day());
         assert_eq!(
             all.count(civil::year_start(2023), civil::year_start(2027)),
             365 + 366 + 365 + 365
         );
-        let easter = Days::new(|_| DaySet::ALL, vec![0, 1]);
+        let easter = SelectedDays::new(|_| DaySet::ALL, vec![0, 1]);
         assert!(!easter.contains_every_day() && !easter.is_empty());
         assert_eq!(easter.count(civil::year_start(2023), civil::year_start(2027)), 8);
     }

@@ -40,7 +40,7 @@ pub enum RepeatedTimePolicy {
 
 impl DstPolicy {
     /// Runs whenever the local clock shows a matching time.
-    pub const LITERAL: DstPolicy = DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both);
+    pub const FOLLOW_WALL_CLOCK: DstPolicy = DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both);
 
     /// All policies, with the words used by API, command line and docs.
     pub const ALL: [(DstPolicy, &str); 11] = [
@@ -78,7 +78,7 @@ impl DstPolicy {
             DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Second),
             "skip-second",
         ),
-        (DstPolicy::LITERAL, "skip-both"),
+        (DstPolicy::FOLLOW_WALL_CLOCK, "skip-both"),
     ];
 
     /// Returns the word.
@@ -88,7 +88,7 @@ impl DstPolicy {
     }
 
     /// Returns when skipped times run.
-    pub(super) fn gap(self) -> SkippedTimePolicy {
+    pub(super) fn skipped_time_policy(self) -> SkippedTimePolicy {
         match self {
             DstPolicy::Shift => SkippedTimePolicy::Shift,
             DstPolicy::Skip => SkippedTimePolicy::Skip,
@@ -97,7 +97,7 @@ impl DstPolicy {
     }
 
     /// Returns when repeated times run.
-    pub(super) fn fold(self) -> RepeatedTimePolicy {
+    pub(super) fn repeated_time_policy(self) -> RepeatedTimePolicy {
         match self {
             DstPolicy::Shift | DstPolicy::Skip => RepeatedTimePolicy::First,
             DstPolicy::Exactly(_, fold) => fold,

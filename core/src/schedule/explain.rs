@@ -5,7 +5,7 @@
 
 use super::bounds::RequiredOutcome;
 use super::civil::{self, DAY_S};
-use super::cron::{Cron, DayRule, Fields};
+use super::cron::{Cron, DayRule, ExpressionFields};
 use super::error::ScheduleError;
 use super::parts::{RruleParts, Until};
 use super::short_months::{EVERY_MONTH, skipped_period_name};
@@ -102,8 +102,8 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
 }
 
 /// Describes a cron expression.
-fn describe_cron(fields: &Fields) -> String {
-    let Fields { rule, times, .. } = fields;
+fn describe_cron(fields: &ExpressionFields) -> String {
+    let ExpressionFields { rule, times, .. } = fields;
     let when = words::format_times(times.hours, times.minutes, times.seconds);
     let (days, months) = describe_cron_days(rule);
     let daily = if days.is_empty() && when.starts_with("at") {

@@ -40,27 +40,27 @@ pub use short_months::describe_skipped_months;
 pub use within::{DECISION_STEPS_MAX, Occurrences};
 pub use zone::{Zones, day_bounds};
 
-use crate::hash::mix;
+use crate::hash::splitmix64_finalize;
 use crate::ids::TaskRef;
 use crate::time::Timestamp;
 use cron::Cron;
 use open_days::OpenDayPolicy;
 use rule::{Rule, RuleSet};
-use search::{SearchError, Steps};
+use search::{RemainingSearchSteps, SearchError};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
-use within::Budget;
+use within::SearchStepBudget;
 use zone::Zone;
 
 /// Shortest interval of `every`: below it, starting a run takes longer than the interval.
-const EVERY_MS_MIN: i64 = 10;
+const INTERVAL_MS_MIN: i64 = 10;
 /// RRULEs of one schedule: each search evaluates all of them.
 const RULES_MAX: usize = 16;
 /// RDATEs of one schedule; EXDATEs have the same limit.
 const DATES_MAX: usize = 4096;
 /// Longest interval of `every`: a hundred years.
-const EVERY_MS_MAX: i64 = 100 * 366 * 86_400_000;
+const INTERVAL_MS_MAX: i64 = 100 * 366 * 86_400_000;
 
 /// A schedule, as stored in the task and in the log.
 ///
@@ -154,7 +154,7 @@ impl NextOccurrence {
 /// A compiled schedule, which finds occurrences. Cheap to clone and to keep.
 #[derive(Clone, Debug)]
 pub struct Recurrence {
-    kind: Kind,
+    kind: RecurrenceKind,
     not_before: Timestamp,
     until: Timestamp,
     jitter: Option<Jitter>,
@@ -164,7 +164,7 @@ pub struct Recurrence {
 }
 
 #[derive(Clone, Debug)]
-enum Kind {
+enum RecurrenceKind {
     /// Once, this long after acceptance.
     AfterAcceptance { delay_ms: u64 },
     /// Once.
@@ -187,25 +187,27 @@ impl Recurrence {
     /// When the schedule is malformed, exceeds a limit, names an unknown zone, or never occurs.
     pub fn compile(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result<Self, ScheduleError> {
         let kind = match schedule {
-            Schedule::Now => Kind::AfterAcceptance { delay_ms: 0 },
-            Schedule::In { delay_ms } => Kind::AfterAcceptance { delay_ms: *delay_ms },
-            Schedule::At(_) | Schedule::Before { .. } => Kind::Once(schedule.instant().unwrap_or(Timestamp::MAX)),
-            Schedule::Every { every_ms, anchor } => Kind::Every {
+            Schedule::Now => RecurrenceKind::AfterAcceptance { delay_ms: 0 },
+            Schedule::In { delay_ms } => RecurrenceKind::AfterAcceptance { delay_ms: *delay_ms },
+            Schedule::At(_) | Schedule::Before { .. } => {
+                RecurrenceKind::Once(schedule.instant().unwrap_or(Timestamp::MAX))
+            }
+            Schedule::Every { every_ms, anchor } => RecurrenceKind::Every {
                 every_ms: checked_interval(*every_ms)?,
                 anchor: *anchor,
             },
-            Schedule::Manual | Schedule::After { .. } => Kind::Manual,
+            Schedule::Manual | Schedule::After { .. } => RecurrenceKind::Manual,
             Schedule::Cron { expr, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
                 match Cron::parse(expr, hash_key)? {
-                    Cron::Every(every_ms) => Kind::Every {
+                    Cron::Every(every_ms) => RecurrenceKind::Every {
                         every_ms: checked_interval(every_ms)?,
                         anchor: Timestamp::EPOCH,
                     },
                     Cron::Fields(fields) => {
                         let rules = fields.into_iter().map(|fields| Rule::from_cron(fields, &zone, *dst));
                         let rules = rules.collect();
-                        Kind::Rules(Arc::new(RuleSet::new(rules, Vec::new(), Vec::new(), zone, *dst)))
+                        RecurrenceKind::Rules(Arc::new(RuleSet::new(rules, Vec::new(), Vec::new(), zone, *dst)))
                     }
                 }
             }
@@ -220,7 +222,7 @@ impl Recurrence {
                 let zone = Zone::find(zone, zones)?;
                 let rules = compile_rules(rules, *dtstart, &zone, *dst)?;
                 let (rdates, exdates) = (dates_to_seconds("RDATE", rdates)?, dates_to_seconds("EXDATE", exdates)?);
-                Kind::Rules(Arc::new(RuleSet::new(rules, rdates, exdates, zone, *dst)))
+                RecurrenceKind::Rules(Arc::new(RuleSet::new(rules, rdates, exdates, zone, *dst)))
             }
         };
         Ok(Self {
@@ -254,11 +256,11 @@ impl Recurrence {
 
     /// Returns the first occurrence strictly after `after`.
     pub fn next_after(&self, after: Timestamp) -> NextOccurrence {
-        self.search(after, &Budget::for_single_query())
+        self.search(after, &SearchStepBudget::for_single_query())
     }
 
     /// Returns the first occurrence strictly after `after`, within a step budget.
-    fn search(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
+    fn search(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
         let after = after.max(self.not_before.plus_millis(-1));
         let next = match self.jitter {
             None => self.next_on_open_day_after(after, budget),
@@ -272,7 +274,7 @@ impl Recurrence {
     }
 
     /// Returns the first jittered occurrence after `after`. It may belong to a nominal occurrence before `after`.
-    fn next_jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &Budget) -> NextOccurrence {
+    fn next_jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
         let reach = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
         let nominal = |after| self.next_on_open_day_after(after, budget);
         if let Some(before) = find_last_occurrence(nominal, after.plus_millis(1 - reach), after.plus_millis(1)) {
@@ -287,34 +289,34 @@ impl Recurrence {
         }
     }
 
-    fn apply_jitter(&self, jitter: Jitter, nominal: Timestamp, budget: &Budget) -> Timestamp {
+    fn apply_jitter(&self, jitter: Jitter, nominal: Timestamp, budget: &SearchStepBudget) -> Timestamp {
         let most = match self.next_on_open_day_after(nominal, budget) {
             NextOccurrence::At(next) => jitter.ms.min(next.millis_since(nominal).unsigned_abs()),
             NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => jitter.ms,
         };
         // The increment of SplitMix64: without it, the seed 0 could give 0.
         let bits = (jitter.seed ^ nominal.as_millis().unsigned_abs()).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let delay = mix(bits) % most.max(1);
+        let delay = splitmix64_finalize(bits) % most.max(1);
         nominal.plus_millis(i64::try_from(delay).unwrap_or(i64::MAX))
     }
 
     /// Returns the first occurrence strictly after `after`, before jitter and calendars.
-    fn next_nominal_after(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
-        let Some(steps) = budget.grant() else {
+    fn next_unadjusted_after(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
+        let Some(steps) = budget.steps_for_next_search() else {
             return NextOccurrence::GaveUp { searched_until: after };
         };
         let granted = steps.remaining();
         match &self.kind {
-            Kind::AfterAcceptance { .. } | Kind::Manual => NextOccurrence::Exhausted,
-            Kind::Once(at) if *at > after => NextOccurrence::At(*at),
-            Kind::Once(_) => NextOccurrence::Exhausted,
-            Kind::Every { every_ms, anchor } => {
+            RecurrenceKind::AfterAcceptance { .. } | RecurrenceKind::Manual => NextOccurrence::Exhausted,
+            RecurrenceKind::Once(at) if *at > after => NextOccurrence::At(*at),
+            RecurrenceKind::Once(_) => NextOccurrence::Exhausted,
+            RecurrenceKind::Every { every_ms, anchor } => {
                 budget.spend(granted, granted);
                 next_multiple(*every_ms, *anchor, after)
             }
-            Kind::Rules(set) => {
+            RecurrenceKind::Rules(set) => {
                 let mut steps = steps;
-                let next = next_of_rules(set, after, &mut steps);
+                let next = next_rule_set_occurrence(set, after, &mut steps);
                 budget.spend(granted, steps.remaining());
                 next
             }
@@ -327,11 +329,13 @@ impl Recurrence {
     /// has passed: the caller decides whether to accept a late one-shot.
     pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
         match &self.kind {
-            Kind::AfterAcceptance { delay_ms } => {
+            RecurrenceKind::AfterAcceptance { delay_ms } => {
                 NextOccurrence::At(from.plus_millis(i64::try_from(*delay_ms).unwrap_or(i64::MAX)))
             }
-            Kind::Once(at) => NextOccurrence::At(*at),
-            Kind::Every { .. } | Kind::Rules(_) | Kind::Manual => self.next_after(from.plus_millis(-1)),
+            RecurrenceKind::Once(at) => NextOccurrence::At(*at),
+            RecurrenceKind::Every { .. } | RecurrenceKind::Rules(_) | RecurrenceKind::Manual => {
+                self.next_after(from.plus_millis(-1))
+            }
         }
     }
 
@@ -347,7 +351,7 @@ impl Recurrence {
 
     /// Whether the schedule can have more than one occurrence.
     pub fn is_periodic(&self) -> bool {
-        matches!(self.kind, Kind::Every { .. } | Kind::Rules(_))
+        matches!(self.kind, RecurrenceKind::Every { .. } | RecurrenceKind::Rules(_))
     }
 
     /// Counts the occurrences at or after `from` and before `to`, stopping at `most`.
@@ -436,7 +440,7 @@ fn to_unix_seconds(at: Timestamp) -> i64 {
 }
 
 /// Returns the first occurrence of a rule set after `after`.
-fn next_of_rules(set: &RuleSet, after: Timestamp, steps: &mut Steps) -> NextOccurrence {
+fn next_rule_set_occurrence(set: &RuleSet, after: Timestamp, steps: &mut RemainingSearchSteps) -> NextOccurrence {
     let at = |second: i64| Timestamp::from_millis(second.saturating_mul(1000));
     match set.next(to_unix_seconds(after) + 1, steps) {
         Ok(second) => NextOccurrence::At(at(second)),
@@ -450,15 +454,15 @@ fn next_of_rules(set: &RuleSet, after: Timestamp, steps: &mut Steps) -> NextOccu
 /// Checks an interval and returns it.
 fn checked_interval(every_ms: u64) -> Result<i64, ScheduleError> {
     match i64::try_from(every_ms) {
-        Ok(ms) if (EVERY_MS_MIN..=EVERY_MS_MAX).contains(&ms) => Ok(ms),
+        Ok(ms) if (INTERVAL_MS_MIN..=INTERVAL_MS_MAX).contains(&ms) => Ok(ms),
         _ => Err(ScheduleError::invalid(
             "every",
             "interval",
             &format_duration(every_ms),
             format!(
                 "{} to {}, for example 5m",
-                format_duration(EVERY_MS_MIN.unsigned_abs()),
-                format_duration(EVERY_MS_MAX.unsigned_abs())
+                format_duration(INTERVAL_MS_MIN.unsigned_abs()),
+                format_duration(INTERVAL_MS_MAX.unsigned_abs())
             ),
         )),
     }

@@ -7,9 +7,9 @@
 use super::bounds::ClosedTimePolicy;
 use super::civil::DAY_S;
 use super::closed::Calendars;
-use super::within::Budget;
+use super::within::SearchStepBudget;
 use super::zone::Zone;
-use super::{DstPolicy, Kind, NextOccurrence, Recurrence, to_unix_seconds};
+use super::{DstPolicy, NextOccurrence, Recurrence, RecurrenceKind, to_unix_seconds};
 use crate::time::Timestamp;
 use std::sync::Arc;
 
@@ -25,9 +25,9 @@ pub(super) struct OpenDayPolicy {
 
 impl Recurrence {
     /// Returns the first occurrence strictly after `after`, moved to an open day if necessary.
-    pub(super) fn next_on_open_day_after(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
-        let (Some(open_days), Kind::Rules(set)) = (&self.open_days, &self.kind) else {
-            return self.next_nominal_after(after, budget);
+    pub(super) fn next_on_open_day_after(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
+        let (Some(open_days), RecurrenceKind::Rules(set)) = (&self.open_days, &self.kind) else {
+            return self.next_unadjusted_after(after, budget);
         };
         let days = OpenDayFinder {
             zone: set.zone(),
@@ -38,7 +38,7 @@ impl Recurrence {
         // Occurrences that move back start after `after`. Those that move forward can start before the closed days around `after`.
         let mut from = if is_before { after } else { days.search_start(after) };
         loop {
-            let next = self.next_nominal_after(from, budget);
+            let next = self.next_unadjusted_after(from, budget);
             let NextOccurrence::At(nominal) = next else { return next };
             let moved = days.nearest_open(nominal, if is_before { -1 } else { 1 });
             if moved > after {
@@ -50,15 +50,15 @@ impl Recurrence {
 
     /// Returns why occurrences of this schedule cannot move to open days, or `None` if they can.
     pub(super) fn reason_cannot_move_to_open_day(&self, from: Timestamp) -> Option<&'static str> {
-        let Kind::Rules(set) = &self.kind else {
+        let RecurrenceKind::Rules(set) = &self.kind else {
             return Some("requires occurrences at a time of day, not an interval");
         };
-        let budget = Budget::for_single_query();
+        let budget = SearchStepBudget::for_single_query();
         let day = |at: Timestamp| {
             let second = to_unix_seconds(at);
             (second + set.zone().offset_at(second)).div_euclid(DAY_S)
         };
-        let mut next = self.next_nominal_after(from, &budget);
+        let mut next = self.next_unadjusted_after(from, &budget);
         let mut last = None;
         // Enough for two weeks, to cover rules that differ by weekday.
         for _ in 0..14 {
@@ -67,7 +67,7 @@ impl Recurrence {
                 return Some("requires at most one occurrence a day");
             }
             last = Some(day(at));
-            next = self.next_nominal_after(at, &budget);
+            next = self.next_unadjusted_after(at, &budget);
         }
         None
     }

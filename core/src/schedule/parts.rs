@@ -79,7 +79,7 @@ impl RruleParts {
                 None => return Err(invalid("part", piece, "NAME=VALUE, for example FREQ=DAILY")),
             };
             if pairs.iter().any(|(seen, _)| *seen == name) {
-                return Err(contradiction(
+                return Err(contradiction_error(
                     format!("{name} is given twice"),
                     "give all its values in one list",
                 ));
@@ -179,7 +179,7 @@ impl RruleParts {
                 )
             })?;
             if self.freq > Frequency::Monthly {
-                return Err(contradiction(
+                return Err(contradiction_error(
                     format!("BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count"),
                     format!("write BYDAY={day}, or FREQ=MONTHLY"),
                 ));
@@ -195,7 +195,7 @@ impl RruleParts {
 
     fn check(self) -> Result<Self, ScheduleError> {
         if self.count.is_some() && self.until.is_some() {
-            return Err(contradiction(
+            return Err(contradiction_error(
                 "COUNT and UNTIL exclude each other".to_owned(),
                 "give one of them",
             ));
@@ -213,7 +213,7 @@ fn invalid(part: &str, value: &str, expected: impl Into<String>) -> ScheduleErro
     ScheduleError::invalid("rrule", part, value, expected)
 }
 
-fn contradiction(what: String, instead: impl Into<String>) -> ScheduleError {
+fn contradiction_error(what: String, instead: impl Into<String>) -> ScheduleError {
     ScheduleError::Contradiction {
         form: "rrule",
         what,

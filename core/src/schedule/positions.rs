@@ -2,9 +2,9 @@
 
 /// Positions in the ordered members of a period; 1 is the first, -1 the last. Empty means all members.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Positions(Vec<i16>);
+pub(super) struct BySetPositions(Vec<i16>);
 
-impl Positions {
+impl BySetPositions {
     /// Returns a set of positions, none of which is 0.
     pub(super) fn new(positions: Vec<i16>) -> Self {
         Self(positions)
@@ -22,7 +22,7 @@ impl Positions {
     }
 
     /// Returns the first kept index from `from` on, among `len` members; indexes count from 0.
-    pub(super) fn next(&self, len: u64, from: u64) -> Option<u64> {
+    pub(super) fn next_kept_index(&self, len: u64, from: u64) -> Option<u64> {
         if self.keeps_all() {
             return (from < len).then_some(from);
         }
@@ -40,7 +40,7 @@ impl Positions {
     /// Whether nothing is kept in any period of up to `days` days with `per_day` members each.
     pub(super) fn excludes_all(&self, days: u64, per_day: u64) -> bool {
         // The longest period has every position that a shorter one has.
-        self.next(days * per_day, 0).is_none()
+        self.next_kept_index(days * per_day, 0).is_none()
     }
 
     /// Counts the kept members of a period with `len` members.
@@ -50,7 +50,7 @@ impl Positions {
         }
         let mut kept = 0;
         let mut from = 0;
-        while let Some(index) = self.next(len, from) {
+        while let Some(index) = self.next_kept_index(len, from) {
             kept += 1;
             from = index + 1;
         }
@@ -64,14 +64,19 @@ mod tests {
 
     #[test]
     fn positions_beyond_the_period_length_are_ignored() {
-        let all = Positions::default();
+        let all = BySetPositions::default();
         assert_eq!(
-            (all.next(3, 0), all.next(3, 2), all.next(3, 3), all.count(7)),
+            (
+                all.next_kept_index(3, 0),
+                all.next_kept_index(3, 2),
+                all.next_kept_index(3, 3),
+                all.count(7)
+            ),
             (Some(0), Some(2), None, 7)
         );
-        let some = Positions::new(vec![-1, 2, -4, 9]);
+        let some = BySetPositions::new(vec![-1, 2, -4, 9]);
         assert_eq!(
-            [0, 1, 2, 4].map(|from| some.next(4, from)),
+            [0, 1, 2, 4].map(|from| some.next_kept_index(4, from)),
             [Some(0), Some(1), Some(3), None]
         );
         assert_eq!([4, 1, 2, 0, 10].map(|length| some.count(length)), [3, 1, 1, 0, 4]);

@@ -2,14 +2,14 @@
 
 use super::calendar::{Period, WallClockRule};
 use super::civil::DAY_S;
-use super::cron::Fields;
-use super::days::Days;
+use super::cron::ExpressionFields;
+use super::days::SelectedDays;
 use super::dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 use super::error::{ScheduleError, truncate_for_message};
 use super::parts::{RruleParts, Until};
-use super::positions::Positions;
-use super::search::{SearchError, SearchResult, Steps};
-use super::slots::{AbsoluteRule, Unit};
+use super::positions::BySetPositions;
+use super::search::{RemainingSearchSteps, SearchError, SearchResult};
+use super::slots::{AbsoluteRule, SlotLength};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS, TimesOfDay};
 use super::yearly;
 use super::zone::Zone;
@@ -22,7 +22,7 @@ const ZONE_LOOKUP_STEPS: u32 = 8;
 /// A compiled rule with its limits, as instants in seconds.
 #[derive(Clone, Debug)]
 pub(super) struct Rule {
-    engine: Engine,
+    engine: RuleKind,
     /// No occurrence is before this instant.
     begin: i64,
     /// No occurrence is after this instant.
@@ -30,7 +30,7 @@ pub(super) struct Rule {
 }
 
 #[derive(Clone, Debug)]
-enum Engine {
+enum RuleKind {
     Wall(WallClockRule),
     Absolute(AbsoluteRule),
 }
@@ -62,46 +62,48 @@ impl Rule {
         };
         let end = end.min(zone.last_instant());
         let engine = if on_wall_clock {
-            Engine::Wall(compile_wall_clock_rule(&parts, local))
+            RuleKind::Wall(compile_wall_clock_rule(&parts, local))
         } else {
-            Engine::Absolute(compile_absolute_rule(&parts, begin, local, zone))
+            RuleKind::Absolute(compile_absolute_rule(&parts, begin, local, zone))
         };
         let mut rule = Self { engine, begin, end };
-        rule.check_possible(text, zone)?;
-        rule.check_occurs(text, zone)?;
+        rule.reject_impossible_rule(text, zone)?;
+        rule.require_any_occurrence(text, zone)?;
         if let Some(count) = parts.count {
-            rule.bound_by_count(count, text, zone, dst)?;
+            rule.convert_count_to_end_time(count, text, zone, dst)?;
         }
         Ok(rule)
     }
 
     /// Returns a cron rule, which has no start.
-    pub(super) fn from_cron(fields: Fields, zone: &Zone, dst: DstPolicy) -> Self {
-        let Fields { days, times, .. } = fields;
+    pub(super) fn from_cron(fields: ExpressionFields, zone: &Zone, dst: DstPolicy) -> Self {
+        let ExpressionFields { days, times, .. } = fields;
         let on_wall_clock = match dst {
             DstPolicy::Shift | DstPolicy::Skip => fields.fixed_hours,
-            DstPolicy::Exactly(..) => dst != DstPolicy::LITERAL,
+            DstPolicy::Exactly(..) => dst != DstPolicy::FOLLOW_WALL_CLOCK,
         };
         // No offset exceeds a day.
-        let end = days.last().map_or(i64::MAX, |last| (last + 2) * DAY_S);
+        let end = days
+            .end_of_last_selected_year()
+            .map_or(i64::MAX, |last| (last + 2) * DAY_S);
         let begin = super::civil::FIRST_DAY * DAY_S;
         let engine = if on_wall_clock {
-            Engine::Wall(WallClockRule {
+            RuleKind::Wall(WallClockRule {
                 period: Period::Day,
                 interval: 1,
                 days,
                 times,
-                positions: Positions::default(),
+                positions: BySetPositions::default(),
                 start: begin - DAY_S,
                 end: i64::MAX,
             })
         } else {
-            Engine::Absolute(AbsoluteRule::new(
-                Unit::Second,
+            RuleKind::Absolute(AbsoluteRule::new(
+                SlotLength::Second,
                 1,
                 days,
                 times,
-                Positions::default(),
+                BySetPositions::default(),
                 (begin, begin),
             ))
         };
@@ -113,14 +115,20 @@ impl Rule {
     }
 
     /// Returns the first occurrence at or after instant `from`.
-    pub(super) fn next(&self, from: i64, zone: &Zone, dst: DstPolicy, steps: &mut Steps) -> SearchResult {
+    pub(super) fn next(
+        &self,
+        from: i64,
+        zone: &Zone,
+        dst: DstPolicy,
+        steps: &mut RemainingSearchSteps,
+    ) -> SearchResult {
         let from = from.max(self.begin);
         if from > self.end {
             return Err(SearchError::End);
         }
         match &self.engine {
-            Engine::Wall(calendar) => self.next_by_wall_clock(calendar, from, zone, dst, steps),
-            Engine::Absolute(slots) => slots.next(from, self.end, zone, steps),
+            RuleKind::Wall(calendar) => self.next_by_wall_clock(calendar, from, zone, dst, steps),
+            RuleKind::Absolute(slots) => slots.next(from, self.end, zone, steps),
         }
     }
 
@@ -131,12 +139,12 @@ impl Rule {
         from: i64,
         zone: &Zone,
         dst: DstPolicy,
-        steps: &mut Steps,
+        steps: &mut RemainingSearchSteps,
     ) -> SearchResult {
         let mut from = from;
         loop {
             let stretch = zone.offset_period_at(from);
-            let mut next = |local: i64| match calendar.next(local, steps) {
+            let mut next = |local: i64| match calendar.next_occurrence(local, steps) {
                 Ok(found) => Ok(Some(found)),
                 Err(SearchError::End) => Ok(None),
                 // No offset exceeds a day, so a search that continues from there misses nothing.
@@ -145,9 +153,9 @@ impl Rule {
                 }),
                 Err(miss) => Err(miss),
             };
-            let (first, end) = stretch.local_range(from, dst.fold());
+            let (first, end) = stretch.local_range(from, dst.repeated_time_policy());
             let regular = next(first)?.filter(|local| *local < end);
-            let skipped = match (stretch.start, dst.gap()) {
+            let skipped = match (stretch.start, dst.skipped_time_policy()) {
                 (Some((change, before)), SkippedTimePolicy::Shift) if before < stretch.offset && from == change => {
                     next(change + before)?
                         .filter(|local| *local < change + stretch.offset)
@@ -179,12 +187,12 @@ impl Rule {
     }
 
     /// Rejects rules that cannot occur, as far as this is known without a search.
-    fn check_possible(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
+    fn reject_impossible_rule(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         let (days, keeps_none, misses) = match &self.engine {
-            Engine::Wall(calendar) => (&calendar.days, calendar.positions_exclude_all(), false),
-            Engine::Absolute(slots) => (
+            RuleKind::Wall(calendar) => (&calendar.days, calendar.bysetpos_excludes_all(), false),
+            RuleKind::Absolute(slots) => (
                 slots.days(),
-                slots.positions_exclude_all(),
+                slots.bysetpos_excludes_all(),
                 zone.is_utc() && slots.never_reaches_selected_weekdays(),
             ),
         };
@@ -205,13 +213,13 @@ impl Rule {
     }
 
     /// Rejects a rule without any occurrence.
-    fn check_occurs(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
+    fn require_any_occurrence(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         // With `Shift`, occurrences in gaps count too: a rule that only occurs in gaps is accepted.
         match self.next(
             self.begin,
             zone,
             DstPolicy::Shift,
-            &mut Steps::new(Steps::PER_SEARCH_MAX),
+            &mut RemainingSearchSteps::new(RemainingSearchSteps::PER_SEARCH_MAX),
         ) {
             Ok(_) => Ok(()),
             Err(SearchError::End) => Err(ScheduleError::Impossible {
@@ -237,12 +245,19 @@ impl Rule {
     ///
     /// Occurrences that are shifted out of a gap count, even if they coincide with another one. Dropped ones do not, as in RFC 5545, and
     /// repeated ones count twice.
-    fn bound_by_count(&mut self, count: u64, text: &str, zone: &Zone, dst: DstPolicy) -> Result<(), ScheduleError> {
-        let steps = &mut Steps::new(Steps::PER_SEARCH_MAX);
-        let walking =
-            (dst.gap() == SkippedTimePolicy::Skip || dst.fold() == RepeatedTimePolicy::Both) && !zone.is_utc();
+    fn convert_count_to_end_time(
+        &mut self,
+        count: u64,
+        text: &str,
+        zone: &Zone,
+        dst: DstPolicy,
+    ) -> Result<(), ScheduleError> {
+        let steps = &mut RemainingSearchSteps::new(RemainingSearchSteps::PER_SEARCH_MAX);
+        let walking = (dst.skipped_time_policy() == SkippedTimePolicy::Skip
+            || dst.repeated_time_policy() == RepeatedTimePolicy::Both)
+            && !zone.is_utc();
         let last = match &self.engine {
-            Engine::Wall(calendar) if walking => {
+            RuleKind::Wall(calendar) if walking => {
                 let mut last = self.next_by_wall_clock(calendar, self.begin, zone, dst, steps);
                 let mut left = count - 1;
                 while let (Ok(found), true) = (last, left > 0) {
@@ -252,11 +267,11 @@ impl Rule {
                 }
                 last
             }
-            Engine::Wall(calendar) => calendar.nth(count, steps),
-            Engine::Absolute(slots) => slots.nth(count, self.end, zone, steps),
+            RuleKind::Wall(calendar) => calendar.nth(count, steps),
+            RuleKind::Absolute(slots) => slots.nth(count, self.end, zone, steps),
         };
         match (last, &mut self.engine) {
-            (Ok(last), Engine::Wall(calendar)) if !walking => calendar.end = last,
+            (Ok(last), RuleKind::Wall(calendar)) if !walking => calendar.end = last,
             (Ok(last), _) => self.end = last,
             // COUNT exceeds the number of occurrences before the end of the calendar.
             (Err(SearchError::End), _) => {}
@@ -303,20 +318,20 @@ fn with_default_days(parts: &RruleParts, local: i64) -> RruleParts {
     parts
 }
 
-fn compile_days(parts: &RruleParts) -> Days {
-    Days::new(|kind| yearly::matching_days(parts, kind), parts.easter.clone())
+fn compile_days(parts: &RruleParts) -> SelectedDays {
+    SelectedDays::new(|kind| yearly::matching_days(parts, kind), parts.easter.clone())
 }
 
 /// Returns the selected days on the weekday of the start: an interval of whole weeks never reaches another weekday. This exposes
 /// contradictions in the rule and makes searches shorter.
-fn days_on_weekday(parts: &RruleParts, local: i64) -> Days {
+fn days_on_weekday(parts: &RruleParts, local: i64) -> SelectedDays {
     let weekday = super::civil::weekday_from_day(local.div_euclid(DAY_S));
     let on_it = RruleParts {
         weekdays: 1 << weekday,
         ..RruleParts::with_freq(Frequency::Daily)
     };
     let days = |kind| yearly::matching_days(parts, kind).intersection(yearly::matching_days(&on_it, kind));
-    Days::new(days, parts.easter.clone())
+    SelectedDays::new(days, parts.easter.clone())
 }
 
 /// Returns the mask, or if it is 0, the bit of the value at the start.
@@ -347,7 +362,7 @@ fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
             minutes: mask_or_default_bit(parts.minutes, second / 60 % 60),
             seconds: mask_or_default_bit(parts.seconds, second % 60),
         },
-        positions: Positions::new(parts.positions.clone()),
+        positions: BySetPositions::new(parts.positions.clone()),
         start: local,
         end: match parts.until {
             Some(Until::Local(until)) => until,
@@ -362,23 +377,23 @@ fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone
     let hours = if parts.hours != 0 { parts.hours } else { ALL_HOURS };
     let all = |mask: u64| if mask != 0 { mask } else { ALL_MINUTES_OR_SECONDS };
     let (unit, interval) = match parts.freq {
-        Frequency::Hourly if parts.minutes != 0 => (Unit::Hour, parts.interval),
-        Frequency::Hourly if parts.seconds != 0 => (Unit::Minute, parts.interval * 60),
-        Frequency::Hourly => (Unit::Second, parts.interval * 3600),
-        Frequency::Minutely if parts.seconds != 0 => (Unit::Minute, parts.interval),
-        Frequency::Minutely => (Unit::Second, parts.interval * 60),
-        _ => (Unit::Second, parts.interval),
+        Frequency::Hourly if parts.minutes != 0 => (SlotLength::Hour, parts.interval),
+        Frequency::Hourly if parts.seconds != 0 => (SlotLength::Minute, parts.interval * 60),
+        Frequency::Hourly => (SlotLength::Second, parts.interval * 3600),
+        Frequency::Minutely if parts.seconds != 0 => (SlotLength::Minute, parts.interval),
+        Frequency::Minutely => (SlotLength::Second, parts.interval * 60),
+        _ => (SlotLength::Second, parts.interval),
     };
     let seconds = match unit {
-        Unit::Hour => mask_or_default_bit(parts.seconds, local.rem_euclid(60)),
-        Unit::Minute | Unit::Second => all(parts.seconds),
+        SlotLength::Hour => mask_or_default_bit(parts.seconds, local.rem_euclid(60)),
+        SlotLength::Minute | SlotLength::Second => all(parts.seconds),
     };
     let times = TimesOfDay {
         hours,
         minutes: all(parts.minutes),
         seconds,
     };
-    let positions = Positions::new(parts.positions.clone());
+    let positions = BySetPositions::new(parts.positions.clone());
     // In other zones, an offset change can lead to another weekday.
     let weekly = zone.is_utc() && interval * unit.seconds() % (7 * DAY_S) == 0;
     let days = if weekly {
@@ -398,8 +413,8 @@ pub(super) struct LocalTimeRule<'a> {
 
 impl LocalTimeRule<'_> {
     /// Returns the first occurrence at or after `local`, as a local second, if a search finds one.
-    pub(super) fn next(&self, local: i64, steps: &mut Steps) -> Option<i64> {
-        let found = self.calendar.next(local, steps).ok()?;
+    pub(super) fn next(&self, local: i64, steps: &mut RemainingSearchSteps) -> Option<i64> {
+        let found = self.calendar.next_occurrence(local, steps).ok()?;
         let instant = self.zone.local_to_instant(found, DstPolicy::Shift)?;
         (self.rule.begin..=self.rule.end).contains(&instant).then_some(found)
     }
@@ -452,20 +467,20 @@ impl RuleSet {
     /// Returns the wall-clock rules.
     pub(super) fn wall_clock_rules(&self) -> impl Iterator<Item = LocalTimeRule<'_>> {
         self.rules.iter().filter_map(|rule| match &rule.engine {
-            Engine::Wall(calendar) => Some(LocalTimeRule {
+            RuleKind::Wall(calendar) => Some(LocalTimeRule {
                 calendar,
                 rule,
                 zone: &self.zone,
             }),
-            Engine::Absolute(_) => None,
+            RuleKind::Absolute(_) => None,
         })
     }
 
     /// Returns the first occurrence at or after instant `from`.
-    pub(super) fn next(&self, from: i64, steps: &mut Steps) -> SearchResult {
+    pub(super) fn next(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut from = from;
         loop {
-            let found = self.next_included(from, steps)?;
+            let found = self.next_ignoring_exdates(from, steps)?;
             if self.exdates.binary_search(&found).is_err() {
                 return Ok(found);
             }
@@ -475,7 +490,7 @@ impl RuleSet {
     }
 
     /// Returns the first occurrence at or after `from`, before EXDATEs are applied.
-    fn next_included(&self, from: i64, steps: &mut Steps) -> SearchResult {
+    fn next_ignoring_exdates(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let mut earliest = self
             .rdates
             .get(self.rdates.partition_point(|date| *date < from))

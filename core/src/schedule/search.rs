@@ -20,9 +20,9 @@ pub(super) enum SearchError {
 /// A step is the evaluation of one year, day, slot or stretch between two offset changes of a zone. It takes about ten to fifty
 /// nanoseconds; a stretch takes longer and counts as several steps.
 #[derive(Clone, Debug)]
-pub(super) struct Steps(u32);
+pub(super) struct RemainingSearchSteps(u32);
 
-impl Steps {
+impl RemainingSearchSteps {
     /// Limit for one search: keeps the slowest rule well below ten milliseconds.
     pub(super) const PER_SEARCH_MAX: u32 = 100_000;
 

@@ -1,7 +1,7 @@
 //! Dates that not every month or year has: day 31, 29 February.
 
 use super::civil::{self, DAY_S};
-use super::cron::{Cron, Fields};
+use super::cron::{Cron, ExpressionFields};
 use super::parts::RruleParts;
 use super::zone::Zone;
 use super::{Schedule, Zones, to_unix_seconds};
@@ -53,7 +53,7 @@ fn selected_days_and_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zon
             let Cron::Fields(fields) = Cron::parse(expr, hash_key).ok()? else {
                 return None;
             };
-            let [Fields { rule, .. }] = &fields[..] else {
+            let [ExpressionFields { rule, .. }] = &fields[..] else {
                 return None;
             };
             let days = &rule.month_days;

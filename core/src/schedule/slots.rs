@@ -5,21 +5,21 @@
 //! absolute time plus a constant, so the search treats each such *stretch* like UTC.
 
 use super::civil::{self, DAY_S};
-use super::days::Days;
-use super::positions::Positions;
-use super::search::{SearchError, SearchResult, Steps};
+use super::days::SelectedDays;
+use super::positions::BySetPositions;
+use super::search::{RemainingSearchSteps, SearchError, SearchResult};
 use super::times::TimesOfDay;
 use super::zone::Zone;
 
 /// Cost of a stretch in steps: finding its end costs that much more than evaluating a day.
-const OFFSET_PERIOD_STEPS: u32 = 40;
+const OFFSET_PERIOD_STEP_COST: u32 = 40;
 
 /// Slots of a week to examine at most when a rule is compiled.
 const WEEK_SLOTS_CHECKED_MAX: i64 = 20_000;
 
 /// The length of a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Unit {
+pub(super) enum SlotLength {
     /// 3600 seconds.
     Hour,
     /// 60 seconds.
@@ -28,13 +28,13 @@ pub(super) enum Unit {
     Second,
 }
 
-impl Unit {
+impl SlotLength {
     /// Returns the length in seconds.
     pub(super) const fn seconds(self) -> i64 {
         match self {
-            Unit::Hour => 3600,
-            Unit::Minute => 60,
-            Unit::Second => 1,
+            SlotLength::Hour => 3600,
+            SlotLength::Minute => 60,
+            SlotLength::Second => 1,
         }
     }
 }
@@ -42,16 +42,16 @@ impl Unit {
 /// A rule on absolute time.
 #[derive(Clone, Debug)]
 pub(super) struct AbsoluteRule {
-    unit: Unit,
+    unit: SlotLength,
     /// The slots that the interval selects.
     grid: SlotGrid,
     /// The selected days.
-    days: Days,
+    days: SelectedDays,
     /// The slots of a day that pass the filter, by their first seconds.
     filter: TimesOfDay,
     /// The seconds of each slot at which the rule occurs, as seconds of the first slot of a day.
     expand: TimesOfDay,
-    positions: Positions,
+    positions: BySetPositions,
     /// Start of the first slot, in absolute time.
     origin: i64,
     /// Start of the rule, in absolute time.
@@ -69,15 +69,15 @@ struct LocalTimeRange {
 impl AbsoluteRule {
     /// Returns a rule that starts at `start` in absolute time; `local_start` is the local time at that instant.
     pub(super) fn new(
-        unit: Unit,
+        unit: SlotLength,
         interval: i64,
-        days: Days,
+        days: SelectedDays,
         times: TimesOfDay,
-        positions: Positions,
+        positions: BySetPositions,
         (start, local_start): (i64, i64),
     ) -> Self {
         let (filter, expand) = match unit {
-            Unit::Hour => (
+            SlotLength::Hour => (
                 TimesOfDay {
                     minutes: 1,
                     seconds: 1,
@@ -85,7 +85,7 @@ impl AbsoluteRule {
                 },
                 TimesOfDay { hours: 1, ..times },
             ),
-            Unit::Minute => (
+            SlotLength::Minute => (
                 TimesOfDay { seconds: 1, ..times },
                 TimesOfDay {
                     hours: 1,
@@ -93,7 +93,7 @@ impl AbsoluteRule {
                     ..times
                 },
             ),
-            Unit::Second => (
+            SlotLength::Second => (
                 times,
                 TimesOfDay {
                     hours: 1,
@@ -116,17 +116,24 @@ impl AbsoluteRule {
     }
 
     /// Returns the selected days.
-    pub(super) fn days(&self) -> &Days {
+    pub(super) fn days(&self) -> &SelectedDays {
         &self.days
     }
 
     /// Returns the first occurrence in `from..=end`, which are instants.
-    pub(super) fn next(&self, from: i64, end: i64, zone: &Zone, steps: &mut Steps) -> SearchResult {
+    pub(super) fn next(&self, from: i64, end: i64, zone: &Zone, steps: &mut RemainingSearchSteps) -> SearchResult {
         self.nth_from(from, 1, end, zone, steps)
     }
 
     /// Returns the nth occurrence in `from..=end`, counted from 1.
-    fn nth_from(&self, from: i64, number: u64, end: i64, zone: &Zone, steps: &mut Steps) -> SearchResult {
+    fn nth_from(
+        &self,
+        from: i64,
+        number: u64,
+        end: i64,
+        zone: &Zone,
+        steps: &mut RemainingSearchSteps,
+    ) -> SearchResult {
         let mut from = from.max(self.start);
         let mut left = number;
         loop {
@@ -160,17 +167,17 @@ impl AbsoluteRule {
                 (SearchError::End, Some(change)) => from = change,
                 (SearchError::End, None) => return Err(SearchError::End),
             }
-            steps.consume(OFFSET_PERIOD_STEPS, from)?;
+            steps.consume(OFFSET_PERIOD_STEP_COST, from)?;
         }
     }
 
     /// Returns the first occurrence in a stretch, as a local second.
-    fn next_in_range(&self, stretch: LocalTimeRange, steps: &mut Steps) -> SearchResult {
+    fn next_in_range(&self, stretch: LocalTimeRange, steps: &mut RemainingSearchSteps) -> SearchResult {
         let size = self.unit.seconds();
         let phase = (self.origin + stretch.offset)
             .div_euclid(size)
             .rem_euclid(self.grid.interval);
-        if !self.grid.can_pass_filter(phase) || self.positions_exclude_all() {
+        if !self.grid.can_pass_filter(phase) || self.bysetpos_excludes_all() {
             return Err(SearchError::End);
         }
         let mut from = stretch.from;
@@ -186,8 +193,8 @@ impl AbsoluteRule {
     }
 
     /// Whether BYSETPOS removes every member of a slot.
-    pub(super) fn positions_exclude_all(&self) -> bool {
-        self.positions.next(self.expand.len(), 0).is_none()
+    pub(super) fn bysetpos_excludes_all(&self) -> bool {
+        self.positions.next_kept_index(self.expand.len(), 0).is_none()
     }
 
     /// Whether, in UTC, the interval never selects a slot that passes the filter on a selected weekday.
@@ -216,13 +223,17 @@ impl AbsoluteRule {
 
     /// Returns the first occurrence at or after `from` in the slot that starts at `slot`.
     fn next_in_slot(&self, slot: i64, from: i64) -> Option<i64> {
-        let rank = if from <= slot { 0 } else { self.expand.rank(from - slot) };
-        let index = self.positions.next(self.expand.len(), rank)?;
-        Some(slot + self.expand.select(index))
+        let rank = if from <= slot {
+            0
+        } else {
+            self.expand.count_before(from - slot)
+        };
+        let index = self.positions.next_kept_index(self.expand.len(), rank)?;
+        Some(slot + self.expand.nth_second(index))
     }
 
     /// Returns the first slot of the rule from `slot` on that starts before local second `to`.
-    fn next_slot(&self, slot: i64, to: i64, phase: i64, steps: &mut Steps) -> SearchResult {
+    fn next_slot(&self, slot: i64, to: i64, phase: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
         let last = (to - 1).div_euclid(DAY_S).min(civil::LAST_DAY);
@@ -251,7 +262,7 @@ impl AbsoluteRule {
         let on_interval = |slot: i64| slot + (phase - slot).rem_euclid(self.grid.interval);
         if !self.grid.members.is_empty() {
             let first = on_interval(slot);
-            return (first + self.grid.distance(first.rem_euclid(per_day)), true);
+            return (first + self.grid.slots_to_next_match(first.rem_euclid(per_day)), true);
         }
         let day = slot.div_euclid(per_day);
         match self.filter.next(slot.rem_euclid(per_day) * size) {
@@ -265,7 +276,7 @@ impl AbsoluteRule {
     }
 
     /// Returns the nth occurrence, counted from 1 and not after instant `end`.
-    pub(super) fn nth(&self, number: u64, end: i64, zone: &Zone, steps: &mut Steps) -> SearchResult {
+    pub(super) fn nth(&self, number: u64, end: i64, zone: &Zone, steps: &mut RemainingSearchSteps) -> SearchResult {
         if let Some(found) = self.nth_unfiltered(number) {
             return if found <= end { Ok(found) } else { Err(SearchError::End) };
         }
@@ -279,7 +290,7 @@ impl AbsoluteRule {
 
     /// Returns the nth occurrence of a rule without BY-parts, by arithmetic in any zone.
     fn nth_unfiltered(&self, number: u64) -> Option<i64> {
-        let plain = self.unit == Unit::Second
+        let plain = self.unit == SlotLength::Second
             && self.filter == TimesOfDay::ALL
             && self.days.contains_every_day()
             && self.positions.count(1) == 1;
@@ -292,7 +303,7 @@ impl AbsoluteRule {
 
     /// Skips whole days in UTC if all days have the same occurrences. Returns an instant and the number of occurrences before it, which is
     /// less than `number`.
-    fn skip_days(&self, number: u64, steps: &mut Steps) -> Option<(i64, u64)> {
+    fn skip_days(&self, number: u64, steps: &mut RemainingSearchSteps) -> Option<(i64, u64)> {
         let slots = DAY_S / self.unit.seconds();
         let interval = self.grid.interval;
         if slots % interval != 0 {
@@ -331,7 +342,7 @@ impl AbsoluteRule {
             let in_year = self.days.count(day, next_year);
             let wanted = (number - counted - 1) / per_day;
             if wanted < in_year {
-                let day = self.days.select(day, next_year, wanted)?;
+                let day = self.days.nth_selected_day(day, next_year, wanted)?;
                 return Some((day * DAY_S, counted + wanted * per_day));
             }
             counted += in_year * per_day;
@@ -344,7 +355,7 @@ impl AbsoluteRule {
 }
 
 /// Largest number of filter members to examine one by one. With more of them, the interval soon selects one.
-const MEMBERS_MAX: u64 = 32;
+const ENUMERATED_FILTER_SLOTS_MAX: u64 = 32;
 
 /// The slots of a day that an interval selects. From day to day the selection wraps around, as on a circle.
 ///
@@ -368,7 +379,7 @@ struct SlotGrid {
 }
 
 impl SlotGrid {
-    fn new(interval: i64, unit: Unit, filter: TimesOfDay) -> Self {
+    fn new(interval: i64, unit: SlotLength, filter: TimesOfDay) -> Self {
         let slots = DAY_S / unit.seconds();
         let divisor = gcd(interval, slots);
         let mut remainders = Vec::new();
@@ -381,7 +392,7 @@ impl SlotGrid {
                 let slot = found / unit.seconds();
                 let remainder = (slot % divisor) as usize;
                 remainders[remainder / 64] |= 1 << (remainder % 64);
-                if filter.len() <= MEMBERS_MAX {
+                if filter.len() <= ENUMERATED_FILTER_SLOTS_MAX {
                     members.push(slot);
                 }
                 second = filter.next(found + 1);
@@ -414,7 +425,7 @@ impl SlotGrid {
     }
 
     /// Returns the distance from a selected slot of a day to the next member, in slots; it may span days.
-    fn distance(&self, slot: i64) -> i64 {
+    fn slots_to_next_match(&self, slot: i64) -> i64 {
         let circle = self.slots / self.divisor;
         let rounds = |member: &i64| {
             let distance = (member - slot).rem_euclid(self.slots);

@@ -61,7 +61,7 @@ impl TimesOfDay {
     }
 
     /// Returns the number of seconds in the set before `second`, which may be the end of the day.
-    pub(super) fn rank(&self, second: i64) -> u64 {
+    pub(super) fn count_before(&self, second: i64) -> u64 {
         if second >= 86_400 {
             return self.len();
         }
@@ -78,7 +78,7 @@ impl TimesOfDay {
     }
 
     /// Returns the nth second in the set, counted from 0 and below [`len`](Self::len).
-    pub(super) fn select(&self, number: u64) -> i64 {
+    pub(super) fn nth_second(&self, number: u64) -> i64 {
         let per_minute = u64::from(self.seconds.count_ones());
         let per_hour = u64::from(self.minutes.count_ones()) * per_minute;
         let hour = nth_bit(u64::from(self.hours), number / per_hour);
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn matches_a_second_by_second_loop() {
+    fn time_set_queries_match_a_second_by_second_loop() {
         let times = |hours, minutes, seconds| TimesOfDay {
             hours,
             minutes,
@@ -143,10 +143,10 @@ mod tests {
             assert_eq!(times.first(), each[0]);
             let mut at = 0;
             for second in 0..=86_400 {
-                assert_eq!(times.rank(second), at as u64, "{second}");
+                assert_eq!(times.count_before(second), at as u64, "{second}");
                 assert_eq!(times.next(second), each.get(at).copied(), "{second}");
                 if each.get(at) == Some(&second) {
-                    assert_eq!(times.select(at as u64), second);
+                    assert_eq!(times.nth_second(at as u64), second);
                     at += 1;
                 }
             }

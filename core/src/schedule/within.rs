@@ -5,23 +5,23 @@
 
 use super::bounds::ClosedTimePolicy;
 use super::closed::Calendars;
-use super::search::Steps;
+use super::search::RemainingSearchSteps;
 use super::{NextOccurrence, Recurrence};
 use crate::time::Timestamp;
 use std::cell::Cell;
 
 /// Step limit for all searches of one decision: less than a tenth of a second with the slowest rule.
-pub const DECISION_STEPS_MAX: u32 = 10 * Steps::PER_SEARCH_MAX;
+pub const DECISION_STEPS_MAX: u32 = 10 * RemainingSearchSteps::PER_SEARCH_MAX;
 
 /// Step limit shared by several searches.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(super) struct SearchStepBudget {
     left: Cell<u32>,
     /// Whether an answer is incomplete because the steps ran out.
     incomplete: Cell<bool>,
 }
 
-impl Budget {
+impl SearchStepBudget {
     pub(super) fn new(steps: u32) -> Self {
         Self {
             left: Cell::new(steps),
@@ -32,14 +32,16 @@ impl Budget {
     /// Returns the budget for a single question, such as the next occurrence.
     pub(super) fn for_single_query() -> Self {
         // With jitter, a single question takes about forty searches.
-        Self::new(64 * Steps::PER_SEARCH_MAX)
+        Self::new(64 * RemainingSearchSteps::PER_SEARCH_MAX)
     }
 
     /// Returns the steps for the next search, or `None` if the budget is used up.
-    pub(super) fn grant(&self) -> Option<Steps> {
+    pub(super) fn steps_for_next_search(&self) -> Option<RemainingSearchSteps> {
         match self.left.get() {
             0 => None,
-            left => Some(Steps::new(left.min(Steps::PER_SEARCH_MAX))),
+            left => Some(RemainingSearchSteps::new(
+                left.min(RemainingSearchSteps::PER_SEARCH_MAX),
+            )),
         }
     }
 
@@ -60,7 +62,7 @@ impl Budget {
 pub struct Occurrences<'a> {
     recurrence: Recurrence,
     calendars: &'a Calendars,
-    budget: Budget,
+    budget: SearchStepBudget,
 }
 
 impl<'a> Occurrences<'a> {
@@ -69,7 +71,7 @@ impl<'a> Occurrences<'a> {
         Self {
             recurrence: recurrence.clone().with_calendars(calendars),
             calendars,
-            budget: Budget::new(DECISION_STEPS_MAX),
+            budget: SearchStepBudget::new(DECISION_STEPS_MAX),
         }
     }
 
@@ -110,7 +112,7 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Like [`next_after`](Self::next_after), but records an incomplete answer if the search gave up before `to`.
-    pub fn next_after_checked(&self, after: Timestamp, to: Timestamp) -> NextOccurrence {
+    pub fn next_after_or_mark_incomplete(&self, after: Timestamp, to: Timestamp) -> NextOccurrence {
         self.flag_if_incomplete(self.next_after(after), to)
     }
 
@@ -134,7 +136,7 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns the last occurrence in `from..to` that no calendar closes.
-    pub fn latest_open_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
+    pub fn latest_allowed_by_calendars_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
         super::find_last_occurrence(
             |after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to),
             from,

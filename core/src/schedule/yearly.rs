@@ -34,7 +34,7 @@ pub(super) fn matching_days(parts: &RruleParts, kind: YearKind) -> DaySet {
 /// Returns the days that pass the test.
 fn days_where(kind: YearKind, test: impl Fn(i64) -> bool) -> DaySet {
     let mut days = DaySet::default();
-    (0..kind.days())
+    (0..kind.day_count())
         .filter(|day| test(*day))
         .for_each(|day| days.insert(day));
     days
@@ -77,8 +77,12 @@ fn days_by_month_day(parts: &RruleParts, kind: YearKind) -> DaySet {
 fn days_by_year_day(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
     for number in parts.year_days.iter().map(|number| i64::from(*number)) {
-        let day = if number > 0 { number - 1 } else { kind.days() + number };
-        if day < kind.days() {
+        let day = if number > 0 {
+            number - 1
+        } else {
+            kind.day_count() + number
+        };
+        if day < kind.day_count() {
             days.insert(day);
         }
     }
@@ -108,7 +112,7 @@ fn days_by_nth_weekday(parts: &RruleParts, kind: YearKind) -> DaySet {
         }
     };
     if parts.freq == Frequency::Yearly && parts.months == 0 {
-        mark(0, kind.days() - 1);
+        mark(0, kind.day_count() - 1);
     } else {
         month_ranges(parts.months, kind).for_each(|(first, last)| mark(first, last));
     }
@@ -129,9 +133,9 @@ impl Weeks {
     fn new(kind: YearKind, start: u8) -> Self {
         let first_start = i64::from((7 + start - kind.jan1) % 7);
         let (first, days) = if first_start >= 4 {
-            (0, kind.days() + i64::from((7 + kind.jan1 - start) % 7))
+            (0, kind.day_count() + i64::from((7 + kind.jan1 - start) % 7))
         } else {
-            (first_start, kind.days() - first_start)
+            (first_start, kind.day_count() - first_start)
         };
         Self {
             first,
@@ -162,7 +166,7 @@ fn days_by_week_number(parts: &RruleParts, kind: YearKind) -> DaySet {
     let weeks = Weeks::new(kind, start);
     let mut mark = |from: i64| {
         for day in from..from + 7 {
-            if day < kind.days() {
+            if day < kind.day_count() {
                 days.insert(day);
             }
             if kind.weekday(day + 1) == start {

@@ -185,11 +185,11 @@ impl Zone {
     /// Returns the first instant of a wall-clock occurrence, or `None` if it is dropped.
     pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
         match self.map_local_time(local) {
-            LocalTimeMapping::At { first, second } => Some(match dst.fold() {
+            LocalTimeMapping::At { first, second } => Some(match dst.repeated_time_policy() {
                 RepeatedTimePolicy::First | RepeatedTimePolicy::Both => first,
                 RepeatedTimePolicy::Second => second.unwrap_or(first),
             }),
-            LocalTimeMapping::Gap { end, later } => match dst.gap() {
+            LocalTimeMapping::Gap { end, later } => match dst.skipped_time_policy() {
                 SkippedTimePolicy::Shift => Some(end),
                 SkippedTimePolicy::Later => Some(later),
                 SkippedTimePolicy::Skip => None,

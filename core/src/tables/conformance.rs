@@ -231,7 +231,7 @@ fn views_are_snapshots(mut store: impl Store) -> Result<(), StorageFault> {
 struct TestRng(u64);
 
 impl TestRng {
-    fn below(&mut self, sides: u64) -> u64 {
+    fn random_below(&mut self, sides: u64) -> u64 {
         self.0 = self
             .0
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -241,16 +241,16 @@ impl TestRng {
 
     fn key(&mut self) -> Vec<u8> {
         // Few keys, so that changes collide.
-        self.below(60).to_be_bytes()[6..].to_vec()
+        self.random_below(60).to_be_bytes()[6..].to_vec()
     }
 
     fn table(&mut self) -> Table {
-        [Table::Waiting, Table::Ready, Table::Runs][self.below(3) as usize]
+        [Table::Waiting, Table::Ready, Table::Runs][self.random_below(3) as usize]
     }
 
     fn change(&mut self) -> Change {
         let table = self.table();
-        match self.below(10) {
+        match self.random_below(10) {
             0 => Change::DeleteRange {
                 table,
                 from: self.key(),
@@ -260,7 +260,7 @@ impl TestRng {
             _ => Change::Put {
                 table,
                 key: self.key(),
-                value: self.below(1000).to_be_bytes().to_vec(),
+                value: self.random_below(1000).to_be_bytes().to_vec(),
             },
         }
     }
@@ -272,7 +272,7 @@ fn assert_same(view: &impl View, model: &MemTables, dice: &mut TestRng, case: &s
         assert_eq!(dump(view, table)?, model.dump(table), "{case}: {table:?}");
     }
     for _ in 0..6 {
-        let (table, from, to, limit) = (dice.table(), dice.key(), dice.key(), dice.below(20) as usize);
+        let (table, from, to, limit) = (dice.table(), dice.key(), dice.key(), dice.random_below(20) as usize);
         assert_eq!(
             view.scan(table, &from, &to, limit)?,
             model.scan(table, &from, &to, limit)?,
@@ -291,7 +291,7 @@ fn assert_same(view: &impl View, model: &MemTables, dice: &mut TestRng, case: &s
 fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<(), StorageFault> {
     let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
     for _ in 0..40 {
-        let size = dice.below(25);
+        let size = dice.random_below(25);
         let batch: Changes = (0..size).map(|_| dice.change()).collect();
         model.write(batch.clone());
         store.write(batch)?;
@@ -304,9 +304,9 @@ fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Res
     let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
     for _ in 0..20 {
         let mut staged = StagedView::new(store.view()?);
-        for _ in 0..dice.below(6) {
+        for _ in 0..dice.random_below(6) {
             // The changes of one command: kept or rolled back together.
-            let changes: Changes = (0..dice.below(8)).map(|_| dice.change()).collect();
+            let changes: Changes = (0..dice.random_below(8)).map(|_| dice.change()).collect();
             for change in changes.clone() {
                 match change {
                     Change::Put { table, key, value } => staged.put(table, key, value),
@@ -314,7 +314,7 @@ fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Res
                     Change::DeleteRange { table, from, to } => staged.delete_range(table, from, to),
                 }
             }
-            if dice.below(3) == 0 {
+            if dice.random_below(3) == 0 {
                 staged.rollback();
             } else {
                 staged.savepoint();
@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_in_memory_conform() -> Result<(), StorageFault> {
+    fn in_memory_tables_pass_conformance_suite() -> Result<(), StorageFault> {
         run(MemTables::new)
     }
 }

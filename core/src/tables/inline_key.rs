@@ -2,15 +2,15 @@
 
 use std::cmp::Ordering;
 
-const HEAD_WORDS: usize = 5;
+const INLINE_WORDS: usize = 5;
 /// Bytes that need no allocation: enough for all keys without a text. The last byte of the words is their number.
-const HEAD_BYTES: usize = 8 * HEAD_WORDS - 1;
+const INLINE_BYTES: usize = 8 * INLINE_WORDS - 1;
 
 /// A key whose first bytes are stored as numbers. Keys are ordered like their bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InlineKey {
     /// The first bytes, big-endian and padded with zeros, then their number, which tells padding from zeros of the key.
-    head: [u64; HEAD_WORDS],
+    head: [u64; INLINE_WORDS],
     tail: Box<[u8]>,
 }
 
@@ -18,11 +18,11 @@ impl InlineKey {
     /// Returns the key with these bytes.
     #[inline]
     pub fn new(key: &[u8]) -> Self {
-        let (head, tail) = key.split_at(key.len().min(HEAD_BYTES));
-        let mut words = [[0; 8]; HEAD_WORDS];
+        let (head, tail) = key.split_at(key.len().min(INLINE_BYTES));
+        let mut words = [[0; 8]; INLINE_WORDS];
         let bytes = words.as_flattened_mut();
         bytes[..head.len()].copy_from_slice(head);
-        bytes[HEAD_BYTES] = head.len() as u8;
+        bytes[INLINE_BYTES] = head.len() as u8;
         Self {
             head: words.map(u64::from_be_bytes),
             tail: if tail.is_empty() { Box::default() } else { tail.into() },
@@ -33,7 +33,7 @@ impl InlineKey {
     pub fn copy_to(&self, bytes: &mut Vec<u8>) {
         let words = self.head.map(u64::to_be_bytes);
         let head = words.as_flattened();
-        let head = &head[..usize::from(head[HEAD_BYTES])];
+        let head = &head[..usize::from(head[INLINE_BYTES])];
         bytes.clear();
         bytes.reserve(head.len() + self.tail.len());
         bytes.extend_from_slice(head);

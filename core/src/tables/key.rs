@@ -18,7 +18,7 @@ pub enum WaitingEntry {
 /// The place of a run in the ready list, which is ordered by these fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadyPosition {
-    /// See [`crate::run::Run::requirements_class`].
+    /// See [`crate::run::Run::worker_requirements_key`].
     pub class: u64,
     /// The highest comes first.
     pub priority: i8,
@@ -66,7 +66,7 @@ pub enum Key<'a> {
     Run(RunId),
     /// An operation in the spool.
     Spool(u64),
-    /// An entry of the waiting queue, by priority (highest first) and due time. [`scan_waiting`] merges the priorities.
+    /// An entry of the waiting queue, by priority (highest first) and due time. [`scan_waiting_queue`] merges the priorities.
     Waiting(i8, Timestamp, WaitingEntry),
     /// A ready run.
     Ready(ReadyPosition),
@@ -104,7 +104,7 @@ pub enum Key<'a> {
     Journal(u128),
     /// A drained worker.
     Drained(&'a str),
-    /// A remembered reply, by request key and its owner, see [`crate::access::Principal::request_owner`].
+    /// A remembered reply, by request key and its owner, see [`crate::access::Principal::request_key_owner_id`].
     Request(&'a RequestKey, u64),
     /// Expiry of a reply under a caller's key, by namespace, key and owner.
     CallerKeyExpiry(Timestamp, &'a str, &'a str, u64),
@@ -235,8 +235,8 @@ const TAG_DRAINED: u8 = 3;
 const TAG_JOURNAL: u8 = 4;
 const TAG_CLIENT_REQUEST: u8 = 1;
 const TAG_CALLER_REQUEST: u8 = 2;
-const TAG_CALLER_EXPIRY: u8 = 3;
-const TAG_KEY_COUNT: u8 = 4;
+const TAG_CALLER_REQUEST_EXPIRY: u8 = 3;
+const TAG_REQUEST_KEY_COUNT: u8 = 4;
 const TAG_CALENDAR: u8 = 1;
 const TAG_CALENDAR_COUNT: u8 = 2;
 const TAG_CALENDAR_USE: u8 = 3;
@@ -246,7 +246,7 @@ const TAG_TOKEN_EXPIRY: u8 = 2;
 const TAG_NAMESPACE: u8 = 3;
 const TAG_TASK_COUNT: u8 = 4;
 const TAG_SECRET: u8 = 5;
-const TAG_TRUST: u8 = 6;
+const TAG_CLUSTER_KEYS: u8 = 6;
 /// After the two keys that are a single byte, 0 and 1.
 const TAG_MINUTE: u8 = 2;
 const TAG_NOTICE: u8 = 1;
@@ -389,13 +389,13 @@ impl Key<'_> {
                 out.extend_from_slice(&owner.to_be_bytes());
             }
             Key::CallerKeyExpiry(at, namespace, key, owner) => {
-                out.push(TAG_CALLER_EXPIRY);
+                out.push(TAG_CALLER_REQUEST_EXPIRY);
                 out.extend_from_slice(&encode_time(at));
                 push_text(&mut out, namespace);
                 push_text(&mut out, key);
                 out.extend_from_slice(&owner.to_be_bytes());
             }
-            Key::KeyCount(namespace) => push_tagged_texts(&mut out, TAG_KEY_COUNT, &[namespace]),
+            Key::KeyCount(namespace) => push_tagged_texts(&mut out, TAG_REQUEST_KEY_COUNT, &[namespace]),
             Key::Meta => out.push(0),
             Key::Config => out.push(1),
             Key::Calendar(namespace, name) => push_tagged_texts(&mut out, TAG_CALENDAR, &[namespace, name]),
@@ -417,7 +417,7 @@ impl Key<'_> {
             Key::Namespace(name) => push_tagged_texts(&mut out, TAG_NAMESPACE, &[name]),
             Key::TaskCount(namespace) => push_tagged_texts(&mut out, TAG_TASK_COUNT, &[namespace]),
             Key::Secret(namespace, name) => push_tagged_texts(&mut out, TAG_SECRET, &[namespace, name]),
-            Key::Trust => out.push(TAG_TRUST),
+            Key::Trust => out.push(TAG_CLUSTER_KEYS),
             Key::Audit(log, number) => {
                 out.push(log as u8);
                 out.extend_from_slice(&number.to_be_bytes());
@@ -460,7 +460,7 @@ impl Key<'_> {
         )
     }
 
-    /// Returns the range for [`scan_waiting`] of all entries due at or before `until`.
+    /// Returns the range for [`scan_waiting_queue`] of all entries due at or before `until`.
     pub fn waiting_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         (Vec::new(), encode_time(until.plus_millis(1)).to_vec())
     }
@@ -570,7 +570,7 @@ impl Key<'_> {
     }
 
     /// Returns the range of one class of the ready list.
-    pub fn ready_class_range(class: u64) -> (Vec<u8>, Vec<u8>) {
+    pub fn ready_runs_range_for_requirements(class: u64) -> (Vec<u8>, Vec<u8>) {
         let to = match class.checked_add(1) {
             Some(next) => next.to_be_bytes().to_vec(),
             None => vec![0xff; 9],
@@ -701,12 +701,12 @@ impl Key<'_> {
 
     /// Returns the range of caller keys that expire at or before `until`.
     pub fn caller_expiries_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
-        tag_range_until(TAG_CALLER_EXPIRY, until)
+        tag_range_until(TAG_CALLER_REQUEST_EXPIRY, until)
     }
 
     /// Returns the range of the numbers of request keys of all namespaces.
     pub fn request_key_counts_range() -> (Vec<u8>, Vec<u8>) {
-        (vec![TAG_KEY_COUNT], vec![TAG_KEY_COUNT + 1])
+        (vec![TAG_REQUEST_KEY_COUNT], vec![TAG_REQUEST_KEY_COUNT + 1])
     }
 
     /// Returns the key of the reply that an expiry entry refers to: the same, without the time.
@@ -722,7 +722,7 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-fn run_at(bytes: &[u8], at: usize) -> Option<RunId> {
+fn decode_run_id_at(bytes: &[u8], at: usize) -> Option<RunId> {
     Some(RunId::new(TaskId(u64_at(bytes, at)?), u64_at(bytes, at + 8)?))
 }
 
@@ -747,7 +747,7 @@ pub fn decode_task(key: &[u8]) -> Option<TaskId> {
 
 /// Decodes the run at the end of a key (`Run`, `Running`, `Lost` and others).
 pub fn decode_run(key: &[u8]) -> Option<RunId> {
-    run_at(key, key.len().checked_sub(16)?)
+    decode_run_id_at(key, key.len().checked_sub(16)?)
 }
 
 /// Scans the waiting queue by due time. Bounds and returned keys lack the priority.
@@ -783,7 +783,7 @@ pub fn decode_waiting_queue_key(key: &[u8]) -> Option<(Timestamp, WaitingEntry)>
     let due = time_at(key, 0)?;
     let what = match (key.get(8)?, key.len()) {
         (&TAG_WAITING_TASK, 17) => WaitingEntry::Task(TaskId(u64_at(key, 9)?)),
-        (&TAG_WAITING_RUN, 25) => WaitingEntry::Run(run_at(key, 9)?),
+        (&TAG_WAITING_RUN, 25) => WaitingEntry::Run(decode_run_id_at(key, 9)?),
         _ => return None,
     };
     Some((due, what))
@@ -798,7 +798,7 @@ pub fn decode_ready_list_key(key: &[u8]) -> Option<ReadyPosition> {
         class: u64_at(key, 0)?,
         priority: (127 - i16::from(key[8])) as i8,
         due: time_at(key, 9)?,
-        run: run_at(key, 17)?,
+        run: decode_run_id_at(key, 17)?,
     })
 }
 
@@ -807,7 +807,7 @@ pub fn decode_ended_run_key(key: &[u8]) -> Option<(Timestamp, RunId)> {
     if key.len() != 34 {
         return None;
     }
-    Some((time_at(key, 26)?, run_at(key, 10)?))
+    Some((time_at(key, 26)?, decode_run_id_at(key, 10)?))
 }
 
 /// Decodes the due time in a key of the finished or failed index, or of the list of runs that have not ended.
@@ -883,7 +883,7 @@ pub fn decode_namespace(key: &[u8]) -> Option<&str> {
 
 /// Decodes the key of a number of request keys into its namespace.
 pub fn decode_key_count(key: &[u8]) -> Option<&str> {
-    decode_one_text(TAG_KEY_COUNT, key)
+    decode_one_text(TAG_REQUEST_KEY_COUNT, key)
 }
 
 fn decode_one_text(tag: u8, key: &[u8]) -> Option<&str> {

@@ -25,7 +25,7 @@ pub use staged::{Change, Changes, StagedView};
 use crate::codec::{Kind, encode};
 use crate::error::StorageFault;
 use crate::hash::Fnv;
-use crate::limits::{BURST_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, COMPARE_POINTS_KEPT, MISSED_THRESHOLD_MS};
+use crate::limits::{BACKLOG_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, HASH_CHECKPOINTS_KEPT, MISSED_THRESHOLD_MS};
 use crate::minute::MinuteTotals;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -237,11 +237,11 @@ pub struct SchedulerMetadata {
     /// because the one from which the backup is may still live.
     pub restored_from: Option<Timestamp>,
     /// Set while more is due than one round fires.
-    pub burst: Option<Burst>,
+    pub burst: Option<BacklogPeriod>,
     /// Hash of all changes of the tables since the beginning of the cluster.
     pub history: u64,
     /// Newest points at which replicas compare their [`history`](Self::history), the oldest first. Unused ones have index 0.
-    pub compare: [HashCheckpoint; COMPARE_POINTS_KEPT],
+    pub compare: [HashCheckpoint; HASH_CHECKPOINTS_KEPT],
 }
 
 /// The hash of all changes up to a log index. It is the same on every replica.
@@ -249,13 +249,13 @@ pub struct SchedulerMetadata {
 pub struct HashCheckpoint {
     /// Log index.
     pub index: u64,
-    /// [`Meta::history`] at that index.
+    /// [`SchedulerMetadata::history`] at that index.
     pub hash: u64,
 }
 
 /// A time in which leaders have fired one round after the other, because more was due. An occurrence that waits for its turn is not missed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Burst {
+pub struct BacklogPeriod {
     /// Its first round.
     pub since: Timestamp,
     /// Its newest round.
@@ -264,11 +264,11 @@ pub struct Burst {
 
 impl SchedulerMetadata {
     /// Returns the time up to which occurrences have waited for a leader: the start of the current burst, or else `now`. A break of
-    /// [`MISSED_THRESHOLD_MS`] ends a burst; a quicker change of the leader does not. It is at most [`BURST_WAIT_MS_MAX`] ago.
+    /// [`MISSED_THRESHOLD_MS`] ends a burst; a quicker change of the leader does not. It is at most [`BACKLOG_WAIT_MS_MAX`] ago.
     pub fn backlog_start_or_now(&self, now: Timestamp) -> Timestamp {
-        let is_unbroken = |burst: &Burst| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
+        let is_unbroken = |burst: &BacklogPeriod| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
         self.burst.filter(is_unbroken).map_or(now, |burst| {
-            burst.since.max(now.plus_millis(-BURST_WAIT_MS_MAX)).min(now)
+            burst.since.max(now.plus_millis(-BACKLOG_WAIT_MS_MAX)).min(now)
         })
     }
 }
@@ -298,10 +298,10 @@ impl SchedulerMetadata {
         let counters = encode(Kind::Meta, &*self);
         hash.add(&counters[counters.len() - 4..]);
         self.history = hash.finish();
-        let newest = self.compare[COMPARE_POINTS_KEPT - 1].index;
+        let newest = self.compare[HASH_CHECKPOINTS_KEPT - 1].index;
         if index / COMPARE_INTERVAL_ENTRIES > newest / COMPARE_INTERVAL_ENTRIES {
             self.compare.rotate_left(1);
-            self.compare[COMPARE_POINTS_KEPT - 1] = HashCheckpoint {
+            self.compare[HASH_CHECKPOINTS_KEPT - 1] = HashCheckpoint {
                 index,
                 hash: self.history,
             };

@@ -4,7 +4,7 @@ mod writes;
 
 use super::{Pair, Table, View};
 use crate::error::StorageFault;
-use crate::hash::mix;
+use crate::hash::splitmix64_finalize;
 use std::collections::BTreeMap;
 use writes::Writes;
 
@@ -58,7 +58,7 @@ pub struct StagedView<V> {
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
     /// Hash of the changes of the current entry, in order. Unlike the changes in a batch, they do not depend on which entries share it.
     written: u64,
-    /// The hash and the number of ranges at the last [`mark`](Self::savepoint).
+    /// The hash and the number of ranges at the last [`occurrence_outcome`](Self::savepoint).
     kept: (u64, usize),
     /// Number of changes of the current entry, including those that were undone.
     changes: usize,
@@ -97,7 +97,9 @@ impl<V: View> StagedView<V> {
     fn record_change(&mut self, table: Table, key: &[u8], value: &[u8]) {
         let checksum = value.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
         let key = u64::from(crc32c::crc32c(key)) << 32 | u64::from(checksum);
-        self.written = mix(mix(self.written ^ key) ^ ((value.len() as u64 + 1) << 8 | table as u64));
+        self.written = splitmix64_finalize(
+            splitmix64_finalize(self.written ^ key) ^ ((value.len() as u64 + 1) << 8 | table as u64),
+        );
         self.changes += 1;
     }
 
@@ -139,7 +141,7 @@ impl<V: View> StagedView<V> {
         self.kept = (self.written, self.ranges.len());
     }
 
-    /// Undoes everything since the last [`mark`](Self::savepoint): the command was rejected.
+    /// Undoes everything since the last [`occurrence_outcome`](Self::savepoint): the command was rejected.
     pub fn rollback(&mut self) {
         self.writes.iter_mut().for_each(Writes::rollback);
         self.written = self.kept.0;

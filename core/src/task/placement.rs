@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// Tasks that share a limit of concurrent runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Group {
+pub struct ConcurrencyGroup {
     /// Its name in the task's namespace.
     pub name: String,
     /// A run of this task starts only while fewer runs of the group than this are ready or in progress.
@@ -23,7 +23,7 @@ pub struct Placement {
 
 impl Placement {
     /// Whether any worker will do.
-    pub fn is_any(&self) -> bool {
+    pub fn allows_any_worker(&self) -> bool {
         self.require.is_empty() && self.prefer.is_empty()
     }
 

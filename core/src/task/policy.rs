@@ -6,10 +6,10 @@
 //! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader settles
 //! all policies: the other policies come from the cluster's settings, and then stay fixed ([`TaskSpec::resolve_policy`]).
 
-use super::value::Value;
+use super::value::PolicyValue;
 use super::{
-    DeliveryGuarantee, ExecutionLocation, Group, MissedRunPolicy, NotifyRule, OverlapPolicy, Placement, Retention,
-    RetryPolicy, TaskSpec,
+    ConcurrencyGroup, DeliveryGuarantee, ExecutionLocation, MissedRunPolicy, NotifyRule, OverlapPolicy, Placement,
+    Retention, RetryPolicy, TaskSpec,
 };
 use crate::error::Rejection;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
@@ -54,7 +54,7 @@ pub struct RunPolicy {
     /// Runs with a higher priority start first, then older ones.
     pub priority: i8,
     /// Limit that the task shares with others.
-    pub group: Option<Group>,
+    pub group: Option<ConcurrencyGroup>,
     /// Suitable workers.
     pub placement: Placement,
     /// Longest time from when the run is scheduled to its end, in milliseconds.
@@ -100,7 +100,7 @@ pub struct PolicyField {
     /// A valid value, for error messages and tests.
     pub example: &'static str,
     /// Returns the value in a policy, with its type and range.
-    value_in: fn(&mut Policy) -> Value<'_>,
+    value_in: fn(&mut Policy) -> PolicyValue<'_>,
 }
 
 /// Describes a policy: its name, placeholder and example, where its value is, and its help text. There are no commas between the first
@@ -119,51 +119,51 @@ macro_rules! policy {
 
 /// All policies, in the order of help texts and documents.
 pub static POLICIES: &[PolicyField] = &[
-    policy!("overlap" "POLICY" "queue-one" |policy| Value::Overlap(&mut policy.overlap),
+    policy!("overlap" "POLICY" "queue-one" |policy| PolicyValue::Overlap(&mut policy.overlap),
         "What happens to an occurrence that comes due while a run of the task is live"),
-    policy!("missed" "POLICY" "all:10" |policy| Value::Missed(&mut policy.missed),
+    policy!("missed" "POLICY" "all:10" |policy| PolicyValue::Missed(&mut policy.missed),
         "Which missed occurrences within `policy.grace` run: skip, latest, all:N"),
-    policy!("catch_up_every" "D" "10m" |policy| Value::Duration(&mut policy.catch_up_every_ms),
+    policy!("catch_up_every" "D" "10m" |policy| PolicyValue::Duration(&mut policy.catch_up_every_ms),
         "Minimum time between runs for missed occurrences; they always run one after the other"),
-    policy!("grace" "D" "2h" |policy| Value::Duration(&mut policy.grace_ms),
+    policy!("grace" "D" "2h" |policy| PolicyValue::Duration(&mut policy.grace_ms),
         "How late an occurrence may come due, for example after an outage; waiting for a worker does not count"),
-    policy!("tries" "N" "3" |policy| Value::Number(&mut policy.tries.max, 1..=TRIES_MAX),
+    policy!("tries" "N" "3" |policy| PolicyValue::Number(&mut policy.tries.max, 1..=TRIES_MAX),
         "Maximum number of tries, including the first; more than 1 makes `policy.delivery` at-least-once"),
-    policy!("retry_delay" "D" "30s" |policy| Value::Duration(&mut policy.tries.delay_ms),
+    policy!("retry_delay" "D" "30s" |policy| PolicyValue::Duration(&mut policy.tries.delay_ms),
         "Delay before the second try"),
-    policy!("retry_factor" "F" "1.5" |policy| Value::Factor(&mut policy.tries.factor_percent),
+    policy!("retry_factor" "F" "1.5" |policy| PolicyValue::Factor(&mut policy.tries.factor_percent),
         "Factor by which each further delay grows"),
-    policy!("retry_delay_max" "D" "10m" |policy| Value::Duration(&mut policy.tries.delay_ms_max),
+    policy!("retry_delay_max" "D" "10m" |policy| PolicyValue::Duration(&mut policy.tries.delay_ms_max),
         "Longest delay between tries"),
-    policy!("snooze_max" "D" "4h" |policy| Value::Duration(&mut policy.tries.snooze_ms_max),
+    policy!("snooze_max" "D" "4h" |policy| PolicyValue::Duration(&mut policy.tries.snooze_ms_max),
         "Longest total snooze of a run (exit code 75, Retry-After); after that it fails"),
-    policy!("delivery" "POLICY" "at-least-once" |policy| Value::Delivery(&mut policy.delivery),
+    policy!("delivery" "POLICY" "at-least-once" |policy| PolicyValue::Delivery(&mut policy.delivery),
         "Whether a run with an unknown outcome starts again; at-most-once excludes several `policy.tries` [default: at-least-once with several `policy.tries`, otherwise depends on the action]"),
-    policy!("lease" "D" "30m" |policy| Value::Lease(&mut policy.lease_ms),
+    policy!("lease" "D" "30m" |policy| PolicyValue::Lease(&mut policy.lease_ms),
         "How long a run waits for its silent worker before it is LOST or starts elsewhere [default: 5m for commands and containers, less if the task recurs sooner; otherwise 10s]"),
-    policy!("time_limit" "D" "45s" |policy| Value::Limit(&mut policy.time_limit_ms),
+    policy!("time_limit" "D" "45s" |policy| PolicyValue::Limit(&mut policy.time_limit_ms),
         "Time limit of an attempt, or none; after it the whole process tree is killed"),
-    policy!("finish_within" "D" "2h" |policy| Value::Limit(&mut policy.run.finish_within_ms),
+    policy!("finish_within" "D" "2h" |policy| PolicyValue::Limit(&mut policy.run.finish_within_ms),
         "A run that has not finished this long after its scheduled time is killed and fails, even if tries remain"),
-    policy!("priority" "N" "-7" |policy| Value::Priority(&mut policy.run.priority),
+    policy!("priority" "N" "-7" |policy| PolicyValue::Priority(&mut policy.run.priority),
         "Among due runs, higher ones start first, then older ones: -100 to 100"),
-    policy!("group" "NAME:LIMIT" "reports:2" |policy| Value::Group(&mut policy.run.group),
+    policy!("group" "NAME:LIMIT" "reports:2" |policy| PolicyValue::Group(&mut policy.run.group),
         "At most LIMIT runs of the tasks in this group at once; the others wait"),
-    policy!("require" "K=V" "gpu=yes" |policy| Value::Labels(&mut policy.run.placement.require),
+    policy!("require" "K=V" "gpu=yes" |policy| PolicyValue::Labels(&mut policy.run.placement.require),
         "Only on workers with this label; may be repeated"),
-    policy!("prefer" "K=V" "disk=ssd" |policy| Value::Labels(&mut policy.run.placement.prefer),
+    policy!("prefer" "K=V" "disk=ssd" |policy| PolicyValue::Labels(&mut policy.run.placement.prefer),
         "Prefer workers with this label; may be repeated"),
-    policy!("keep_finished" "N" "50" |policy| Value::Number(&mut policy.retention.finished_max, 0..=KEPT_RUNS_MAX),
+    policy!("keep_finished" "N" "50" |policy| PolicyValue::Number(&mut policy.retention.finished_max, 0..=KEPT_RUNS_MAX),
         "Number of finished runs to keep"),
-    policy!("keep_failed" "N" "50" |policy| Value::Number(&mut policy.retention.failed_max, 0..=KEPT_RUNS_MAX),
+    policy!("keep_failed" "N" "50" |policy| PolicyValue::Number(&mut policy.retention.failed_max, 0..=KEPT_RUNS_MAX),
         "Number of failed runs to keep"),
-    policy!("keep_for" "D" "3d" |policy| Value::Duration(&mut policy.retention.finished_age_ms_max),
+    policy!("keep_for" "D" "3d" |policy| PolicyValue::Duration(&mut policy.retention.finished_age_ms_max),
         "Age at which ended runs are deleted"),
-    policy!(KEEP_FAILED_FOR "D" "30d" |policy| Value::Duration(&mut policy.retention.failed_age_ms_max),
+    policy!(KEEP_FAILED_FOR "D" "30d" |policy| PolicyValue::Duration(&mut policy.retention.failed_age_ms_max),
         "Age at which failed runs are deleted, if it differs from `policy.keep_for`"),
-    policy!("notify" "EVENT=TO" "failure=mailto:ann@example.org" |policy| Value::Notify(&mut policy.notify),
+    policy!("notify" "EVENT=TO" "failure=mailto:ann@example.org" |policy| PolicyValue::Notify(&mut policy.notify),
         "Notify an address (https://host/path, mailto:ann@example.org) of an event: failure, recovery, miss, end; may be repeated"),
-    policy!("heartbeat_url" "URL" "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa" |policy| Value::Url(&mut policy.heartbeat_url),
+    policy!("heartbeat_url" "URL" "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa" |policy| PolicyValue::Url(&mut policy.heartbeat_url),
         "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
 ];
 
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn delivery_follows_from_action_and_tries() {
+    fn delivery_guarantee_depends_on_action_and_tries() {
         let settled = |(delivery, site), pairs: &[(&str, &str)], tries_of_cluster| {
             let mut task = task(pairs);
             (task.action.delivery, task.action.site) = (delivery, site);

@@ -110,7 +110,7 @@ impl RecentActivity {
     }
 
     /// Records occurrences without a run.
-    pub(crate) fn record_without_run(&mut self, mark: OccurrenceOutcome, count: u64) {
+    pub(crate) fn record_occurrences_without_run(&mut self, mark: OccurrenceOutcome, count: u64) {
         for _ in 0..count.min(OutcomeHistory::OUTCOMES_MAX.into()) {
             self.strip.push(mark);
         }

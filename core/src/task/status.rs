@@ -119,7 +119,7 @@ impl TaskStatus {
         };
         self.policy.lease_ms.unwrap_or(match self.policy.site {
             ExecutionLocation::Worker | ExecutionLocation::Remote => lease::SESSION_LEASE_MS,
-            ExecutionLocation::Machine => lease::default_ms(period),
+            ExecutionLocation::Machine => lease::default_detached_lease_ms(period),
         })
     }
 

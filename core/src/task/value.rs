@@ -1,7 +1,8 @@
 //! Values of policies, and how they are read and written as text.
 
 use super::{
-    DeliveryGuarantee, Group, MissedRunPolicy, NotifyEvent, NotifyRule, NotifyTarget, OverlapPolicy, PolicyValueKind,
+    ConcurrencyGroup, DeliveryGuarantee, MissedRunPolicy, NotifyEvent, NotifyRule, NotifyTarget, OverlapPolicy,
+    PolicyValueKind,
 };
 use crate::lease;
 use crate::limits::{
@@ -14,7 +15,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 /// The value of a policy, with its type and range.
-pub(super) enum Value<'a> {
+pub(super) enum PolicyValue<'a> {
     /// A duration.
     Duration(&'a mut u64),
     /// A duration above 0, or `none`.
@@ -30,7 +31,7 @@ pub(super) enum Value<'a> {
     Delivery(&'a mut Option<DeliveryGuarantee>),
     /// A duration in the range of leases.
     Lease(&'a mut Option<u64>),
-    Group(&'a mut Option<Group>),
+    Group(&'a mut Option<ConcurrencyGroup>),
     Labels(&'a mut BTreeMap<String, String>),
     Notify(&'a mut Vec<NotifyRule>),
     /// An http or https address.
@@ -38,48 +39,52 @@ pub(super) enum Value<'a> {
 }
 
 const PRIORITIES: RangeInclusive<i8> = -100..=100;
-const NONE: &str = "none";
+const NONE_KEYWORD: &str = "none";
 
-impl Value<'_> {
+impl PolicyValue<'_> {
     pub(super) fn value_kind(&self) -> PolicyValueKind {
         match self {
-            Value::Number(..) | Value::Priority(_) | Value::Factor(_) => PolicyValueKind::Number,
-            Value::Overlap(_) => PolicyValueKind::Word(keywords_with_help::<OverlapPolicy>()),
-            Value::Delivery(_) => PolicyValueKind::Word(keywords_with_help::<DeliveryGuarantee>()),
-            Value::Labels(_) => PolicyValueKind::Map,
-            Value::Notify(_) => PolicyValueKind::List,
-            Value::Duration(_)
-            | Value::Limit(_)
-            | Value::Lease(_)
-            | Value::Missed(_)
-            | Value::Group(_)
-            | Value::Url(_) => PolicyValueKind::Text,
+            PolicyValue::Number(..) | PolicyValue::Priority(_) | PolicyValue::Factor(_) => PolicyValueKind::Number,
+            PolicyValue::Overlap(_) => PolicyValueKind::Word(keywords_with_help::<OverlapPolicy>()),
+            PolicyValue::Delivery(_) => PolicyValueKind::Word(keywords_with_help::<DeliveryGuarantee>()),
+            PolicyValue::Labels(_) => PolicyValueKind::Map,
+            PolicyValue::Notify(_) => PolicyValueKind::List,
+            PolicyValue::Duration(_)
+            | PolicyValue::Limit(_)
+            | PolicyValue::Lease(_)
+            | PolicyValue::Missed(_)
+            | PolicyValue::Group(_)
+            | PolicyValue::Url(_) => PolicyValueKind::Text,
         }
     }
 
     /// Returns the value as text: one for each item of a list, none for an absent value.
     pub(super) fn format(self) -> Vec<String> {
         let text = match self {
-            Value::Duration(ms) => format_duration(*ms),
-            Value::Limit(limit) => limit.map_or_else(|| NONE.to_owned(), format_duration),
-            Value::Number(number, _) => number.to_string(),
-            Value::Priority(priority) => priority.to_string(),
-            Value::Factor(percent) => (f64::from(*percent) / 100.0).to_string(),
-            Value::Missed(MissedRunPolicy::Skip) => "skip".to_owned(),
-            Value::Missed(MissedRunPolicy::Latest) => "latest".to_owned(),
-            Value::Missed(MissedRunPolicy::All { max }) => format!("all:{max}"),
-            Value::Overlap(overlap) => to_keyword(*overlap).to_owned(),
-            Value::Delivery(delivery) => return delivery.iter().map(|value| to_keyword(*value).to_owned()).collect(),
-            Value::Lease(lease) => return lease.iter().copied().map(format_duration).collect(),
-            Value::Group(group) => {
+            PolicyValue::Duration(ms) => format_duration(*ms),
+            PolicyValue::Limit(limit) => limit.map_or_else(|| NONE_KEYWORD.to_owned(), format_duration),
+            PolicyValue::Number(number, _) => number.to_string(),
+            PolicyValue::Priority(priority) => priority.to_string(),
+            PolicyValue::Factor(percent) => (f64::from(*percent) / 100.0).to_string(),
+            PolicyValue::Missed(MissedRunPolicy::Skip) => "skip".to_owned(),
+            PolicyValue::Missed(MissedRunPolicy::Latest) => "latest".to_owned(),
+            PolicyValue::Missed(MissedRunPolicy::All { max }) => format!("all:{max}"),
+            PolicyValue::Overlap(overlap) => to_keyword(*overlap).to_owned(),
+            PolicyValue::Delivery(delivery) => {
+                return delivery.iter().map(|value| to_keyword(*value).to_owned()).collect();
+            }
+            PolicyValue::Lease(lease) => return lease.iter().copied().map(format_duration).collect(),
+            PolicyValue::Group(group) => {
                 return group
                     .iter()
                     .map(|group| format!("{}:{}", group.name, group.limit))
                     .collect();
             }
-            Value::Labels(labels) => return labels.iter().map(|(label, value)| format!("{label}={value}")).collect(),
-            Value::Notify(list) => return list.iter().map(ToString::to_string).collect(),
-            Value::Url(url) => return url.iter().cloned().collect(),
+            PolicyValue::Labels(labels) => {
+                return labels.iter().map(|(label, value)| format!("{label}={value}")).collect();
+            }
+            PolicyValue::Notify(list) => return list.iter().map(ToString::to_string).collect(),
+            PolicyValue::Url(url) => return url.iter().cloned().collect(),
         };
         vec![text]
     }
@@ -92,20 +97,20 @@ impl Value<'_> {
         let not = |expected: &str| format!("{:?} is not {expected}", truncate_for_message(text));
         let duration = || parse_duration(text).ok().filter(|ms| *ms <= DURATION_MS_MAX);
         match self {
-            Value::Duration(ms) => *ms = duration().ok_or_else(|| not("a duration of at most ten years"))?,
-            Value::Limit(limit) if text == NONE => *limit = None,
-            Value::Limit(limit) => {
+            PolicyValue::Duration(ms) => *ms = duration().ok_or_else(|| not("a duration of at most ten years"))?,
+            PolicyValue::Limit(limit) if text == NONE_KEYWORD => *limit = None,
+            PolicyValue::Limit(limit) => {
                 let ms = duration().filter(|ms| *ms > 0);
                 *limit = Some(ms.ok_or_else(|| not("a duration above 0, or none"))?);
             }
-            Value::Number(number, range) => *number = parse_in_range(text, &range)?,
-            Value::Priority(priority) => *priority = parse_in_range(text, &PRIORITIES)?,
-            Value::Factor(percent) => match text.parse::<f64>() {
+            PolicyValue::Number(number, range) => *number = parse_in_range(text, &range)?,
+            PolicyValue::Priority(priority) => *priority = parse_in_range(text, &PRIORITIES)?,
+            PolicyValue::Factor(percent) => match text.parse::<f64>() {
                 // Within this range the cast is exact to the hundredth.
                 Ok(factor) if (1.0..=100.0).contains(&factor) => *percent = (factor * 100.0).round() as u32,
                 _ => return Err(not("a number from 1 to 100")),
             },
-            Value::Missed(missed) => {
+            PolicyValue::Missed(missed) => {
                 let max = text.strip_prefix("all:").and_then(|max| max.trim().parse().ok());
                 *missed = match (text, max) {
                     ("skip", _) => MissedRunPolicy::Skip,
@@ -114,13 +119,13 @@ impl Value<'_> {
                     _ => return Err(not(&format!("skip, latest, or all:N with N from 1 to {CATCH_UP_MAX}"))),
                 };
             }
-            Value::Overlap(overlap) => *overlap = parse_keyword(text)?,
-            Value::Delivery(delivery) => *delivery = Some(parse_keyword(text)?),
-            Value::Lease(lease) => {
+            PolicyValue::Overlap(overlap) => *overlap = parse_keyword(text)?,
+            PolicyValue::Delivery(delivery) => *delivery = Some(parse_keyword(text)?),
+            PolicyValue::Lease(lease) => {
                 let ms = duration().filter(|ms| (lease::SESSION_LEASE_MS..=lease::MAX_MS).contains(ms));
                 *lease = Some(ms.ok_or_else(|| not("a duration from 10s to 1d"))?);
             }
-            Value::Group(group) => {
+            PolicyValue::Group(group) => {
                 let read = text.rsplit_once(':').and_then(|(name, limit)| {
                     let limit = limit
                         .trim()
@@ -133,9 +138,9 @@ impl Value<'_> {
                 let (name, limit) = read
                     .filter(|(name, _)| is_valid_name(name))
                     .ok_or_else(|| not(&expected))?;
-                *group = Some(Group { name, limit });
+                *group = Some(ConcurrencyGroup { name, limit });
             }
-            Value::Labels(labels) => {
+            PolicyValue::Labels(labels) => {
                 let (label, value) = text.split_once('=').ok_or_else(|| not("KEY=VALUE"))?;
                 if !is_valid_name(label) || !value.is_empty() && !is_valid_name(value) {
                     return Err(not("KEY=VALUE with names of at most 256 bytes"));
@@ -150,12 +155,12 @@ impl Value<'_> {
                     return Err(format!("more than {LABELS_MAX} labels are given"));
                 }
             }
-            Value::Url(url) => {
+            PolicyValue::Url(url) => {
                 let is_url = is_http_url(text) && text.len() <= NOTIFY_URL_BYTES_MAX;
                 let expected = format!("an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes");
                 *url = Some(is_url.then(|| text.to_owned()).ok_or_else(|| not(&expected))?);
             }
-            Value::Notify(list) => {
+            PolicyValue::Notify(list) => {
                 list.push(text.parse()?);
                 if list.len() > TASK_NOTIFICATIONS_MAX {
                     return Err(format!(

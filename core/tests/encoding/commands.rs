@@ -44,7 +44,7 @@ pub(super) fn commands() -> Vec<Command> {
         runs: vec![t(3)],
         missed: Some(missed),
         next,
-        closed: Some(ClosedRange {
+        closed: Some(CalendarSkippedRange {
             first: t(3),
             last: t(4),
             count: 2,

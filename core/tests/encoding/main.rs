@@ -18,7 +18,7 @@ use sched_core::access::{
 use sched_core::call::Call;
 use sched_core::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::command::{
-    AccessChange, AssignItem, ClosedRange, FireItem, LostRunOutcome, MissedRange, Reply, SpoolAction, SpoolOp,
+    AccessChange, AssignItem, CalendarSkippedRange, FireItem, LostRunOutcome, MissedRange, Reply, SpoolAction, SpoolOp,
     SpoolReleaseItem, StoredReply,
 };
 use sched_core::config::Config;
@@ -30,7 +30,7 @@ use sched_core::run::{
 };
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
 use sched_core::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
-use sched_core::tables::{AuditLogPosition, Burst, ClockReset, GroupCapacity, SchedulerMetadata};
+use sched_core::tables::{AuditLogPosition, BacklogPeriod, ClockReset, GroupCapacity, SchedulerMetadata};
 use sched_core::task::{
     DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyEvent, NotifyTarget, OccurrenceOutcome,
     OutcomeHistory, Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
@@ -430,7 +430,7 @@ fn encodings_match_the_golden_files() {
         level: 1,
         next_level: Some((2, t(5))),
         restored_from: Some(t(6)),
-        burst: Some(Burst {
+        burst: Some(BacklogPeriod {
             since: t(7),
             last: t(8),
         }),

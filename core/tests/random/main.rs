@@ -17,7 +17,9 @@ use rng::Rng;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::Checker;
 use sched_core::codec::{Kind, decode, encode};
-use sched_core::command::{AssignItem, ClosedRange, FireItem, LostRunOutcome, MissedRange, SpoolOp, SpoolReleaseItem};
+use sched_core::command::{
+    AssignItem, CalendarSkippedRange, FireItem, LostRunOutcome, MissedRange, SpoolOp, SpoolReleaseItem,
+};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::run::Run;
@@ -221,7 +223,7 @@ impl World {
             {
                 // Skipped instead; must be rejected for a task without calendars.
                 (item.runs, item.missed) = (Vec::new(), None);
-                item.closed = Some(ClosedRange {
+                item.closed = Some(CalendarSkippedRange {
                     first: cursor,
                     last: cursor,
                     count: 1,

@@ -296,16 +296,16 @@ fn check(rng: &mut Rng, seconds: bool) {
 }
 
 #[test]
-fn matches_the_minute_by_minute_model() {
-    for seed in seeds("matches_the_minute_by_minute_model") {
+fn cron_occurrences_match_the_minute_by_minute_model() {
+    for seed in seeds("cron_occurrences_match_the_minute_by_minute_model") {
         let mut rng = Rng(seed);
         (0..400 / stride()).for_each(|_| check(&mut rng, false));
     }
 }
 
 #[test]
-fn matches_the_second_by_second_model() {
-    for seed in seeds("matches_the_second_by_second_model") {
+fn cron_occurrences_match_the_second_by_second_model() {
+    for seed in seeds("cron_occurrences_match_the_second_by_second_model") {
         let mut rng = Rng(seed);
         (0..300 / stride()).for_each(|_| check(&mut rng, true));
     }

@@ -56,11 +56,11 @@ fn cases(python: &Path, seed: u64) -> String {
 }
 
 #[test]
-fn equals_python_dateutil_on_fresh_rules() {
+fn newly_generated_rrules_match_python_dateutil() {
     let Some(python) = python() else {
         return skip_or_fail_in_ci("no Python with dateutil (scripts/setup.sh test installs it into .tools/)");
     };
-    let seed = fresh_seed("equals_python_dateutil_on_fresh_rules");
+    let seed = fresh_seed("newly_generated_rrules_match_python_dateutil");
     let parts: Vec<String> = std::thread::scope(|scope| {
         let processes: Vec<_> = (0..PROCESSES as u64)
             .map(|n| {

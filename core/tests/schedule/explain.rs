@@ -379,7 +379,7 @@ fn clock_changes_that_affect_a_rule_are_described() {
         ),
         // Absolute time.
         ("*/30 * * * *", "Europe/Berlin", DstPolicy::Shift, &[]),
-        ("30 2 * * *", "Europe/Berlin", DstPolicy::LITERAL, &[]),
+        ("30 2 * * *", "Europe/Berlin", DstPolicy::FOLLOW_WALL_CLOCK, &[]),
     ];
     for (expr, zone, dst, expected) in rows {
         let schedule = cron_in(expr, zone, dst);

@@ -264,7 +264,7 @@ fn extreme_rules_stay_within_cpu_time_limit() {
         let policies = [
             DstPolicy::Skip,
             DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both),
-            DstPolicy::LITERAL,
+            DstPolicy::FOLLOW_WALL_CLOCK,
         ];
         policies
             .into_iter()
@@ -289,7 +289,7 @@ fn extreme_rules_stay_within_cpu_time_limit() {
 }
 
 #[test]
-fn first_and_last_supported_years_work() {
+fn occurrences_are_found_in_first_and_last_supported_years() {
     for zone in ["UTC", "Pacific/Kiritimati", "Etc/GMT+12"] {
         for rule in ["FREQ=DAILY", "FREQ=HOURLY", "FREQ=SECONDLY", "FREQ=YEARLY"] {
             let next_after =

@@ -437,11 +437,11 @@ fn check_occurrences(
 }
 
 #[test]
-fn matches_the_day_by_day_model() {
+fn rrule_occurrences_match_the_day_by_day_model() {
     let sets = std::env::var("RULES").map_or(RULE_SETS_PER_SEED / stride(), |sets| {
         sets.parse().expect("RULES is a number")
     });
-    for seed in seeds("matches_the_day_by_day_model") {
+    for seed in seeds("rrule_occurrences_match_the_day_by_day_model") {
         let mut rng = Rng(seed);
         (0..sets).for_each(|_| check(&mut rng));
     }

@@ -48,7 +48,7 @@ fn occurrences(cron: &str, on_closed: ClosedTimePolicy, closed: &[i32]) -> Strin
 
 /// March 2027 starts on a Monday; on the 28th, clocks jump from 02:00 to 03:00.
 #[test]
-fn a_closed_occurrence_moves_to_the_nearest_open_day() {
+fn occurrence_on_a_closed_day_moves_to_the_nearest_open_day() {
     use ClosedTimePolicy::{After, Before};
     for (cron, on_closed, closed, expected) in [
         ("0 9 5 * *", Before, &[5][..], "04 09:00"),

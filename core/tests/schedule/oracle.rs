@@ -127,7 +127,7 @@ pub(crate) fn assert_no_differences(differences: &[String], cases: usize, source
 }
 
 #[test]
-fn equals_python_dateutil() {
+fn rrule_corpus_matches_python_dateutil() {
     let (path, text) = read_cases();
     let compared = compare(&text, &BundledZones::new());
     assert!(compared.answered > 0, "{path} has no cases");

@@ -1,7 +1,7 @@
 //! Parses the lines of a script.
 
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::command::{ClosedRange, FireItem, MissedRange, SpoolReleaseItem};
+use sched_core::command::{CalendarSkippedRange, FireItem, MissedRange, SpoolReleaseItem};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Bounds, Interval, RequiredOutcome, Schedule};
@@ -283,10 +283,10 @@ pub(super) fn fire_item(line: &Line<'_>, task: &str, generation: u64) -> FireIte
 }
 
 /// `closed=NAME:FIRST..LAST/COUNT`.
-fn closed_range(line: &Line<'_>) -> Option<ClosedRange> {
+fn closed_range(line: &Line<'_>) -> Option<CalendarSkippedRange> {
     let (calendar, range) = line.options.get("closed")?.split_once(':').expect("NAME:RANGE");
     let range = missed_range(range);
-    Some(ClosedRange {
+    Some(CalendarSkippedRange {
         first: range.first,
         last: range.last,
         count: range.count,

@@ -7,14 +7,14 @@ use super::container::check_image_name;
 use sched_core::Rejection;
 use serde_json::Value;
 
-const FIELD: &str = "action.kubernetes";
+const KUBERNETES_ACTION_FIELD: &str = "action.kubernetes";
 /// Lists of containers in the specification of a pod.
 const CONTAINER_LIST_FIELDS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
 /// Kinds of volumes whose files have modes.
 const VOLUME_KINDS_WITH_MODES: [&str; 4] = ["secret", "configMap", "downwardAPI", "projected"];
 
 pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
-    let invalid = |problem: String| Err(Rejection::invalid(FIELD, problem));
+    let invalid = |problem: String| Err(Rejection::invalid(KUBERNETES_ACTION_FIELD, problem));
     let Ok(mut job) = serde_json::from_slice::<Value>(&action.job) else {
         return invalid("is not JSON; expected the template of a Job, with metadata and spec".to_owned());
     };
@@ -42,7 +42,7 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
         let problem = "spec.podFailurePolicy has the action Ignore, which starts another pod; the scheduler does the retries (`policy.tries`)";
         return invalid(problem.to_owned());
     }
-    list_images(&job).try_for_each(|name| check_image_name(FIELD, name))?;
+    list_images(&job).try_for_each(|name| check_image_name(KUBERNETES_ACTION_FIELD, name))?;
     let volumes = job
         .pointer_mut("/spec/template/spec/volumes")
         .and_then(Value::as_array_mut);

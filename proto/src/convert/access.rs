@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_round_trip() {
+    fn namespace_rules_round_trip() {
         let rules = NamespaceRules {
             actions: AllowList::from_names(["http", "worker"]),
             http: Some("public, 10.1.0.0/16".parse().unwrap()),
@@ -243,8 +243,8 @@ mod tests {
 
     #[test]
     fn invalid_token_request_error_names_the_field() {
-        type Spoil = fn(&mut v1::CreateTokenRequest);
-        let table: [(&str, Spoil); 4] = [
+        type InvalidateRequestFn = fn(&mut v1::CreateTokenRequest);
+        let table: [(&str, InvalidateRequestFn); 4] = [
             ("secret_sha256", |request| request.secret_sha256 = vec![7; 31].into()),
             ("role", |request| request.role = "root".into()),
             ("personal_lifetime", |request| request.personal_lifetime_ms = Some(1)),
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_round_trip() {
+    fn refused_call_records_round_trip() {
         for principal in [None, Some(Principal::Token(3)), Some(Principal::Key { epoch: 1 })] {
             let refusal = Refusal {
                 principal,

@@ -41,7 +41,7 @@ pub fn instant(field: &str, unix_ms: i64) -> Result<Timestamp, Rejection> {
     }
 }
 
-fn or_default(text: String, default: &str) -> String {
+fn text_or_default(text: String, default: &str) -> String {
     if text.is_empty() { default.to_owned() } else { text }
 }
 
@@ -54,7 +54,7 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
     let action = wire.action.and_then(|action| action.kind);
     let action = action.ok_or_else(|| missing_field("action", "one of command, http, mail, queue, sample"))?;
     Ok(TaskSpec {
-        namespace: or_default(wire.namespace, NAMESPACE_DEFAULT),
+        namespace: text_or_default(wire.namespace, NAMESPACE_DEFAULT),
         name: wire.name,
         labels: wire.labels,
         owner: wire.owner,
@@ -62,7 +62,7 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
         schedule: schedule(wire.schedule.unwrap_or_default(), accepted_at)?,
         action: action.check_and_encode()?,
         policy: PolicySpec::parse(wire.policy.iter().map(|param| (&param.key, &param.value)))?,
-        bounds: bounds(wire.bounds.unwrap_or_default())?,
+        bounds: schedule_bounds(wire.bounds.unwrap_or_default())?,
         zone: wire.zone.filter(|zone| !zone.is_empty()),
     })
 }
@@ -72,7 +72,7 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
 /// # Errors
 ///
 /// When an instant is out of range.
-pub fn bounds(wire: v1::Bounds) -> Result<Bounds, Rejection> {
+pub fn schedule_bounds(wire: v1::Bounds) -> Result<Bounds, Rejection> {
     let instant = |field: &str, at: Option<i64>| at.map(|at| instant(field, at)).transpose();
     Ok(Bounds {
         not_before: instant("schedule.not_before", wire.not_before_unix_ms)?,
@@ -104,7 +104,7 @@ pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Rejection> {
     };
     let spec = CalendarSpec::new(
         wire.description,
-        or_default(wire.zone, ZONE_DEFAULT),
+        text_or_default(wire.zone, ZONE_DEFAULT),
         wire.days,
         wire.intervals
             .into_iter()
@@ -136,7 +136,7 @@ fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
 ///
 /// When one of them is not a valid name.
 pub fn calendar_name(namespace: String, name: String) -> Result<(String, String), Rejection> {
-    let namespace = or_default(namespace, NAMESPACE_DEFAULT);
+    let namespace = text_or_default(namespace, NAMESPACE_DEFAULT);
     sched_core::validate::validate_name("namespace", &namespace)?;
     sched_core::validate::validate_name("name", &name)?;
     Ok((namespace, name))
@@ -168,7 +168,7 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
         },
         Form::Cron(cron) => Schedule::Cron {
             expr: cron.expr,
-            zone: or_default(cron.zone, ZONE_DEFAULT),
+            zone: text_or_default(cron.zone, ZONE_DEFAULT),
             dst: dst_policy("schedule.dst", cron.dst)?,
         },
         Form::Rrule(rule) => rrule(rule, accepted_at)?,
@@ -212,7 +212,7 @@ fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Re
         dtstart,
         rdates: instants("schedule.rdate", wire.rdates_unix_ms)?,
         exdates: instants("schedule.exdate", wire.exdates_unix_ms)?,
-        zone: or_default(wire.zone, ZONE_DEFAULT),
+        zone: text_or_default(wire.zone, ZONE_DEFAULT),
         dst: dst_policy("schedule.dst", wire.dst)?,
     })
 }
@@ -264,7 +264,7 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Rejection> {
     match wire.and_then(|task| task.by) {
         Some(By::Id(id)) => Ok(TaskRef::Id(TaskId(id))),
         Some(By::Named(named)) => {
-            let namespace = or_default(named.namespace, NAMESPACE_DEFAULT);
+            let namespace = text_or_default(named.namespace, NAMESPACE_DEFAULT);
             sched_core::validate::validate_name("namespace", &namespace)?;
             sched_core::validate::validate_name("task", &named.name)?;
             Ok(TaskRef::Name {
@@ -300,7 +300,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
             nonce: (u128::from(client.nonce_high) << 64) | u128::from(client.nonce_low),
         }),
         Some(Key::Caller(caller)) => {
-            let namespace = or_default(caller.namespace, NAMESPACE_DEFAULT);
+            let namespace = text_or_default(caller.namespace, NAMESPACE_DEFAULT);
             sched_core::validate::validate_name("request.caller.namespace", &namespace)?;
             if caller.key.is_empty() || caller.key.len() > NAME_BYTES_MAX {
                 let size = caller.key.len();
@@ -319,7 +319,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
     }
 }
 
-/// The parameters of a trigger; their sizes are checked by [`sched_core::validate::params`].
+/// The parameters of a trigger; their sizes are checked by [`sched_core::validate::trigger_params`].
 pub fn trigger_params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
     wire.into_iter().map(|param| (param.key, param.value)).collect()
 }

@@ -178,7 +178,7 @@ fn task_with_defaults_round_trips() {
 }
 
 #[test]
-fn every_schedule_action_and_resolution_round_trips() {
+fn every_schedule_action_and_lost_run_outcome_round_trips() {
     for schedule in schedules() {
         assert_eq!(
             from_wire::schedule(to_wire::schedule(&schedule), ACCEPTED_AT),

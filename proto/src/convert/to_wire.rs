@@ -37,7 +37,7 @@ pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
             .pairs()
             .map(|(name, text)| v1::Param::new(name, text))
             .collect(),
-        bounds: (spec.bounds != Bounds::default()).then(|| bounds(&spec.bounds)),
+        bounds: (spec.bounds != Bounds::default()).then(|| schedule_bounds(&spec.bounds)),
         zone: spec.zone.clone(),
     }
 }
@@ -63,7 +63,7 @@ pub fn policy_defaults(spec: &TaskSpec, settled: &Policy) -> Vec<v1::Param> {
 }
 
 /// The bounds of a task.
-pub fn bounds(bounds: &Bounds) -> v1::Bounds {
+pub fn schedule_bounds(bounds: &Bounds) -> v1::Bounds {
     v1::Bounds {
         not_before_unix_ms: bounds.not_before.map(Timestamp::as_millis),
         until_unix_ms: bounds.until.map(Timestamp::as_millis),
@@ -262,7 +262,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
             .recent
             .strip
             .outcomes()
-            .map(|marked| mark(marked).into())
+            .map(|marked| occurrence_outcome(marked).into())
             .collect(),
         finished_at_unix_ms: status.recent.finished_at.map(Timestamp::as_millis),
         failed_at_unix_ms: status.recent.failed_at.map(Timestamp::as_millis),
@@ -275,7 +275,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
 }
 
 /// Outcome of an occurrence.
-fn mark(mark: OccurrenceOutcome) -> v1::Mark {
+fn occurrence_outcome(mark: OccurrenceOutcome) -> v1::Mark {
     match mark {
         OccurrenceOutcome::Finished => v1::Mark::Finished,
         OccurrenceOutcome::Failed => v1::Mark::Failed,
@@ -382,7 +382,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         attempts_count: run.attempts_count,
         attempts: run.attempts.iter().map(attempt).collect(),
         exit_code,
-        reason: reason(run),
+        reason: run_state_reason(run),
         priority: i32::from(run.policy.priority),
         params: trigger_params(&run.params),
         cancelling: run.stopping.is_some(),
@@ -405,15 +405,15 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
 
 /// The last line with text, which usually names the problem.
 fn last_line(output: &[u8]) -> String {
-    const BYTES: usize = 1024;
-    const CHARS: usize = 200;
-    let end = String::from_utf8_lossy(&output[output.len().saturating_sub(BYTES)..]);
+    const SEARCHED_TAIL_BYTES: usize = 1024;
+    const LINE_CHARS_MAX: usize = 200;
+    let end = String::from_utf8_lossy(&output[output.len().saturating_sub(SEARCHED_TAIL_BYTES)..]);
     let line = end.lines().rev().find(|line| !line.trim().is_empty());
-    line.unwrap_or_default().trim().chars().take(CHARS).collect()
+    line.unwrap_or_default().trim().chars().take(LINE_CHARS_MAX).collect()
 }
 
 /// Returns the reason for a run's state. The reason of a ready run is derived here, because nothing changes its record while it waits.
-fn reason(run: &Run) -> String {
+fn run_state_reason(run: &Run) -> String {
     let wanted = sched_core::explain::describe_worker_requirements(run);
     if run.state == RunState::Ready && !wanted.is_empty() && run.reason.is_empty() {
         return format!("waiting for a worker{wanted}");

@@ -1,14 +1,18 @@
 //! Adds a cluster key: the first one of a cluster, the next one of a rotation, or a new one after all copies were lost.
 
 use crate::access::ClusterKeyRecord;
-use crate::apply::ctx::{Ctx, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::limits;
 use crate::tables::{Key, View};
 
-pub(super) fn add<V: View>(ctx: &mut Ctx<'_, V>, fingerprint: [u8; 16], alone: bool) -> Result<Reply, HandlerError> {
+pub(super) fn add<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    fingerprint: [u8; 16],
+    alone: bool,
+) -> Result<Reply, HandlerError> {
     let old: ClusterKeyRecord = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
     let mut trust = old.clone();
     if trust.invalid.contains(&fingerprint) {

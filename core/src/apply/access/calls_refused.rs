@@ -1,15 +1,18 @@
 //! Writes refused calls to the audit log, which the leader has counted for a minute.
 
 use crate::access::Refusal;
-use crate::apply::ctx::{Ctx, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::call::Call;
 use crate::command::Reply;
 use crate::limits;
 use crate::tables::View;
 
-pub(super) fn record_refusals<V: View>(ctx: &mut Ctx<'_, V>, refusals: &[Refusal]) -> Result<Reply, HandlerError> {
+pub(super) fn record_refusals<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    refusals: &[Refusal],
+) -> Result<Reply, HandlerError> {
     // A report has a limited number of distinct callers, and one more line for each call.
-    let most = limits::REFUSALS_MAX + Call::ALL.len();
+    let most = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + Call::ALL.len();
     for refusal in refusals.iter().take(most) {
         let name = match refusal.principal.map(|principal| ctx.load_access(principal)) {
             Some(Ok(access)) => access.name.clone(),

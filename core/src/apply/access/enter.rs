@@ -1,12 +1,12 @@
 //! Uses a one-time token to let a node join. The leader then gives the node the cluster key, which is never in the log.
 
-use crate::apply::ctx::{Ctx, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::ids::NodeId;
 use crate::tables::View;
 
 /// The node is only named in the audit log: it becomes a member later, with the key.
-pub(super) fn enroll_node<V: View>(ctx: &mut Ctx<'_, V>, _node: NodeId) -> Result<Reply, HandlerError> {
+pub(super) fn enroll_node<V: View>(ctx: &mut ApplyContext<'_, V>, _node: NodeId) -> Result<Reply, HandlerError> {
     ctx.redeem_token()?;
     Ok(Reply::Done)
 }

@@ -1,7 +1,7 @@
 //! Records that a member has stored the newest cluster key.
 
 use crate::access::ClusterKeyRecord;
-use crate::apply::ctx::{Ctx, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::ids::NodeId;
@@ -10,7 +10,7 @@ use crate::tables::{Key, View};
 
 /// A report about an older key changes nothing: the member is asked again.
 pub(super) fn record_key_stored<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     node: NodeId,
     epoch: u32,
 ) -> Result<Reply, HandlerError> {

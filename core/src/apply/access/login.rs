@@ -1,11 +1,11 @@
 //! Exchanges a one-time token for a personal one with the same name and rights.
 
-use crate::apply::ctx::{Ctx, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::tables::View;
 
 pub(super) fn login<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     hash: [u8; 32],
     lifetime_ms: Option<u64>,
 ) -> Result<Reply, HandlerError> {

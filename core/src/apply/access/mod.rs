@@ -12,7 +12,7 @@ mod seal_again;
 mod secret;
 mod tokens_used;
 
-use super::ctx::{Ctx, HandlerError};
+use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{AccessToken, Principal, TokenExchangeTerms, unauthenticated_error};
 use crate::codec::Kind;
 use crate::command::{AccessChange, LeaderHint, Reply};
@@ -20,7 +20,10 @@ use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, Table, View, decode_access_token};
 
-pub(super) fn apply_change<V: View>(ctx: &mut Ctx<'_, V>, change: &AccessChange) -> Result<Reply, HandlerError> {
+pub(super) fn apply_change<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    change: &AccessChange,
+) -> Result<Reply, HandlerError> {
     let reply = match change {
         AccessChange::CreateToken(token) => create_token::create(ctx, token),
         AccessChange::RevokeToken { id } => revoke_token::revoke(ctx, *id),
@@ -47,7 +50,7 @@ pub(super) fn apply_change<V: View>(ctx: &mut Ctx<'_, V>, change: &AccessChange)
             name,
             version,
             value,
-        } => seal_again::reseal_secret(ctx, (namespace, name), *version, value),
+        } => seal_again::reencrypt_secret(ctx, (namespace, name), *version, value),
         AccessChange::TokensUsed { ids } => tokens_used::record_token_use(ctx, ids),
         AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),
     }?;
@@ -65,7 +68,7 @@ pub(super) fn apply_change<V: View>(ctx: &mut Ctx<'_, V>, change: &AccessChange)
     Ok(reply)
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     fn access_token(&self, id: u64) -> Result<Option<AccessToken>, StorageFault> {
         self.get(&Key::AccessToken(id), Kind::AccessToken)
     }

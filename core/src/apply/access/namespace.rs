@@ -1,7 +1,7 @@
 //! Sets and deletes the rules of namespaces, and counts their tasks.
 
 use crate::access::{Namespace, NamespaceRules};
-use crate::apply::ctx::{Ctx, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
@@ -10,7 +10,7 @@ use crate::task::TaskStatus;
 use crate::{limits, validate};
 
 pub(super) fn set<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     name: &str,
     rules: &NamespaceRules,
     generation: Option<u64>,
@@ -44,7 +44,7 @@ pub(super) fn set<V: View>(
     Ok(Reply::Done)
 }
 
-pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, name: &str) -> Result<Reply, HandlerError> {
+pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<Reply, HandlerError> {
     let key = Key::Namespace(name);
     if ctx.get::<Namespace>(&key, Kind::Namespace)?.is_none() {
         return Err(Rejection::not_found(format!("the record of namespace {name:?}")).into());
@@ -54,7 +54,7 @@ pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, name: &str) -> Result<Reply,
     Ok(Reply::Done)
 }
 
-impl<V: View> Ctx<'_, V> {
+impl<V: View> ApplyContext<'_, V> {
     fn unfinished_task_count(&self, namespace: &str) -> Result<u64, StorageFault> {
         Ok(self.get(&Key::TaskCount(namespace), Kind::TaskCount)?.unwrap_or(0))
     }

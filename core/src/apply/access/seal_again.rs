@@ -2,13 +2,13 @@
 
 use super::secret::{check_size, secret_not_found, version_conflict};
 use crate::access::{EncryptedValue, Secret};
-use crate::apply::ctx::{Ctx, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::tables::{Key, View};
 
-pub(super) fn reseal_secret<V: View>(
-    ctx: &mut Ctx<'_, V>,
+pub(super) fn reencrypt_secret<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
     (namespace, name): (&str, &str),
     version: u64,
     value: &EncryptedValue,

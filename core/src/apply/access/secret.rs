@@ -1,7 +1,7 @@
 //! Sets and deletes secrets.
 
 use crate::access::{AllowList, EncryptedValue, Secret};
-use crate::apply::ctx::{Ctx, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::Rejection;
@@ -9,7 +9,7 @@ use crate::tables::{Key, Table, View};
 use crate::{limits, validate};
 
 pub(super) fn set<V: View>(
-    ctx: &mut Ctx<'_, V>,
+    ctx: &mut ApplyContext<'_, V>,
     (namespace, name): (&str, &str),
     version: u64,
     value: &EncryptedValue,
@@ -47,7 +47,11 @@ pub(super) fn set<V: View>(
     Ok(Reply::Done)
 }
 
-pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
+pub(super) fn delete<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    namespace: &str,
+    name: &str,
+) -> Result<Reply, HandlerError> {
     let key = Key::Secret(namespace, name);
     if ctx.get::<Secret>(&key, Kind::Secret)?.is_none() {
         return Err(secret_not_found(namespace, name));

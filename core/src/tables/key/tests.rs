@@ -52,7 +52,7 @@ fn keys_round_trip() {
         decode_ready_list_key(&key),
         Some(ready_position(7, -100, t, run_id(3, 4)))
     );
-    let (from, to) = Key::ready_class_range(7);
+    let (from, to) = Key::ready_runs_range_for_requirements(7);
     assert!(from <= key && key < to);
     let key = Key::Blocked("n", "g", 0, t, run_id(3, 4)).encode();
     let (from, to) = Key::blocked_runs_range("n", "g");

@@ -13,14 +13,14 @@ pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 pub(super) struct Writes {
     /// In order. `None` stands for a write that a later one has replaced for good.
     log: Vec<Option<Write>>,
-    /// Length of the log at the last [`mark`](Self::savepoint).
+    /// Length of the log at the last [`occurrence_outcome`](Self::savepoint).
     kept: usize,
-    index: RefCell<Index>,
+    index: RefCell<NewestWriteIndex>,
 }
 
 /// Places in the log.
 #[derive(Default)]
-struct Index {
+struct NewestWriteIndex {
     /// Number of writes that the index covers.
     len: usize,
     newest: BTreeMap<InlineKey, usize>,
@@ -50,7 +50,7 @@ impl Writes {
         places.filter_map(|(_, place)| self.log[*place].as_ref()).collect()
     }
 
-    fn index(&self) -> RefMut<'_, Index> {
+    fn index(&self) -> RefMut<'_, NewestWriteIndex> {
         let mut index = self.index.borrow_mut();
         for (place, (key, _)) in (index.len..).zip(self.log[index.len..].iter().flatten()) {
             let older = index.newest.insert(InlineKey::new(key), place);
@@ -68,7 +68,7 @@ impl Writes {
         }
     }
 
-    /// Undoes the writes since the last [`mark`](Self::savepoint).
+    /// Undoes the writes since the last [`occurrence_outcome`](Self::savepoint).
     pub(super) fn rollback(&mut self) {
         let index = self.index.get_mut();
         self.log.truncate(index.len.max(self.kept));

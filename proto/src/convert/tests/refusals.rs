@@ -121,7 +121,9 @@ fn status_with_missing_or_invalid_details_has_no_failure() {
     let internal = |bytes: &[u8]| {
         let mut status = tonic::Status::internal("x");
         let value = tonic::metadata::MetadataValue::from_bytes(bytes);
-        status.metadata_mut().insert_bin(crate::metadata::FAILURE, value);
+        status
+            .metadata_mut()
+            .insert_bin(crate::metadata::FAILURE_TRAILER_KEY, value);
         status
     };
     let garbage = internal(&[255; 40]);
