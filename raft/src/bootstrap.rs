@@ -9,7 +9,7 @@
 //! that lost its data folder returns with a new node id, which is not in the agreement. It is refused and must join instead. So one list
 //! can never create two clusters.
 
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::error::RaftError;
 use crate::join;
 use crate::net::wire;
@@ -26,9 +26,9 @@ use std::time::Duration;
 use tonic::{Code, Status};
 
 /// Pause between two rounds of requests to the members.
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+const MEMBER_QUERY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Rounds between two log lines about missing members.
-const ROUNDS_PER_LOG_LINE: u32 = 50;
+const RETRIES_PER_LOG_LINE: u32 = 50;
 /// Rounds that the member with the lowest id waits for the others to adopt the cluster id, at a quarter of the pause each.
 const ADOPTION_WAIT_ROUNDS_MAX: u32 = 40;
 /// Timeout of one member's answer.
@@ -40,14 +40,14 @@ const AGREEMENT_MISMATCH_ADVICE: &str = "has agreed on different members, becaus
 
 /// Version 1 of the agreement of the initial members.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Agreement {
+pub(crate) struct BootstrapAgreement {
     /// The members, by node id. Empty on a node that joined later.
     members: BTreeMap<u64, MemberInfo>,
     /// Set once this node's log has held a membership. An empty log then means that the log was lost.
     pub(crate) begun: bool,
 }
 
-impl Agreement {
+impl BootstrapAgreement {
     pub(crate) fn new(members: BTreeMap<u64, MemberInfo>) -> Self {
         Self { members, begun: false }
     }
@@ -74,11 +74,11 @@ impl Agreement {
 }
 
 /// Loads the agreement from the data folder.
-pub(crate) fn load(core: &Core) -> Result<(), RaftError> {
+pub(crate) fn load(core: &RaftGroup) -> Result<(), RaftError> {
     let Some(bytes) = core.data.read_bootstrap_agreement()? else {
         return Ok(());
     };
-    let agreement = Agreement::decode(&bytes).map_err(|e| RaftError::Data {
+    let agreement = BootstrapAgreement::decode(&bytes).map_err(|e| RaftError::Data {
         path: "FORMATION in the data folder".to_owned(),
         problem: format!("damaged: {e}"),
         advice: "start this node with an empty data folder and add it to the cluster as a new member".to_owned(),
@@ -88,19 +88,19 @@ pub(crate) fn load(core: &Core) -> Result<(), RaftError> {
 }
 
 /// Returns this node's agreement.
-pub(crate) fn current_agreement(core: &Core) -> Option<Agreement> {
+pub(crate) fn current_agreement(core: &RaftGroup) -> Option<BootstrapAgreement> {
     core.agreed.lock().clone()
 }
 
 /// Whether this node's log is lost, and with it the votes that the node has given. It must not serve peers: it could vote twice in a term, and
 /// the first message would make the log look like one that is merely behind.
-pub(crate) fn has_lost_log(core: &Core) -> bool {
+pub(crate) fn has_lost_log(core: &RaftGroup) -> bool {
     let log = &core.log_store;
     let is_empty = log.vote().is_none() && log.last_purged_position().is_none() && log.first_index().is_none();
     is_empty && current_agreement(core).is_some_and(|agreement| agreement.begun)
 }
 
-fn save(core: &Core, agreement: Agreement) -> Result<(), RaftError> {
+fn save(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError> {
     core.data.save_bootstrap_agreement(&agreement.encode())?;
     *core.agreed.lock() = Some(agreement);
     Ok(())
@@ -108,7 +108,7 @@ fn save(core: &Core, agreement: Agreement) -> Result<(), RaftError> {
 
 /// Makes this node part of a cluster: the one it belongs to, the one of its initial members, or the one it joins. Then keeps its membership
 /// up to date.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(core: Arc<RaftGroup>) {
     let entered = tokio::select! {
         entered = bootstrap_or_join(&core) => entered,
         () = core.stop.cancelled() => return,
@@ -128,7 +128,7 @@ pub(crate) async fn run(core: Arc<Core>) {
     }
 }
 
-async fn bootstrap_or_join(core: &Core) -> Result<[u8; 16], RaftError> {
+async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     if let Some(cluster) = core.peers.cluster() {
         if !is_initialized(core).await? {
             match current_agreement(core) {
@@ -169,13 +169,13 @@ async fn bootstrap_or_join(core: &Core) -> Result<[u8; 16], RaftError> {
 /// What the initial members say.
 enum AgreementOutcome {
     /// They form a cluster with this node.
-    Members(Agreement),
+    Members(BootstrapAgreement),
     /// They have formed one without it.
     Exists([u8; 16]),
 }
 
 /// Asks all initial members for their node ids until all have answered, and stores the agreement.
-async fn negotiate_agreement(core: &Core) -> Result<AgreementOutcome, RaftError> {
+async fn negotiate_agreement(core: &RaftGroup) -> Result<AgreementOutcome, RaftError> {
     let list: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
     let mut round = 0;
     loop {
@@ -204,14 +204,14 @@ async fn negotiate_agreement(core: &Core) -> Result<AgreementOutcome, RaftError>
             save(core, agreement.clone())?;
             return Ok(AgreementOutcome::Members(agreement));
         }
-        report_waiting(core, round, waiting);
+        log_waiting_for_members(core, round, waiting);
         round += 1;
-        tokio::time::sleep(ROUND_PAUSE).await;
+        tokio::time::sleep(MEMBER_QUERY_RETRY_DELAY).await;
     }
 }
 
 /// Builds the agreement from the answers of all members.
-fn build_agreement(node: u64, replies: &[(&String, HelloReply)]) -> Result<Agreement, RaftError> {
+fn build_agreement(node: u64, replies: &[(&String, HelloReply)]) -> Result<BootstrapAgreement, RaftError> {
     let mut members = BTreeMap::new();
     for (address, reply) in replies {
         let key =
@@ -232,7 +232,7 @@ fn build_agreement(node: u64, replies: &[(&String, HelloReply)]) -> Result<Agree
         let why = "this node is not among the initial members; add its own peer address to the list";
         return Err(RaftError::Bootstrap(why.to_owned()));
     }
-    let agreement = Agreement::new(members);
+    let agreement = BootstrapAgreement::new(members);
     let cluster = agreement.cluster_id();
     let differs = |reply: &HelloReply| !reply.agreed.is_empty() && reply.agreed != cluster[..];
     match replies.iter().find(|(_, reply)| differs(reply)) {
@@ -249,12 +249,12 @@ enum BootstrapError {
     Exists([u8; 16]),
 }
 
-async fn query_member(core: &Core, address: &str, to: u64) -> Result<HelloReply, BootstrapError> {
+async fn query_member(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, BootstrapError> {
     call_hello(core, address, to).await.map_err(BootstrapError::Temporary)
 }
 
 /// Asks the node at an address for its id and cluster. It refuses if `to` is neither 0 nor its id, and must have the key of that member.
-pub(crate) async fn call_hello(core: &Core, address: &str, to: u64) -> Result<HelloReply, String> {
+pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, String> {
     let mut client = core
         .peers
         .dial(address, core.member_key(to))
@@ -284,7 +284,7 @@ pub(crate) fn describe_status(status: &Status) -> String {
 }
 
 fn check_not_bootstrapped(
-    core: &Core,
+    core: &RaftGroup,
     list: &BTreeSet<String>,
     reply: HelloReply,
 ) -> Result<HelloReply, BootstrapError> {
@@ -309,7 +309,7 @@ fn check_not_bootstrapped(
 }
 
 /// Waits until all members have the same agreement, then adopts the cluster id and initializes the log.
-async fn create_cluster(core: &Core, agreement: Agreement) -> Result<[u8; 16], RaftError> {
+async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<[u8; 16], RaftError> {
     let cluster = agreement.cluster_id();
     let mut round = 0;
     loop {
@@ -337,9 +337,9 @@ async fn create_cluster(core: &Core, agreement: Agreement) -> Result<[u8; 16], R
         if waiting.is_empty() || all_agreed {
             break;
         }
-        report_waiting(core, round, waiting);
+        log_waiting_for_members(core, round, waiting);
         round += 1;
-        tokio::time::sleep(ROUND_PAUSE).await;
+        tokio::time::sleep(MEMBER_QUERY_RETRY_DELAY).await;
     }
     core.data.set_cluster(cluster)?;
     core.peers.set_cluster(cluster);
@@ -352,12 +352,12 @@ async fn create_cluster(core: &Core, agreement: Agreement) -> Result<[u8; 16], R
 }
 
 /// Whether this node writes the first membership.
-fn is_initializer(core: &Core, agreement: &Agreement) -> bool {
+fn is_initializer(core: &RaftGroup, agreement: &BootstrapAgreement) -> bool {
     agreement.members.keys().next() == Some(&core.node)
 }
 
 /// Gives the others time to adopt the cluster id. An election before that fails and costs a full timeout.
-async fn wait_for_cluster_id_adoption(core: &Core, agreement: &Agreement) {
+async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgreement) {
     let cluster = agreement.cluster_id();
     for _ in 0..ADOPTION_WAIT_ROUNDS_MAX {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
@@ -368,7 +368,7 @@ async fn wait_for_cluster_id_adoption(core: &Core, agreement: &Agreement) {
         if answers.iter().all(belongs) {
             return;
         }
-        tokio::time::sleep(ROUND_PAUSE / 4).await;
+        tokio::time::sleep(MEMBER_QUERY_RETRY_DELAY / 4).await;
     }
 }
 
@@ -399,7 +399,7 @@ fn lost_log_error() -> RaftError {
 }
 
 /// Writes the first membership if this is the node to do it and its log is still empty.
-async fn initialize_once(core: &Core, agreement: Agreement) -> Result<(), RaftError> {
+async fn initialize_once(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError> {
     if is_initialized(core).await? {
         return Ok(());
     }
@@ -418,7 +418,7 @@ async fn initialize_once(core: &Core, agreement: Agreement) -> Result<(), RaftEr
         .map_err(|e| RaftError::Bootstrap(e.to_string()))
 }
 
-async fn is_initialized(core: &Core) -> Result<bool, RaftError> {
+async fn is_initialized(core: &RaftGroup) -> Result<bool, RaftError> {
     core.raft
         .is_initialized()
         .await
@@ -426,25 +426,25 @@ async fn is_initialized(core: &Core) -> Result<bool, RaftError> {
 }
 
 /// Waits until the log holds a membership, and records this in the agreement.
-async fn wait_initialized(core: &Core) -> Result<(), RaftError> {
+async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
     let wait = core.raft.wait(None);
     let reached = wait.metrics(|m| m.membership_config.nodes().next().is_some(), "the first membership");
     reached.await.map_err(|e| RaftError::Stopped(e.to_string()))?;
-    let agreement = current_agreement(core).unwrap_or_else(|| Agreement::new(BTreeMap::new()));
+    let agreement = current_agreement(core).unwrap_or_else(|| BootstrapAgreement::new(BTreeMap::new()));
     if agreement.begun {
         return Ok(());
     }
     save(
         core,
-        Agreement {
+        BootstrapAgreement {
             begun: true,
             ..agreement
         },
     )
 }
 
-fn report_waiting(core: &Core, round: u32, waiting: Vec<String>) {
-    if round.is_multiple_of(ROUNDS_PER_LOG_LINE) {
+fn log_waiting_for_members(core: &RaftGroup, round: u32, waiting: Vec<String>) {
+    if round.is_multiple_of(RETRIES_PER_LOG_LINE) {
         tracing::info!(node = core.node, waiting = %waiting.join("; "), "waiting for the initial members");
     }
     core.bootstrap.send_if_modified(|bootstrap| {
@@ -473,15 +473,15 @@ mod tests {
 
     #[test]
     fn cluster_id_depends_only_on_node_ids_peer_addresses_and_keys() {
-        let one = Agreement::new(member_addresses(&[(2, "b:1"), (1, "a:1")]));
-        let mut other = Agreement::new(member_addresses(&[(1, "a:1"), (2, "b:1")]));
+        let one = BootstrapAgreement::new(member_addresses(&[(2, "b:1"), (1, "a:1")]));
+        let mut other = BootstrapAgreement::new(member_addresses(&[(1, "a:1"), (2, "b:1")]));
         other.members.entry(1).or_default().client_address = "elsewhere:1".to_owned();
         other.begun = true;
         assert_eq!(one.cluster_id(), other.cluster_id());
         for different in [&[(1, "a:1"), (3, "b:1")][..], &[(1, "a:1"), (2, "c:1")], &[(1, "a:1")]] {
             assert_ne!(
                 one.cluster_id(),
-                Agreement::new(member_addresses(different)).cluster_id()
+                BootstrapAgreement::new(member_addresses(different)).cluster_id()
             );
         }
         other.members.entry(1).or_default().key = KeyHash([7; 32]);
@@ -520,10 +520,10 @@ mod tests {
     }
 
     #[test]
-    fn agreement_round_trips() {
-        let agreement = Agreement::new(member_addresses(&[(7, "a:1")]));
-        assert_eq!(Agreement::decode(&agreement.encode()), Ok(agreement.clone()));
-        assert!(Agreement::decode(&agreement.encode()[1..]).is_err());
+    fn initial_member_agreement_round_trips() {
+        let agreement = BootstrapAgreement::new(member_addresses(&[(7, "a:1")]));
+        assert_eq!(BootstrapAgreement::decode(&agreement.encode()), Ok(agreement.clone()));
+        assert!(BootstrapAgreement::decode(&agreement.encode()[1..]).is_err());
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! State shared by the tasks of one replica.
 
-use crate::bootstrap::Agreement;
-use crate::election::Timers;
-use crate::fault::FaultCell;
+use crate::bootstrap::BootstrapAgreement;
+use crate::election::ElectionTimers;
+use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::net::client::ClientFactory;
 use crate::net::peers::Peers;
-use crate::net::refusals::{LogOnce, RestartedRemovedNodes};
+use crate::net::refusals::{LogRateLimiter, RestartedRemovedNodes};
 use crate::net::wire::StreamAppendResult;
 use crate::options::Options;
 use crate::proposer::Queue;
@@ -15,7 +15,7 @@ use crate::reads::ReadQueues;
 use crate::role::{BootstrapState, Leader, Role};
 use crate::shared::ApplyPublisher;
 use crate::types::{MemberInfo, Runtime, StoredMembership, TypeConfig};
-use crate::views::Views;
+use crate::views::TablesWithSharedView;
 use futures::Stream;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
@@ -36,30 +36,30 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type AppendReply = Result<StreamAppendResult, Fatal<TypeConfig>>;
 
 /// The Raft group of a running replica.
-pub(crate) struct Core {
+pub(crate) struct RaftGroup {
     pub(crate) node: u64,
     pub(crate) options: Options,
     pub(crate) data: Arc<dyn Storage>,
     pub(crate) raft: Raft,
     pub(crate) log: Log,
     pub(crate) log_store: Arc<dyn LogStore>,
-    pub(crate) views: Arc<Views>,
+    pub(crate) views: Arc<TablesWithSharedView>,
     pub(crate) snapshots: Arc<dyn Snapshots>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) factory: ClientFactory,
-    pub(crate) timers: Arc<Timers>,
+    pub(crate) timers: Arc<ElectionTimers>,
     pub(crate) board: ApplyPublisher,
     pub(crate) queue: Queue,
     pub(crate) reads: ReadQueues,
     pub(crate) roles: watch::Sender<Role>,
     pub(crate) bootstrap: watch::Sender<BootstrapState>,
     /// The durable agreement of the initial members.
-    pub(crate) agreed: Mutex<Option<Agreement>>,
-    pub(crate) faults: FaultCell,
+    pub(crate) agreed: Mutex<Option<BootstrapAgreement>>,
+    pub(crate) faults: FirstFailureCell,
     /// Limits the log lines about refused senders.
-    pub(crate) refusal_log: LogOnce,
+    pub(crate) refusal_log: LogRateLimiter,
     /// Limits the log lines about strangers, by address.
-    pub(crate) stranger_log: LogOnce<Option<IpAddr>>,
+    pub(crate) stranger_log: LogRateLimiter<Option<IpAddr>>,
     /// Messages and streams from leaders since the start.
     pub(crate) leader_contacts: AtomicU64,
     /// Cancelled when this node learns that it was removed from the cluster.
@@ -70,7 +70,7 @@ pub(crate) struct Core {
     pub(crate) tasks: TaskTracker,
 }
 
-impl Core {
+impl RaftGroup {
     /// Passes appends of a leader to openraft, and returns its replies.
     pub(crate) async fn stream_append<S>(&self, appends: S) -> impl Stream<Item = AppendReply> + Send + 'static
     where

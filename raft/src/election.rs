@@ -11,7 +11,7 @@
 //! - While a vote is written to a slow disk, the election in progress is not disturbed.
 //! - A leader that hears no quorum stops its heartbeats, so that followers that receive them but cannot answer elect another one.
 
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::options::Options;
 use crate::record::new_vote;
 use crate::types::{TypeConfig, Vote};
@@ -37,7 +37,7 @@ const TIMEOUT_DECAY_INTERVAL: Duration = Duration::from_secs(15);
 pub(crate) const LEASES_WITHOUT_QUORUM_MAX: u32 = 3;
 
 /// What a node knows of its leader's silence, and how long it waits.
-pub(crate) struct Timers {
+pub(crate) struct ElectionTimers {
     heartbeat: Duration,
     /// The random part of the election timeout. Its end is also the lease.
     spread: Range<Duration>,
@@ -67,7 +67,7 @@ impl State {
         self.vote.map_or(0, |vote| vote.leader_id().term)
     }
 
-    fn is_writing(&self) -> bool {
+    fn is_awaiting_election_writes(&self) -> bool {
         self.writes_until.is_none_or(|until| self.counted_at < until)
     }
 
@@ -80,7 +80,7 @@ impl State {
     }
 }
 
-impl Timers {
+impl ElectionTimers {
     pub(crate) fn new(heartbeat_ms: u64, spread_ms: Range<u64>) -> Arc<Self> {
         let (now, ms) = (Instant::now(), Duration::from_millis);
         Arc::new(Self {
@@ -184,7 +184,7 @@ impl Timers {
 
     /// Whether this node would help with a new election.
     fn may_join_election(&self) -> bool {
-        !self.has_leader() && !self.current_state().is_writing()
+        !self.has_leader() && !self.current_state().is_awaiting_election_writes()
     }
 
     /// Whether this leader withholds its heartbeats. They return for one lease from time to time, in case no other node can win.
@@ -201,7 +201,7 @@ impl Timers {
     /// Returns how long this node still waits before it asks for votes. `random` chooses a time of the spread.
     fn time_until_election(&self, random: u64) -> Duration {
         let state = self.current_state();
-        if state.is_writing() {
+        if state.is_awaiting_election_writes() {
             return self.heartbeat;
         }
         let part = (self.spread.end - self.spread.start) * (random % 1024) as u32 / 1024;
@@ -243,7 +243,7 @@ impl Timers {
 }
 
 /// Sends heartbeats while this node leads, and asks for votes when it has waited long enough.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(core: Arc<RaftGroup>) {
     let timers = &core.timers;
     let draw = |before: u64| stable_hash(&before.to_le_bytes()) >> 8;
     let mut random = draw(core.options.seed);
@@ -295,7 +295,7 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 /// Returns this node's state, whether it is the only voter, and whether it may be elected: a voter whose removal is not committed may.
-fn election_status(core: &Core) -> (ServerState, bool, bool) {
+fn election_status(core: &RaftGroup) -> (ServerState, bool, bool) {
     let metrics = core.raft.server_metrics();
     let metrics = metrics.borrow_watched();
     let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
@@ -307,7 +307,7 @@ fn election_status(core: &Core) -> (ServerState, bool, bool) {
 }
 
 /// Asks the voters whether they would elect this node. Returns `term`, its present one, if a quorum would.
-async fn pre_vote(core: &Core, term: u64) -> Option<u64> {
+async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     let membership = core.membership();
     let last = core.raft.data_metrics().borrow_watched().last_log;
     let request = VoteRequest::<TypeConfig>::new(new_vote(term.saturating_add(1), core.node, false), last);
@@ -335,14 +335,14 @@ async fn pre_vote(core: &Core, term: u64) -> Option<u64> {
 }
 
 /// Answers whether this node would elect another one. Terms do not count: a candidate learns of a higher one in the election itself.
-pub(crate) fn answer_pre_vote(core: &Core, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+pub(crate) fn answer_pre_vote(core: &RaftGroup, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
     let mut answer = denied_vote_response(core);
     answer.vote_granted = core.timers.may_join_election() && request.last_log_id >= answer.last_log_id;
     answer
 }
 
 /// Returns the answer to a candidate that gets no vote.
-pub(crate) fn denied_vote_response(core: &Core) -> VoteResponse<TypeConfig> {
+pub(crate) fn denied_vote_response(core: &RaftGroup) -> VoteResponse<TypeConfig> {
     let vote = core.raft.server_metrics().borrow_watched().vote;
     VoteResponse::new(vote, core.raft.data_metrics().borrow_watched().last_log, false)
 }
@@ -356,14 +356,14 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    async fn follower_timers() -> Arc<Timers> {
-        let timers = Timers::new(50, 250..500);
+    async fn follower_timers() -> Arc<ElectionTimers> {
+        let timers = ElectionTimers::new(50, 250..500);
         timers.track_vote_write(new_vote(1, 1, true), async {}).await;
         timers
     }
 
     /// Lets time pass in which the node runs.
-    async fn advance_while_running(timers: &Timers, time: Duration) {
+    async fn advance_while_running(timers: &ElectionTimers, time: Duration) {
         for _ in 0..time.as_millis() / 50 {
             advance(ms(50)).await;
             drop(timers.current_state());

@@ -7,14 +7,14 @@ use std::sync::{Arc, OnceLock};
 
 /// The first failure. Clones share it.
 #[derive(Clone)]
-pub(crate) struct FaultCell {
+pub(crate) struct FirstFailureCell {
     node: u64,
     group: u32,
     folder: Arc<str>,
     first: Arc<OnceLock<String>>,
 }
 
-impl FaultCell {
+impl FirstFailureCell {
     pub(crate) fn new(node: u64, group: u32, folder: String) -> Self {
         Self {
             node,

@@ -1,7 +1,7 @@
 //! Membership changes after the bootstrap: joining, moving and removing nodes.
 
 use crate::bootstrap::{call_hello, describe_status};
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::error::RaftError;
 use crate::net::wire;
 use crate::reads;
@@ -25,14 +25,14 @@ const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two join requests.
 const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Rounds of join requests between two log lines about members that do not accept this node.
-const ROUNDS_PER_LOG_LINE: u32 = 10;
+const RETRIES_PER_LOG_LINE: u32 = 10;
 /// Timeout of a membership change: two quorum rounds, and the time for a learner to catch up before it votes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the members through which this node joins: those configured for it, or the initial ones.
-fn join_addresses(core: &Core) -> &[String] {
+fn join_addresses(core: &RaftGroup) -> &[String] {
     if core.options.join.is_empty() {
         &core.options.initial_cluster
     } else {
@@ -41,14 +41,14 @@ fn join_addresses(core: &Core) -> &[String] {
 }
 
 /// Makes this node a member of an existing cluster.
-pub(crate) async fn join_cluster(core: &Core, cluster: [u8; 16]) -> Result<(), RaftError> {
+pub(crate) async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<(), RaftError> {
     core.data.set_cluster(cluster)?;
     core.peers.set_cluster(cluster);
     request_membership(core).await
 }
 
 /// Returns the id of the cluster to join: asks the configured members in turn until one belongs to a cluster.
-pub(crate) async fn find_cluster(core: &Core) -> Result<[u8; 16], RaftError> {
+pub(crate) async fn find_cluster(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     let mut round = 0;
     loop {
         let mut waiting = Vec::new();
@@ -61,22 +61,22 @@ pub(crate) async fn find_cluster(core: &Core) -> Result<[u8; 16], RaftError> {
                 Err(why) => waiting.push(format!("{address}: {why}")),
             }
         }
-        report_waiting(core, round, waiting);
+        log_why_not_yet_member(core, round, waiting);
         round += 1;
         tokio::time::sleep(JOIN_RETRY_PAUSE).await;
     }
 }
 
 /// Says why this node is not a member yet.
-fn report_waiting(core: &Core, round: u32, waiting: Vec<String>) {
-    if round.is_multiple_of(ROUNDS_PER_LOG_LINE) {
+fn log_why_not_yet_member(core: &RaftGroup, round: u32, waiting: Vec<String>) {
+    if round.is_multiple_of(RETRIES_PER_LOG_LINE) {
         tracing::info!(node = core.node, waiting = %waiting.join("; "), "waiting to join the cluster");
     }
     core.bootstrap.send_replace(BootstrapState::Waiting { waiting });
 }
 
 /// Sends join requests to the configured members, and to the leader they name, until this node is a member.
-pub(crate) async fn request_membership(core: &Core) -> Result<(), RaftError> {
+pub(crate) async fn request_membership(core: &RaftGroup) -> Result<(), RaftError> {
     let mut round = 0;
     loop {
         let mut waiting = Vec::new();
@@ -92,7 +92,7 @@ pub(crate) async fn request_membership(core: &Core) -> Result<(), RaftError> {
                 Err(why) => waiting.push(format!("{address}: {why}")),
             }
         }
-        report_waiting(core, round, waiting);
+        log_why_not_yet_member(core, round, waiting);
         round += 1;
         tokio::time::sleep(JOIN_RETRY_PAUSE).await;
     }
@@ -115,7 +115,7 @@ enum JoinKind {
 }
 
 /// Sends a join request to the member at `address`, then to the leader it names.
-async fn join_via(core: &Core, address: &str, kind: JoinKind) -> Result<MemberStatus, String> {
+async fn join_via(core: &RaftGroup, address: &str, kind: JoinKind) -> Result<MemberStatus, String> {
     let reply = call_hello(core, address, 0).await?;
     if core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..]) {
         return Err(format!("belongs to another cluster ({})", hex(&reply.cluster)));
@@ -138,7 +138,7 @@ enum JoinResponse {
 }
 
 /// Sends a join request to one node.
-async fn send_join(core: &Core, address: &str, node: u64, kind: JoinKind) -> Result<JoinResponse, String> {
+async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -> Result<JoinResponse, String> {
     let client = core.peers.dial(address, core.member_key(node));
     let mut client = client.map_err(|e| e.to_string())?;
     let request = JoinRequest {
@@ -162,7 +162,7 @@ async fn send_join(core: &Core, address: &str, node: u64, kind: JoinKind) -> Res
 }
 
 /// Handles a join request. Only a leader can add the node or update its address. The certificate has proved which key the node has.
-pub(crate) async fn handle_request(core: &Core, sender: &Peer, request: &JoinRequest) -> JoinReply {
+pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> JoinReply {
     let outcome = match admit_member(core, sender, request).await {
         Ok(MemberStatus::Member) => Outcome::Joined(Default::default()),
         Ok(MemberStatus::Removed) => Outcome::Removed(Default::default()),
@@ -172,7 +172,7 @@ pub(crate) async fn handle_request(core: &Core, sender: &Peer, request: &JoinReq
     JoinReply { outcome: Some(outcome) }
 }
 
-async fn admit_member(core: &Core, sender: &Peer, request: &JoinRequest) -> Result<MemberStatus, RaftError> {
+async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> Result<MemberStatus, RaftError> {
     let (node, address) = (sender.node, &request.peer_address);
     crate::options::check_address("peer_address", address)?;
     // The second case: the removal is not applied yet.
@@ -193,7 +193,7 @@ async fn admit_member(core: &Core, sender: &Peer, request: &JoinRequest) -> Resu
 
 /// Adds the node, or updates its address. The node must answer at this address under its own id, and with its key if that is known.
 async fn add_or_update_member(
-    core: &Core,
+    core: &RaftGroup,
     node: u64,
     peer_address: &str,
     key: Option<KeyHash>,
@@ -222,7 +222,7 @@ async fn add_or_update_member(
 }
 
 /// Checks that the expected node answers at an address. With a wrong address, two nodes could vote as one.
-async fn verify_address(core: &Core, node: u64, peer_address: &str) -> Result<MemberInfo, RaftError> {
+async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Result<MemberInfo, RaftError> {
     crate::options::check_address("peer_address", peer_address)?;
     let no = |why: String| RaftError::Membership(format!("{peer_address}: {why}"));
     let reply = call_hello(core, peer_address, node).await.map_err(no)?;
@@ -245,7 +245,7 @@ async fn verify_address(core: &Core, node: u64, peer_address: &str) -> Result<Me
 
 /// Updates the membership when this node's name or address has changed. A node without messages from a leader also asks whether it is still a
 /// member, because a node that was removed while it was down is not notified.
-pub(crate) async fn maintain_membership(core: &Core) {
+pub(crate) async fn maintain_membership(core: &RaftGroup) {
     let mut roles = core.roles.subscribe();
     let mut seen = 0;
     loop {
@@ -282,7 +282,7 @@ pub(crate) async fn maintain_membership(core: &Core) {
 }
 
 /// Asks the other members in turn, until one of them or the leader it names has answered.
-async fn query_own_membership(core: &Core) -> Result<MemberStatus, String> {
+async fn query_own_membership(core: &RaftGroup) -> Result<MemberStatus, String> {
     let mut failures = Vec::new();
     for (_, addresses) in core
         .member_addresses()
@@ -298,12 +298,12 @@ async fn query_own_membership(core: &Core) -> Result<MemberStatus, String> {
 }
 
 /// See [`crate::Replica::add_learner`].
-pub(crate) async fn add_learner(core: &Core, node: NodeId, peer_address: &str) -> Result<(), RaftError> {
+pub(crate) async fn add_learner(core: &RaftGroup, node: NodeId, peer_address: &str) -> Result<(), RaftError> {
     add_or_update_member(core, node.0, peer_address, core.member_key(node.0)).await
 }
 
 /// Changes the voters. With `retain`, those that lose their vote stay as learners; otherwise they are removed.
-pub(crate) async fn change_voters(core: &Core, voters: &[NodeId], retain: bool) -> Result<(), RaftError> {
+pub(crate) async fn change_voters(core: &RaftGroup, voters: &[NodeId], retain: bool) -> Result<(), RaftError> {
     let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
     let members = core.member_addresses();
     if let Some(unknown) = voters.iter().find(|node| !members.contains_key(node)) {
@@ -320,7 +320,7 @@ pub(crate) async fn change_voters(core: &Core, voters: &[NodeId], retain: bool) 
 }
 
 /// See [`crate::Replica::remove`].
-pub(crate) async fn remove(core: &Core, node: NodeId) -> Result<(), RaftError> {
+pub(crate) async fn remove(core: &RaftGroup, node: NodeId) -> Result<(), RaftError> {
     let membership = core.membership();
     if membership.get_node(&node.0).is_none() {
         return Err(RaftError::Membership(format!("node {node} is not a member")));
@@ -344,7 +344,7 @@ pub(crate) async fn remove(core: &Core, node: NodeId) -> Result<(), RaftError> {
 type ChangeResult = Result<ClientWriteResponse<TypeConfig>, CoreError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
 /// Waits until a membership change is committed.
-async fn commit_change(core: &Core, change: impl Future<Output = ChangeResult>) -> Result<(), RaftError> {
+async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResult>) -> Result<(), RaftError> {
     let after_ms = CHANGE_TIMEOUT.as_millis() as u64;
     let done = tokio::select! {
         done = tokio::time::timeout(CHANGE_TIMEOUT, change) => done,

@@ -3,8 +3,8 @@
 //! The store does the work: votes and entries share one ordered stream of synced writes, an append is readable when it returns and reported
 //! once it is durable, and the first failure is permanent. This file only converts.
 
-use crate::election::Timers;
-use crate::fault::FaultCell;
+use crate::election::ElectionTimers;
+use crate::fault::FirstFailureCell;
 use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 use bytes::Bytes;
@@ -31,15 +31,15 @@ const RECENT_ENTRIES: u64 = 1024;
 #[derive(Clone)]
 pub(crate) struct Log {
     store: Arc<dyn LogStore>,
-    faults: FaultCell,
-    timers: Arc<Timers>,
+    faults: FirstFailureCell,
+    timers: Arc<ElectionTimers>,
     sizes: EntrySizes,
     /// Index of the last entry.
     end: watch::Sender<u64>,
 }
 
 impl Log {
-    pub(crate) fn new(store: Arc<dyn LogStore>, faults: FaultCell, timers: Arc<Timers>) -> Self {
+    pub(crate) fn new(store: Arc<dyn LogStore>, faults: FirstFailureCell, timers: Arc<ElectionTimers>) -> Self {
         Self {
             store,
             faults,

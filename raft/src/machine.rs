@@ -6,12 +6,14 @@
 //! A small batch is first tried on the runtime's thread, because to wake another thread and be woken by it costs more than the batch. The try
 //! ends as soon as it would wait for the disk or has read too much. It leaves no trace: `apply` is pure, and nothing was written.
 
-use crate::fault::FaultCell;
+use crate::fault::FirstFailureCell;
 use crate::options::ApplyFn;
 use crate::record::{Members, decode_members, encode_members, to_log_id, to_log_position};
 use crate::shared::{AppliedPosition, ApplyPublisher};
-use crate::types::{Commands, LogEntry, LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig, log_id_term};
-use crate::views::{Views, with_read_limit};
+use crate::types::{
+    EncodedCommands, LogEntry, LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig, log_id_term,
+};
+use crate::views::{TablesWithSharedView, with_read_limit};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -29,9 +31,9 @@ const BATCH_ENTRIES_MAX: usize = 128;
 /// Maximum size of the entries per batch, for the same reasons.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum size of a batch that is tried in place: some tens of commands, which take less than 0.2 ms.
-const IN_PLACE_BYTES_MAX: usize = 16 * 1024;
+const INLINE_APPLY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of records that it may read. A small command can change many records, but not without reading them.
-const IN_PLACE_READS_MAX: usize = 256;
+const INLINE_APPLY_READS_MAX: usize = 256;
 
 /// A snapshot in openraft's hands, which does not look into it.
 pub(crate) enum SnapshotData {
@@ -45,11 +47,11 @@ pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, 
 
 /// The state machine of one group.
 pub(crate) struct StateMachine {
-    views: Arc<Views>,
+    views: Arc<TablesWithSharedView>,
     snapshots: Arc<dyn Snapshots>,
     apply: ApplyFn,
     board: ApplyPublisher,
-    faults: FaultCell,
+    faults: FirstFailureCell,
     members: Members,
 }
 
@@ -74,11 +76,11 @@ struct AppliedBatch {
 impl StateMachine {
     /// Opens the tables and publishes their applied position.
     pub(crate) fn open(
-        views: Arc<Views>,
+        views: Arc<TablesWithSharedView>,
         snapshots: Arc<dyn Snapshots>,
         apply: ApplyFn,
         board: ApplyPublisher,
-        faults: FaultCell,
+        faults: FirstFailureCell,
     ) -> Result<Self, io::Error> {
         let mut machine = Self {
             views,
@@ -94,9 +96,13 @@ impl StateMachine {
 
     /// Reads the applied position and the members, at the start and after the tables were replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
-        let applied = self.views.state().applied_state().map_err(|e| self.faults.record(e))?;
+        let applied = self
+            .views
+            .state_store()
+            .applied_state()
+            .map_err(|e| self.faults.record(e))?;
         self.members = decode_applied_members(&applied).map_err(|e| self.faults.record(e))?;
-        self.publish_removed();
+        self.publish_removed_members();
         let last = applied.last.as_ref().map(to_log_id);
         if let Some(last) = &last {
             self.board.applied.send_replace(AppliedPosition {
@@ -107,7 +113,7 @@ impl StateMachine {
         Ok(last)
     }
 
-    fn publish_removed(&self) {
+    fn publish_removed_members(&self) {
         self.board.removed.send_if_modified(|known| {
             let is_changed = *known != self.members.removed;
             if is_changed {
@@ -118,13 +124,16 @@ impl StateMachine {
     }
 
     async fn apply_batch(&mut self, batch: Batch) -> Result<(), io::Error> {
-        let done = match self.stage_in_place(&batch) {
+        let done = match self.try_stage_on_current_thread(&batch) {
             Some(staged) => write_batch(&self.views, staged),
             None => {
                 let (views, members, apply, entries) =
                     (self.views.clone(), self.members.clone(), self.apply, batch.entries);
                 self.run_blocking(move || {
-                    write_batch(&views, stage_entries(views.state().view(), apply, members, &entries)?)
+                    write_batch(
+                        &views,
+                        stage_entries(views.state_store().view(), apply, members, &entries)?,
+                    )
                 })
                 .await?
             }
@@ -135,7 +144,7 @@ impl StateMachine {
         counters.applied_items.add(done.items);
         counters.applied_batches.add(1);
         self.members = done.members;
-        self.publish_removed();
+        self.publish_removed_members();
         // Publish the position and the effects before the proposers get their answers.
         self.board.applied.send_replace(AppliedPosition {
             index: done.last.index(),
@@ -152,13 +161,16 @@ impl StateMachine {
     }
 
     /// Stages a batch if that is quick. The second try, on a blocking thread, reports errors and panics.
-    fn stage_in_place(&self, batch: &Batch) -> Option<(Changes, AppliedBatch)> {
-        if batch.bytes > IN_PLACE_BYTES_MAX {
+    fn try_stage_on_current_thread(&self, batch: &Batch) -> Option<(Changes, AppliedBatch)> {
+        if batch.bytes > INLINE_APPLY_BYTES_MAX {
             return None;
         }
-        let view = self.views.state().nonblocking_view()?;
+        let view = self.views.state_store().nonblocking_view()?;
         let stage = |view| stage_entries(view, self.apply, self.members.clone(), &batch.entries).ok();
-        catch_unwind(AssertUnwindSafe(|| with_read_limit(view, IN_PLACE_READS_MAX, stage))).ok()??
+        catch_unwind(AssertUnwindSafe(|| {
+            with_read_limit(view, INLINE_APPLY_READS_MAX, stage)
+        }))
+        .ok()??
     }
 
     /// Runs blocking work on its own thread. A panic in it is a fatal failure.
@@ -170,7 +182,7 @@ impl StateMachine {
 }
 
 /// Returns a stored snapshot in openraft's form.
-fn to_raft_snapshot(reader: Arc<dyn SnapshotReader>, faults: &FaultCell) -> Result<Snapshot, io::Error> {
+fn to_raft_snapshot(reader: Arc<dyn SnapshotReader>, faults: &FirstFailureCell) -> Result<Snapshot, io::Error> {
     Ok(Snapshot {
         meta: to_snapshot_meta(&reader.manifest().applied).map_err(|e| faults.record(e))?,
         snapshot: SnapshotData::Stored(reader),
@@ -197,7 +209,7 @@ fn stage_entries(
             EntryPayload::Membership(new) => {
                 members = members.with_membership(StoredMembership::new(Some(id), new.clone()))
             }
-            EntryPayload::Normal(Commands(bytes)) => {
+            EntryPayload::Normal(EncodedCommands(bytes)) => {
                 let entry: Entry = codec::decode(Kind::Entry, bytes).map_err(|e| ApplyError::Unknown(id.index(), e))?;
                 let at = LogPosition {
                     index: id.index(),
@@ -225,12 +237,15 @@ fn stage_entries(
 }
 
 /// Writes the changes of a batch, with its position.
-fn write_batch(views: &Views, (changes, done): (Changes, AppliedBatch)) -> Result<AppliedBatch, ApplyError> {
+fn write_batch(
+    views: &TablesWithSharedView,
+    (changes, done): (Changes, AppliedBatch),
+) -> Result<AppliedBatch, ApplyError> {
     let applied = AppliedState {
         last: Some(to_log_position(&done.last)),
         membership: encode_members(&done.members),
     };
-    views.modify_tables(|| views.state().write(changes, &applied))?;
+    views.modify_tables(|| views.state_store().write(changes, &applied))?;
     Ok(done)
 }
 
@@ -284,7 +299,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     break;
                 };
                 let (entry, responder) = next?;
-                if let EntryPayload::Normal(Commands(commands)) = &entry.payload {
+                if let EntryPayload::Normal(EncodedCommands(commands)) = &entry.payload {
                     batch.bytes += commands.len();
                 }
                 batch.entries.push(entry);
@@ -356,7 +371,7 @@ fn copy_snapshot(
 pub(crate) struct TableSnapshotBuilder {
     snapshots: Arc<dyn Snapshots>,
     board: ApplyPublisher,
-    faults: FaultCell,
+    faults: FirstFailureCell,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for TableSnapshotBuilder {

@@ -1,6 +1,6 @@
 //! Linearizable reads: one quorum round serves all waiting reads.
 
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::error::ProposeError;
 use crate::net::wire;
 use crate::role::{Leader, Role};
@@ -53,17 +53,19 @@ impl ReadQueues {
 
 impl ReadReceivers {
     /// Starts the tasks that run rounds until the replica stops.
-    pub(crate) fn start(self, core: &Arc<Core>) {
-        core.tasks.spawn(run(core.clone(), self.own, true));
-        core.tasks.spawn(run(core.clone(), self.peers, false));
+    pub(crate) fn start(self, core: &Arc<RaftGroup>) {
+        core.tasks
+            .spawn(serve_read_index_requests(core.clone(), self.own, true));
+        core.tasks
+            .spawn(serve_read_index_requests(core.clone(), self.peers, false));
     }
 }
 
 /// See [`crate::Replica::read_barrier`].
-pub(crate) async fn barrier(core: &Core) -> Result<(), ProposeError> {
+pub(crate) async fn read_barrier(core: &RaftGroup) -> Result<(), ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let waited = tokio::time::timeout(limit, async {
-        let Some(index) = join_next_round(&core.reads.own).await? else {
+        let Some(index) = wait_for_next_read_index(&core.reads.own).await? else {
             return Ok(());
         };
         let mut applied = core.board.applied.subscribe();
@@ -77,18 +79,18 @@ pub(crate) async fn barrier(core: &Core) -> Result<(), ProposeError> {
 }
 
 /// See [`crate::Replica::wait_caught_up`]. A barrier alone shows only that this node reaches the leader: the log may not have grown.
-pub(crate) async fn catch_up(core: &Core) {
+pub(crate) async fn catch_up(core: &RaftGroup) {
     let is_reached = || core.is_leader() || core.leader_contacts.load(Ordering::Relaxed) > 0;
-    while !is_reached() || barrier(core).await.is_err() {
+    while !is_reached() || read_barrier(core).await.is_err() {
         tokio::time::sleep(CATCH_UP_PAUSE).await;
     }
 }
 
-/// See [`crate::Replica::confirm_leadership`]. Unlike [`barrier`], it does not wait for the tables, and a follower does not ask the leader.
-pub(crate) async fn confirm_leadership(core: &Core) -> Result<(), ProposeError> {
+/// See [`crate::Replica::confirm_leadership`]. Unlike [`read_barrier`], it does not wait for the tables, and a follower does not ask the leader.
+pub(crate) async fn confirm_leadership(core: &RaftGroup) -> Result<(), ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     tokio::select! {
-        joined = tokio::time::timeout(limit, join_next_round(&core.reads.peers)) => match joined {
+        joined = tokio::time::timeout(limit, wait_for_next_read_index(&core.reads.peers)) => match joined {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(ProposeError::NotLeader { leader: None }),
         },
@@ -97,11 +99,11 @@ pub(crate) async fn confirm_leadership(core: &Core) -> Result<(), ProposeError> 
 }
 
 /// Returns the index that a peer must apply before a read that begins now. Only a leader knows it.
-pub(crate) async fn read_index_for_peer(core: &Core) -> Result<ReadIndex, ProposeError> {
-    join_next_round(&core.reads.peers).await
+pub(crate) async fn read_index_for_peer(core: &RaftGroup) -> Result<ReadIndex, ProposeError> {
+    wait_for_next_read_index(&core.reads.peers).await
 }
 
-async fn join_next_round(rounds: &mpsc::Sender<Waiter>) -> Result<ReadIndex, ProposeError> {
+async fn wait_for_next_read_index(rounds: &mpsc::Sender<Waiter>) -> Result<ReadIndex, ProposeError> {
     let (waiter, answer) = oneshot::channel();
     match rounds.try_send(waiter) {
         Ok(()) => answer.await.unwrap_or(Err(ProposeError::Stopped)),
@@ -113,7 +115,7 @@ async fn join_next_round(rounds: &mpsc::Sender<Waiter>) -> Result<ReadIndex, Pro
     }
 }
 
-async fn run(core: Arc<Core>, mut waiting: mpsc::Receiver<Waiter>, forward: bool) {
+async fn serve_read_index_requests(core: Arc<RaftGroup>, mut waiting: mpsc::Receiver<Waiter>, forward: bool) {
     let mut waiters = Vec::new();
     loop {
         tokio::select! {
@@ -122,7 +124,7 @@ async fn run(core: Arc<Core>, mut waiting: mpsc::Receiver<Waiter>, forward: bool
         }
         // Reads that arrive from here on wait for the next round, because this one may have begun before them.
         let answer = tokio::select! {
-            answer = run_round(&core, forward) => answer,
+            answer = obtain_read_index(&core, forward) => answer,
             () = core.stop.cancelled() => return,
         };
         for waiter in waiters.drain(..) {
@@ -134,7 +136,7 @@ async fn run(core: Arc<Core>, mut waiting: mpsc::Receiver<Waiter>, forward: bool
 
 /// Asks the leader, and asks again when the role changes. A leader that hangs or is partitioned never answers, and every read of this node
 /// would wait until the timeout. A repeated round still begins after the call.
-async fn run_round(core: &Core, forward: bool) -> Result<ReadIndex, ProposeError> {
+async fn obtain_read_index(core: &RaftGroup, forward: bool) -> Result<ReadIndex, ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let mut roles = core.roles.subscribe();
     let asked = tokio::time::timeout(limit, async {
@@ -151,7 +153,7 @@ async fn run_round(core: &Core, forward: bool) -> Result<ReadIndex, ProposeError
     asked.await.unwrap_or(Err(ProposeError::NotLeader { leader: None }))
 }
 
-async fn request_read_index(core: &Core, role: &Role, forward: bool) -> Result<ReadIndex, ProposeError> {
+async fn request_read_index(core: &RaftGroup, role: &Role, forward: bool) -> Result<ReadIndex, ProposeError> {
     if forward {
         let leader = role.leader.as_ref().ok_or(ProposeError::NotLeader { leader: None })?;
         if leader.node != NodeId(core.node) {
@@ -173,13 +175,13 @@ fn read_index(state: &LinearizeState<crate::types::TypeConfig>) -> ReadIndex {
     Some(state.read_log_id().index())
 }
 
-fn not_leader_error(core: &Core) -> ProposeError {
+fn not_leader_error(core: &RaftGroup) -> ProposeError {
     ProposeError::NotLeader {
         leader: core.leader().filter(|leader| leader.node != NodeId(core.node)),
     }
 }
 
-async fn request_read_index_from_leader(core: &Core, leader: &Leader) -> Result<ReadIndex, ProposeError> {
+async fn request_read_index_from_leader(core: &RaftGroup, leader: &Leader) -> Result<ReadIndex, ProposeError> {
     let unknown = || ProposeError::NotLeader { leader: None };
     let route = core.peers.route(leader.node.0).ok_or_else(unknown)?;
     let mut peer = core.peers.get(leader.node.0).ok_or_else(unknown)?;

@@ -8,7 +8,7 @@
 //! receipt, and again whenever they are read from disk.
 
 use crate::types::{
-    Commands, LogEntry, LogId, MemberInfo, Membership, Payload, StoredMembership, Vote, log_id, log_id_term,
+    EncodedCommands, LogEntry, LogId, MemberInfo, Membership, Payload, StoredMembership, Vote, log_id, log_id_term,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -112,7 +112,7 @@ pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
     let nothing = Bytes::new();
     let (body, commands) = match payload {
         EntryPayload::Blank => (BodyV1::Blank, &nothing),
-        EntryPayload::Normal(Commands(bytes)) => {
+        EntryPayload::Normal(EncodedCommands(bytes)) => {
             // The proposer keeps entries far below 4 GiB.
             let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
             (
@@ -168,7 +168,7 @@ pub(crate) fn decode_entry(record: Bytes) -> Result<LogEntry, RecordError> {
             if crc32c::crc32c(&commands) != crc {
                 return Err(RecordError::Commands("the checksum differs from the header"));
             }
-            EntryPayload::Normal(Commands(commands))
+            EntryPayload::Normal(EncodedCommands(commands))
         }
         BodyV1::Blank | BodyV1::Membership(_) if !commands.is_empty() => {
             return Err(RecordError::Commands("the entry must not have any"));
@@ -324,8 +324,8 @@ mod tests {
         let joint = Membership::new(vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])], nodes).unwrap();
         vec![
             EntryPayload::Blank,
-            EntryPayload::Normal(Commands(Bytes::from_static(b"some commands"))),
-            EntryPayload::Normal(Commands(Bytes::new())),
+            EntryPayload::Normal(EncodedCommands(Bytes::from_static(b"some commands"))),
+            EntryPayload::Normal(EncodedCommands(Bytes::new())),
             EntryPayload::Membership(joint),
         ]
     }

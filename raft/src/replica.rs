@@ -1,25 +1,25 @@
 //! The public API: one replica of the log and of the tables.
 
-use crate::core::{Core, Raft};
-use crate::election::{self, TIMEOUT_FACTOR_MAX, Timers};
+use crate::core::{Raft, RaftGroup};
+use crate::election::{self, ElectionTimers, TIMEOUT_FACTOR_MAX};
 use crate::error::{ProposeError, RaftError};
-use crate::fault::FaultCell;
+use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::net::client::ClientFactory;
 use crate::net::enroll::{EnrollService, TOKEN_BYTES_MAX};
 use crate::net::peers::Peers;
-use crate::net::refusals::{LogOnce, RestartedRemovedNodes, STRANGER_LOG_INTERVAL};
+use crate::net::refusals::{LogRateLimiter, RestartedRemovedNodes, UNKNOWN_PEER_LOG_INTERVAL};
 use crate::net::senders::PeerAuthInterceptor;
 use crate::net::service::Service;
 use crate::options::Options;
-use crate::proposer::{self, CommandOrigin, Lane, Queue};
+use crate::proposer::{self, CommandOrigin, ProposalSource, Queue};
 use crate::reads::{self, ReadQueues, ReadReceivers};
 use crate::role::{BootstrapState, Member, Metrics, Role};
 use crate::shared::ApplyPublisher;
 use crate::types::Runtime;
-use crate::views::Views;
+use crate::views::TablesWithSharedView;
 use crate::{bootstrap, join, transfer, watch as watching};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, Instant as _, SnapshotPolicy, StepDownPolicy};
@@ -47,15 +47,15 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A replica of the log and of the tables. Clones share it.
 #[derive(Clone)]
 pub struct Replica {
-    core: Arc<Core>,
+    core: Arc<RaftGroup>,
 }
 
 impl Replica {
     /// Opens the log and the tables of group 0 and starts to serve peers. In the background, the node then bootstraps, joins or rejoins its
     /// cluster.
     ///
-    /// Returns before the node belongs to a cluster, so that it can already report its state: see [`bootstrap`](Self::bootstrap) and
-    /// [`roles`](Self::roles).
+    /// Returns before the node belongs to a cluster, so that it can already report its state: see [`bootstrap`](Self::watch_bootstrap_state) and
+    /// [`roles`](Self::watch_role).
     ///
     /// # Errors
     /// An option is invalid, or the data folder cannot be used.
@@ -101,12 +101,12 @@ impl Replica {
         origin: CommandOrigin,
         items: Vec<CommandWithOrigin>,
     ) -> Vec<Result<Reply, ProposeError>> {
-        proposer::propose(&self.core, Lane::Client(origin), items).await
+        proposer::propose(&self.core, ProposalSource::Client(origin), items).await
     }
 
     /// Proposes the leader's own commands (fire, assign, complete, sessions). They have priority, so that clients cannot starve them.
     pub async fn propose_internal(&self, items: Vec<CommandWithOrigin>) -> Vec<Result<Reply, ProposeError>> {
-        proposer::propose(&self.core, Lane::Internal, items).await
+        proposer::propose(&self.core, ProposalSource::Internal, items).await
     }
 
     /// Proposes the leader's own commands with the next entry, but within `delay`. They keep their place before later ones.
@@ -115,7 +115,7 @@ impl Replica {
         delay: Duration,
         items: Vec<CommandWithOrigin>,
     ) -> Vec<Result<Reply, ProposeError>> {
-        let mut answers = std::pin::pin!(proposer::propose(&self.core, Lane::Rider, items));
+        let mut answers = std::pin::pin!(proposer::propose(&self.core, ProposalSource::Rider, items));
         if let Ok(answers) = tokio::time::timeout(delay, &mut answers).await {
             return answers;
         }
@@ -123,7 +123,7 @@ impl Replica {
         answers.await
     }
 
-    /// Ends the delay of all commands of [`propose_within`](Self::propose_within).
+    /// Ends the delay of all commands of [`propose_within`](Self::propose_within_delay).
     pub fn flush_delayed_proposals(&self) {
         self.core.queue.flush();
     }
@@ -136,7 +136,7 @@ impl Replica {
     /// # Errors
     /// There is no leader, or it could not confirm its leadership in time.
     pub async fn read_barrier(&self) -> Result<(), ProposeError> {
-        reads::barrier(&self.core).await
+        reads::read_barrier(&self.core).await
     }
 
     /// Waits until a leader has reached this node since its start, and its tables hold everything that was acknowledged until then.
@@ -154,7 +154,7 @@ impl Replica {
 
     /// Returns a view of this node's current tables. They may lack entries that are committed but not yet applied here.
     pub fn view(&self) -> StateView {
-        self.core.views.state().view()
+        self.core.views.state_store().view()
     }
 
     /// Returns the view of this node's current tables that all callers share until the next entries are applied. It is cheaper than
@@ -346,7 +346,7 @@ impl Replica {
 #[cfg(test)]
 impl Replica {
     /// Gives tests access to the internals.
-    pub(crate) fn core(&self) -> &Arc<Core> {
+    pub(crate) fn core(&self) -> &Arc<RaftGroup> {
         &self.core
     }
 }
@@ -360,7 +360,7 @@ impl std::fmt::Debug for Replica {
 }
 
 /// Returns the services of the peer port.
-fn routes(core: &Arc<Core>) -> Routes {
+fn routes(core: &Arc<RaftGroup>) -> Routes {
     let peer = PeerServer::new(Service::new(core))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -397,10 +397,10 @@ async fn build_core(
     data: Arc<dyn Storage>,
     group: RaftGroupStorage,
     options: Options,
-) -> Result<(Arc<Core>, ReadReceivers), RaftError> {
+) -> Result<(Arc<RaftGroup>, ReadReceivers), RaftError> {
     let identity = data.identity();
     let node = identity.node.0;
-    let faults = FaultCell::new(node, GROUP, data.path().display().to_string());
+    let faults = FirstFailureCell::new(node, GROUP, data.path().display().to_string());
     let board = ApplyPublisher::new();
     let start_error = |e: &dyn std::fmt::Display| {
         let fatal = faults.to_fatal_error(e);
@@ -410,9 +410,9 @@ async fn build_core(
             advice: fatal.advice,
         }
     };
-    let timers = Timers::from_options(&options);
+    let timers = ElectionTimers::from_options(&options);
     let log = Log::new(group.log.clone(), faults.clone(), timers.clone());
-    let views = Views::new(group.state);
+    let views = TablesWithSharedView::new(group.state);
     let machine = StateMachine::open(
         views.clone(),
         group.snapshots.clone(),
@@ -428,7 +428,7 @@ async fn build_core(
         counters: board.counters.clone(),
         log_end: log.watch_last_index(),
     };
-    let config = config(&options)?;
+    let config = build_openraft_config(&options)?;
     let raft = Raft::new(node, Arc::new(config), factory.clone(), log.clone(), machine);
     let raft = Runtime::scope(options.seed, raft).await.map_err(|e| start_error(&e))?;
     let (reads, rounds) = ReadQueues::new();
@@ -436,7 +436,7 @@ async fn build_core(
         Some(cluster) => BootstrapState::Done { cluster },
         None => BootstrapState::Waiting { waiting: Vec::new() },
     };
-    let core = Core {
+    let core = RaftGroup {
         node,
         queue: Queue::new(&options),
         options,
@@ -455,8 +455,8 @@ async fn build_core(
         bootstrap: watch::Sender::new(bootstrap),
         agreed: Mutex::new(None),
         faults: faults.clone(),
-        refusal_log: LogOnce::default(),
-        stranger_log: LogOnce::with_interval(STRANGER_LOG_INTERVAL),
+        refusal_log: LogRateLimiter::default(),
+        stranger_log: LogRateLimiter::with_interval(UNKNOWN_PEER_LOG_INTERVAL),
         leader_contacts: AtomicU64::new(0),
         removed: CancellationToken::new(),
         returned: RestartedRemovedNodes::default(),
@@ -466,7 +466,7 @@ async fn build_core(
     Ok((Arc::new(core), rounds))
 }
 
-fn config(options: &Options) -> Result<Config, RaftError> {
+fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
     let (step, call_ms) = (options.election_timeout_ms_min, options.election_timeout_ms_max);
     let config = Config {
         cluster_name: "sched".to_owned(),
@@ -495,7 +495,7 @@ fn config(options: &Options) -> Result<Config, RaftError> {
     })
 }
 
-pub(crate) fn members(core: &Core) -> Vec<Member> {
+pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();
     let membership = &metrics.membership_config;
@@ -530,7 +530,7 @@ fn lag_entries(matched: Option<u64>, last: Option<u64>) -> Option<u64> {
     Some(last?.saturating_sub(matched?))
 }
 
-fn metrics(core: &Core) -> Metrics {
+fn metrics(core: &RaftGroup) -> Metrics {
     let raft = core.raft.metrics();
     let raft = raft.borrow_watched();
     let index = |id: &Option<crate::types::LogId>| id.map_or(0, |id| id.index());

@@ -1,6 +1,6 @@
 //! Leadership transfer before a shutdown.
 
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::error::RaftError;
 use crate::replica::members;
 use crate::role::Member;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// See [`crate::Replica::transfer_leadership`].
-pub(crate) async fn transfer_leadership(core: &Core, timeout: Duration) -> Result<(), RaftError> {
+pub(crate) async fn transfer_leadership(core: &RaftGroup, timeout: Duration) -> Result<(), RaftError> {
     let deadline = Instant::now() + timeout;
     let mut roles = core.roles.subscribe();
     let mut turn = 0;
@@ -47,7 +47,7 @@ pub(crate) async fn transfer_leadership(core: &Core, timeout: Duration) -> Resul
 }
 
 /// Returns the `turn`-th best voter; wraps around.
-fn pick_successor(core: &Core, turn: usize) -> Option<u64> {
+fn pick_successor(core: &RaftGroup, turn: usize) -> Option<u64> {
     let others = members(core).into_iter().filter(|member| member.node.0 != core.node);
     let voters = rank_successors(others.filter(|member| member.voter).collect());
     voters.get(turn.checked_rem(voters.len())?).copied()

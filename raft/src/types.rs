@@ -23,7 +23,7 @@ pub(crate) type Runtime = DeterministicRng<TokioRuntime>;
 pub(crate) struct TypeConfig {}
 
 impl RaftTypeConfig for TypeConfig {
-    type D = Commands;
+    type D = EncodedCommands;
     type R = Replies;
     type NodeId = u64;
     type Node = MemberInfo;
@@ -34,7 +34,7 @@ impl RaftTypeConfig for TypeConfig {
     type Entry = LogEntry;
     type AsyncRuntime = Runtime;
     type Responder<T>
-        = Callback<T>
+        = ProposalCallback<T>
     where
         T: OptionalSend + 'static;
     type Batch<T>
@@ -46,15 +46,15 @@ impl RaftTypeConfig for TypeConfig {
 
 /// Callback for the outcome of a proposal. It runs where the outcome is known, so that no task has to wake, and must not block. If it is
 /// dropped without a call, the outcome is unknown.
-pub(crate) struct Callback<T>(Box<dyn FnOnce(T) + Send>);
+pub(crate) struct ProposalCallback<T>(Box<dyn FnOnce(T) + Send>);
 
-impl<T> Callback<T> {
+impl<T> ProposalCallback<T> {
     pub(crate) fn new(call: impl FnOnce(T) + Send + 'static) -> Self {
         Self(Box::new(call))
     }
 }
 
-impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Callback<T> {
+impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ProposalCallback<T> {
     fn on_complete(self, outcome: T) {
         (self.0)(outcome);
     }
@@ -65,7 +65,7 @@ pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, MemberInfo>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Payload = EntryPayload<Commands, u64, MemberInfo>;
+pub(crate) type Payload = EntryPayload<EncodedCommands, u64, MemberInfo>;
 pub(crate) type CommittedLeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
 
 /// Returns the openraft id of a log position.
@@ -92,15 +92,15 @@ pub(crate) struct MemberInfo {
 
 /// An encoded [`sched_core::command::Entry`]: encoded once by the proposer, decoded once when each replica applies it.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Commands(pub(crate) Bytes);
+pub(crate) struct EncodedCommands(pub(crate) Bytes);
 
-impl fmt::Debug for Commands {
+impl fmt::Debug for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "commands of {} bytes", self.0.len())
     }
 }
 
-impl fmt::Display for Commands {
+impl fmt::Display for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }

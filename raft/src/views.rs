@@ -14,12 +14,12 @@ use std::sync::Arc;
 const CACHED_RECORDS_MAX: usize = 1024;
 
 /// The tables and their shared view.
-pub(crate) struct Views {
+pub(crate) struct TablesWithSharedView {
     state: Arc<dyn StateStore>,
     shared: Mutex<Option<Arc<ViewCache>>>,
 }
 
-impl Views {
+impl TablesWithSharedView {
     pub(crate) fn new(state: Arc<dyn StateStore>) -> Arc<Self> {
         Arc::new(Self {
             state,
@@ -28,7 +28,7 @@ impl Views {
     }
 
     /// Returns the tables. Change them only through [`change`](Self::modify_tables).
-    pub(crate) fn state(&self) -> &dyn StateStore {
+    pub(crate) fn state_store(&self) -> &dyn StateStore {
         &*self.state
     }
 
@@ -219,13 +219,13 @@ mod tests {
         }
     }
 
-    fn put(views: &Views, table: Table, value: &[u8]) {
+    fn put(views: &TablesWithSharedView, table: Table, value: &[u8]) {
         let changes = vec![Change::Put {
             table,
             key: vec![1],
             value: value.to_vec(),
         }];
-        views.modify_tables(|| views.state().write(changes, &AppliedState::default()).unwrap());
+        views.modify_tables(|| views.state_store().write(changes, &AppliedState::default()).unwrap());
     }
 
     #[test]
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn shared_view_caches_records_until_tables_change() {
         let store = Arc::new(Store::default());
-        let views = Views::new(store.clone());
+        let views = TablesWithSharedView::new(store.clone());
         let get = |table| views.shared_view().get(table, &[1]).unwrap();
         let reads = || store.reads.swap(0, Ordering::Relaxed);
         assert_eq!((get(Table::Access), get(Table::Access), reads()), (None, None, 1));

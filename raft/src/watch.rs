@@ -1,6 +1,6 @@
 //! Background tasks that observe consensus: role changes, fatal failures, snapshot and purge triggers.
 
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::election::LEASES_WITHOUT_QUORUM_MAX;
 use crate::role::{Leader, Role};
 use crate::types::{StoredMembership, TypeConfig};
@@ -18,7 +18,7 @@ use std::time::Duration;
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Publishes role changes and keeps the peer addresses up to date.
-pub(crate) async fn publish_roles(core: Arc<Core>) {
+pub(crate) async fn publish_roles(core: Arc<RaftGroup>) {
     let mut server = core.raft.server_metrics();
     let mut applied = core.board.applied.subscribe();
     let election = Duration::from_millis(core.options.election_timeout_ms_max);
@@ -42,7 +42,7 @@ pub(crate) async fn publish_roles(core: Arc<Core>) {
         }
         tokio::select! {
             changed = server.changed() => if changed.is_err() { return },
-            changed = applied.changed(), if waits_for_apply(&metrics, &core) => if changed.is_err() { return },
+            changed = applied.changed(), if role_may_change_on_apply(&metrics, &core) => if changed.is_err() { return },
             // A lost quorum causes no event, so a leader checks it periodically.
             () = tokio::time::sleep(election), if metrics.state == ServerState::Leader => {}
             () = core.stop.cancelled() => return,
@@ -52,7 +52,7 @@ pub(crate) async fn publish_roles(core: Arc<Core>) {
 
 /// Whether a quorum answered this leader recently. openraft keeps an isolated leader in office until it hears of another one; to everybody
 /// else it is no longer the leader. Time in which this node did not run counts here: its duties must begin anew, with fresh leases.
-fn has_quorum_contact(core: &Core, metrics: &RaftServerMetrics<TypeConfig>) -> bool {
+fn has_quorum_contact(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>) -> bool {
     if metrics.membership_config.voter_ids().count() < 2 {
         return true;
     }
@@ -62,11 +62,11 @@ fn has_quorum_contact(core: &Core, metrics: &RaftServerMetrics<TypeConfig>) -> b
 }
 
 /// Whether the role can change when an entry is applied: only on a leader that has not yet applied an entry of its term.
-fn waits_for_apply(metrics: &RaftServerMetrics<TypeConfig>, core: &Core) -> bool {
+fn role_may_change_on_apply(metrics: &RaftServerMetrics<TypeConfig>, core: &RaftGroup) -> bool {
     metrics.state == ServerState::Leader && !core.roles.borrow().leading
 }
 
-fn compute_role(core: &Core, metrics: &RaftServerMetrics<TypeConfig>) -> Role {
+fn compute_role(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>) -> Role {
     let term = metrics.vote.leader_id().term;
     let leader = metrics.current_leader.map(|node| {
         let addresses = metrics.membership_config.get_node(&node).cloned().unwrap_or_default();
@@ -92,7 +92,7 @@ fn compute_role(core: &Core, metrics: &RaftServerMetrics<TypeConfig>) -> Role {
     }
 }
 
-fn update_peers(core: &Core, membership: &StoredMembership) {
+fn update_peers(core: &RaftGroup, membership: &StoredMembership) {
     let members: BTreeMap<u64, _> = membership
         .nodes()
         .map(|(node, addresses)| (*node, addresses.clone()))
@@ -106,7 +106,7 @@ fn update_peers(core: &Core, membership: &StoredMembership) {
 }
 
 /// Cuts off members that are removed.
-pub(crate) async fn disconnect_removed_members(core: Arc<Core>) {
+pub(crate) async fn disconnect_removed_members(core: Arc<RaftGroup>) {
     let mut removed = core.board.removed.subscribe();
     loop {
         let nodes = removed.borrow_and_update().clone();
@@ -119,7 +119,7 @@ pub(crate) async fn disconnect_removed_members(core: Arc<Core>) {
 }
 
 /// Reports a fatal failure of consensus to the owner of the replica.
-pub(crate) async fn watch_fatal_error(core: Arc<Core>) {
+pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
     // These metrics change seldom, and their sender ends with the task of consensus.
     let mut server = core.raft.server_metrics();
     tokio::select! {
@@ -136,14 +136,14 @@ pub(crate) async fn watch_fatal_error(core: Arc<Core>) {
 }
 
 /// Waits for [`LOG_SIZE_CHECK_INTERVAL`]. Changes meanwhile are seen after it. Returns false when the replica stops.
-async fn sleep_check_interval(core: &Core) -> bool {
+async fn sleep_check_interval(core: &RaftGroup) -> bool {
     tokio::select! {
         () = tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL) => true,
         () = core.stop.cancelled() => false,
     }
 }
 
-fn report_fatal_error(core: &Core, reported: &str) {
+fn report_fatal_error(core: &RaftGroup, reported: &str) {
     if core.stop.is_cancelled() {
         return;
     }
@@ -156,7 +156,7 @@ fn report_fatal_error(core: &Core, reported: &str) {
 /// Triggers snapshots by entries and bytes, and purges that keep a bounded tail of the log.
 ///
 /// With this tail, a node that was briefly down can catch up without a snapshot.
-pub(crate) async fn limit_log_size(core: Arc<Core>) {
+pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
     let (mut applied, metrics) = (core.board.applied.subscribe(), core.raft.data_metrics());
     let mut snapshots = core.raft.watch_snapshot_progress();
     let sizes = core.log.sizes();

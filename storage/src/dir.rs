@@ -19,21 +19,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Data folder format version.
-const FORMAT: u32 = 3;
-const IDENTITY: &str = "IDENTITY";
-const FORMATION: &str = "FORMATION";
+const FORMAT_VERSION: u32 = 3;
+const IDENTITY_FILE: &str = "IDENTITY";
+const CLUSTER_FORMATION_FILE: &str = "FORMATION";
 const LOCK: &str = "LOCK";
 /// Exists while a backup is restored into the folder.
-const RESTORING: &str = "RESTORING";
+const RESTORE_MARKER_FILE: &str = "RESTORING";
 const TMP: &str = "tmp";
-const WORKER: &str = "worker";
-const GROUPS: &str = "groups";
+const WORKER_FOLDER: &str = "worker";
+const RAFT_GROUPS_FOLDER: &str = "groups";
 /// Subfolders of the worker's folder: working directories and captured output of tasks.
-const WORKER_FILES: [&str; 3] = ["work", "namespaces", "output"];
+const WORKER_SUBFOLDERS: [&str; 3] = ["work", "namespaces", "output"];
 /// Keys of the node and the cluster. They can be there before the folder is used: a node that was removed keeps the cluster key.
-const KEYS: &str = "keys";
+const KEYS_FOLDER: &str = "keys";
 /// Files that may exist in a folder that becomes a data folder: our own after an interrupted start, and those of a new file system.
-const ALLOWED_FILES: [&str; 5] = [LOCK, "IDENTITY.new", LOST_AND_FOUND, KEYS, RESTORING];
+const ALLOWED_FILES: [&str; 5] = [LOCK, "IDENTITY.new", LOST_AND_FOUND, KEYS_FOLDER, RESTORE_MARKER_FILE];
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Largest cache of log entries. More would only help nodes that are far behind, and the log keeps no more for them.
@@ -152,7 +152,7 @@ impl DataDir {
     /// # Errors
     /// The folder is in use by another process, contains other files, is damaged, or has an unknown format.
     pub fn open_with(path: &Path, options: StorageOptions) -> Result<Self> {
-        if path.join(RESTORING).exists() {
+        if path.join(RESTORE_MARKER_FILE).exists() {
             let problem = "a backup was not restored completely; run `schednode restore` again";
             return Err(StorageError::precondition_violated(path, problem));
         }
@@ -172,7 +172,7 @@ impl DataDir {
                 format!("contains {name:?}; a backup is restored into an empty folder or one that does not exist");
             return Err(StorageError::precondition_violated(path, problem));
         }
-        files::replace(&path.join(RESTORING), b"")?;
+        files::replace_file_atomically(&path.join(RESTORE_MARKER_FILE), b"")?;
         Self::open_unchecked(path, StorageOptions::default())
     }
 
@@ -181,7 +181,7 @@ impl DataDir {
     /// # Errors
     /// The folder cannot be written.
     pub fn finish_restore(&self) -> Result<()> {
-        files::remove_file(&self.inner.path.join(RESTORING))
+        files::remove_file(&self.inner.path.join(RESTORE_MARKER_FILE))
     }
 
     /// Removes what a failed or interrupted restore has left. Other folders stay as they are.
@@ -189,18 +189,18 @@ impl DataDir {
     /// # Errors
     /// A file cannot be removed.
     pub fn abandon_restore(path: &Path) -> Result<()> {
-        if !path.join(RESTORING).exists() {
+        if !path.join(RESTORE_MARKER_FILE).exists() {
             return Ok(());
         }
         // Another process can be restoring into it.
         let _lock = lock(path)?;
-        if !path.join(RESTORING).exists() {
+        if !path.join(RESTORE_MARKER_FILE).exists() {
             // That process has just completed it.
             return Ok(());
         }
         // The marker goes last, so that an interrupted removal can be repeated.
         let names = files::list_names(path)?.into_iter();
-        for name in names.filter(|name| name != LOST_AND_FOUND && name != RESTORING) {
+        for name in names.filter(|name| name != LOST_AND_FOUND && name != RESTORE_MARKER_FILE) {
             let file = path.join(name);
             if file.is_dir() {
                 files::remove_tree(&file)?;
@@ -208,7 +208,7 @@ impl DataDir {
                 files::remove_file(&file)?;
             }
         }
-        files::remove_file(&path.join(RESTORING))
+        files::remove_file(&path.join(RESTORE_MARKER_FILE))
     }
 
     fn open_unchecked(path: &Path, options: StorageOptions) -> Result<Self> {
@@ -220,7 +220,7 @@ impl DataDir {
             None => create_identity(path)?,
         };
         files::remove_tree(&path.join(TMP))?;
-        for dir in [TMP, WORKER, GROUPS] {
+        for dir in [TMP, WORKER_FOLDER, RAFT_GROUPS_FOLDER] {
             files::make_dir(&path.join(dir))?;
         }
         let inner = Inner {
@@ -240,7 +240,7 @@ impl DataDir {
 
     /// Returns the folder for the worker's journal and output files.
     pub fn worker_dir(&self) -> PathBuf {
-        self.inner.path.join(WORKER)
+        self.inner.path.join(WORKER_FOLDER)
     }
 
     /// Returns the folder for temporary files, which is emptied at startup.
@@ -260,7 +260,7 @@ impl Storage for DataDir {
 
     fn set_cluster(&self, id: [u8; 16]) -> Result<()> {
         let mut identity = self.inner.identity.lock();
-        let path = self.inner.path.join(IDENTITY);
+        let path = self.inner.path.join(IDENTITY_FILE);
         match identity.cluster {
             Some(found) if found == id => Ok(()),
             Some(found) => Err(StorageError::OtherCluster {
@@ -273,7 +273,7 @@ impl Storage for DataDir {
                     cluster: Some(id),
                     ..*identity
                 };
-                files::replace(&path, &codec::encode(Kind::Identity, &next))?;
+                files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &next))?;
                 *identity = next;
                 Ok(())
             }
@@ -281,14 +281,14 @@ impl Storage for DataDir {
     }
 
     fn save_bootstrap_agreement(&self, bytes: &[u8]) -> Result<()> {
-        files::replace(
-            &self.inner.path.join(FORMATION),
+        files::replace_file_atomically(
+            &self.inner.path.join(CLUSTER_FORMATION_FILE),
             &codec::encode(Kind::Formation, &bytes),
         )
     }
 
     fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>> {
-        let path = self.inner.path.join(FORMATION);
+        let path = self.inner.path.join(CLUSTER_FORMATION_FILE);
         let Some(bytes) = files::read_optional(&path)? else {
             return Ok(None);
         };
@@ -299,7 +299,7 @@ impl Storage for DataDir {
     }
 
     fn open_raft_group(&self, group: u32) -> Result<RaftGroupStorage> {
-        let dir = self.inner.path.join(GROUPS).join(group.to_string());
+        let dir = self.inner.path.join(RAFT_GROUPS_FOLDER).join(group.to_string());
         if !self.inner.opened.lock().insert(group) {
             return Err(StorageError::precondition_violated(
                 &dir,
@@ -334,7 +334,7 @@ impl GroupContext {
         }
         Ok(RaftGroupStorage {
             log: Arc::new(log),
-            snapshots: Arc::new(snapshots.with_state(state.clone())),
+            snapshots: Arc::new(snapshots.with_state_tables(state.clone())),
             state: Arc::new(state),
         })
     }
@@ -342,7 +342,7 @@ impl GroupContext {
 
 /// Restricts access to a data folder to its owner, except for the files of runs.
 fn restrict_to_owner(path: &Path) -> Result<()> {
-    let files_of_runs = WORKER_FILES.map(|name| path.join(WORKER).join(name));
+    let files_of_runs = WORKER_SUBFOLDERS.map(|name| path.join(WORKER_FOLDER).join(name));
     sched_ownership::restrict_to_owner(path, &files_of_runs).map_err(|e| match e {
         AccessError::Io { path, action, source } => StorageError::io(&path, action, source),
         AccessError::Foreign { path, problem } => StorageError::precondition_violated(&path, problem),
@@ -364,7 +364,7 @@ fn lock(path: &Path) -> Result<Lock> {
 }
 
 fn read_identity(dir: &Path) -> Result<Option<Identity>> {
-    let path = dir.join(IDENTITY);
+    let path = dir.join(IDENTITY_FILE);
     let Some(bytes) = files::read_optional(&path)? else {
         return Ok(None);
     };
@@ -372,24 +372,24 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>> {
         DecodeError::Version(found) => StorageError::Format {
             path: path.clone(),
             found: u32::from(found),
-            known: FORMAT,
+            known: FORMAT_VERSION,
         },
         e => StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN),
     })?;
-    if identity.format != FORMAT {
+    if identity.format != FORMAT_VERSION {
         return Err(StorageError::Format {
             path,
             found: identity.format,
-            known: FORMAT,
+            known: FORMAT_VERSION,
         });
     }
     Ok(Some(identity))
 }
 
 fn create_identity(dir: &Path) -> Result<Identity> {
-    let path = dir.join(IDENTITY);
+    let path = dir.join(IDENTITY_FILE);
     for name in files::list_names(dir)? {
-        if name == GROUPS || name == FORMATION {
+        if name == RAFT_GROUPS_FOLDER || name == CLUSTER_FORMATION_FILE {
             // With a new node id and an old vote, the node could vote twice.
             let problem = format!("the file is missing although there is {name:?}");
             return Err(StorageError::damaged(&path, problem, REMEDY_REJOIN));
@@ -403,10 +403,10 @@ fn create_identity(dir: &Path) -> Result<Identity> {
     let random = getrandom::u64().map_err(|e| StorageError::io(&path, "generate a random node id", e.into()))?;
     // Zero is reserved, so that an unset field never refers to a node.
     let identity = Identity {
-        format: FORMAT,
+        format: FORMAT_VERSION,
         node: NodeId((random >> 1).max(1)),
         cluster: None,
     };
-    files::replace(&path, &codec::encode(Kind::Identity, &identity))?;
+    files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &identity))?;
     Ok(identity)
 }

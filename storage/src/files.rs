@@ -37,7 +37,7 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
 }
 
 /// Replaces a small file atomically and durably. After a power failure it holds either the old or the new contents.
-pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
+pub(crate) fn replace_file_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary).map_err(|e| StorageError::io(&temporary, "create", e))?;
     file.write_all(bytes)
@@ -111,7 +111,7 @@ impl ScratchDir {
     }
 
     /// Takes ownership of a path at which the caller will create the folder.
-    pub(crate) fn reserve(path: PathBuf) -> Result<Self> {
+    pub(crate) fn for_uncreated_path(path: PathBuf) -> Result<Self> {
         remove_tree(&path)?;
         Ok(Self { path, kept: false })
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// Delay that a transfer may make up for. Without it, each late timer would reduce the rate.
-const CATCH_UP_MAX: Duration = Duration::from_millis(10);
+const CATCH_UP_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// Spreads the pieces of a transfer over time.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl RateLimiter {
     pub async fn wait(&mut self, bytes: usize) {
         let now = Instant::now();
         // After a long delay, the rest does not follow in a burst.
-        self.next = self.next.max(now.checked_sub(CATCH_UP_MAX).unwrap_or(now));
+        self.next = self.next.max(now.checked_sub(CATCH_UP_DELAY_MAX).unwrap_or(now));
         sleep_until(self.next).await;
         self.next += Duration::from_secs(bytes as u64) / self.bytes_per_second;
     }
@@ -55,6 +55,6 @@ mod tests {
             pace.wait(100).await;
         }
         let took = begin.elapsed();
-        assert!(took >= Duration::from_secs(1) - CATCH_UP_MAX, "{took:?}");
+        assert!(took >= Duration::from_secs(1) - CATCH_UP_DELAY_MAX, "{took:?}");
     }
 }

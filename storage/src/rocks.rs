@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// Column family of log entries. The key is the big-endian index.
-pub(crate) const LOG_ENTRIES: &str = "log";
+pub(crate) const LOG_ENTRIES_COLUMN_FAMILY: &str = "log";
 /// Column family of the vote, purge marker, commit marker and write number.
-pub(crate) const LOG_META: &str = "meta";
+pub(crate) const LOG_META_COLUMN_FAMILY: &str = "meta";
 
 /// Maximum number of open files per database. Each one costs a file descriptor and a table reader in memory.
 const OPEN_FILES_MAX: i32 = 256;
@@ -27,7 +27,7 @@ const TOMBSTONES_IN_WINDOW: usize = 512;
 const TOMBSTONE_WINDOW: usize = 1024;
 /// Large tables that are not compacted early. Retention deletes their oldest keys while new ones arrive, so each new file overlaps the whole
 /// table, and would have all of it rewritten.
-const RETENTION_TABLES: [Table; 4] = [Table::Tasks, Table::Status, Table::Runs, Table::Ended];
+const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 4] = [Table::Tasks, Table::Status, Table::Runs, Table::Ended];
 
 /// Compression of the tables, the same in all levels. Tasks get ascending ids, so a file of theirs overlaps no other, and RocksDB moves it
 /// to the next level without rewriting it. It does so only if both levels have the same compression.
@@ -39,13 +39,13 @@ const LEVEL0_COMPACTION_TRIGGER: i32 = 4;
 /// does not fit into its shard is read again for every key.
 const CACHE_SHARD_BITS: i32 = 2;
 /// Size of the filter for the write buffer of remembered replies, as a share of all write buffers. Nearly every search there finds nothing.
-const REQUESTS_FILTER_SHARE: f64 = 0.005;
+const REQUESTS_BLOOM_FILTER_SIZE_RATIO: f64 = 0.005;
 
 /// Options that the crate has no function for.
 ///
 /// When any snapshot is released, RocksDB 11.8 rewrites each file that overlaps no older one, only to set its sequence numbers to zero
 /// (`ComputeBottommostFilesMarkedForCompaction`). With ascending ids, that is every file of tasks. The longest delay turns this off.
-const TEXT_OPTIONS: &str = "bottommost_file_compaction_delay=4294967295";
+const EXTRA_ROCKSDB_OPTIONS: &str = "bottommost_file_compaction_delay=4294967295";
 
 /// State shared by the databases of a data folder.
 #[derive(Clone)]
@@ -72,7 +72,7 @@ impl DbFactory {
     fn common_options(&self) -> Options {
         // Cannot fail: the text is constant, and every test opens a database with it.
         let mut o = Options::default()
-            .get_options_from_string(TEXT_OPTIONS)
+            .get_options_from_string(EXTRA_ROCKSDB_OPTIONS)
             .expect("the options are valid");
         // The caller decides whether the database is new: one that lost its CURRENT file must not be created again.
         o.create_if_missing(false);
@@ -113,8 +113,8 @@ impl DbFactory {
         let mut meta = self.common_options();
         meta.set_write_buffer_size(4 << 20);
         let cfs = [
-            ColumnFamilyDescriptor::new(LOG_ENTRIES, entries),
-            ColumnFamilyDescriptor::new(LOG_META, meta),
+            ColumnFamilyDescriptor::new(LOG_ENTRIES_COLUMN_FAMILY, entries),
+            ColumnFamilyDescriptor::new(LOG_META_COLUMN_FAMILY, meta),
         ];
         manifest::check(path, REMEDY_REJOIN)?;
         let db = DB::open_cf_descriptors(&o, path, cfs).map_err(|e| convert_open_error(path, &e, REMEDY_REJOIN))?;
@@ -165,11 +165,11 @@ impl DbFactory {
     /// Returns the options of one table.
     fn table_options(&self, name: &str) -> Options {
         let mut o = self.state_options();
-        if !RETENTION_TABLES.map(Table::name).contains(&name) {
+        if !TABLES_WITHOUT_EARLY_COMPACTION.map(Table::name).contains(&name) {
             o.add_compact_on_deletion_collector_factory(TOMBSTONE_WINDOW, TOMBSTONES_IN_WINDOW, 0.5);
         }
         if name == Table::Requests.name() {
-            o.set_memtable_prefix_bloom_ratio(REQUESTS_FILTER_SHARE);
+            o.set_memtable_prefix_bloom_ratio(REQUESTS_BLOOM_FILTER_SIZE_RATIO);
             o.set_memtable_whole_key_filtering(true);
         }
         o

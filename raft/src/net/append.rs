@@ -30,9 +30,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which the commit index is held back. Watchers on followers learn of a change that much later.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 /// The same while entries come steadily, each less than this after the one before. The next entry will carry the index anyway.
-const STEADY_COMMIT_DELAY: Duration = Duration::from_millis(40);
+const COMMIT_DELAY_UNDER_STEADY_LOAD: Duration = Duration::from_millis(40);
 /// Appends with entries after which they count as steady. A single task takes fewer.
-const STEADY_APPENDS_MIN: u32 = 8;
+const APPENDS_FOR_STEADY_LOAD_MIN: u32 = 8;
 
 /// An append without a reply so far.
 struct InFlightAppend {
@@ -160,7 +160,7 @@ where
             tokio::select! {
                 reply = self.inbound.next() => {
                     let reply = self.handle_reply(reply);
-                    if !self.is_ambiguous(&reply) {
+                    if !self.reply_also_matches_next_append(&reply) {
                         return Some(reply);
                     }
                 }
@@ -174,10 +174,10 @@ where
     }
 
     fn commit_delay(&self) -> Duration {
-        if self.streak.0 < STEADY_APPENDS_MIN {
+        if self.streak.0 < APPENDS_FOR_STEADY_LOAD_MIN {
             COMMIT_DELAY
         } else {
-            STEADY_COMMIT_DELAY
+            COMMIT_DELAY_UNDER_STEADY_LOAD
         }
     }
 
@@ -185,7 +185,7 @@ where
     ///
     /// openraft 0.10.0-alpha.37 matches replies to appends by their last entry. It would take this one as proof that the follower still
     /// accepted this leader when the next one was sent, and could answer a read although another node leads by then.
-    fn is_ambiguous(&self, reply: &Result<wire::StreamAppendResult, RpcError>) -> bool {
+    fn reply_also_matches_next_append(&self, reply: &Result<wire::StreamAppendResult, RpcError>) -> bool {
         matches!((reply, self.in_flight.front()), (Ok(Ok(matched)), Some(next)) if *matched >= next.last)
     }
 
@@ -198,7 +198,11 @@ where
         let sent = InFlightAppend::from_request(&request);
         if !request.entries.is_empty() {
             let (count, at) = self.streak;
-            let before = if sent.at < at + STEADY_COMMIT_DELAY { count } else { 0 };
+            let before = if sent.at < at + COMMIT_DELAY_UNDER_STEADY_LOAD {
+                count
+            } else {
+                0
+            };
             self.streak = (before.saturating_add(1), sent.at);
         }
         match self.announced {
@@ -348,7 +352,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn steady_load_extends_delay_of_commit_only_append() {
-        let (mut scene, last) = (Fixture::new(), 1 + u64::from(STEADY_APPENDS_MIN));
+        let (mut scene, last) = (Fixture::new(), 1 + u64::from(APPENDS_FOR_STEADY_LOAD_MIN));
         for index in 2..=last {
             scene.openraft.try_send(append(index - 1, index)).unwrap();
             scene.log_end.send_replace(index);
@@ -356,7 +360,7 @@ mod tests {
         }
         (1..=last).for_each(|index| assert_eq!(scene.acknowledge(index), Some(index)));
         scene.openraft.try_send(append(last, last)).unwrap();
-        tokio::time::advance(STEADY_COMMIT_DELAY - COMMIT_DELAY).await;
+        tokio::time::advance(COMMIT_DELAY_UNDER_STEADY_LOAD - COMMIT_DELAY).await;
         assert_eq!(scene.next_sent_entry_count(), None);
         tokio::time::advance(COMMIT_DELAY).await;
         assert_eq!(scene.next_sent_entry_count(), Some(0));

@@ -2,7 +2,7 @@
 
 use super::peers::{PeerConnections, Peers};
 use super::{append, snapshot, wire};
-use crate::election::Timers;
+use crate::election::ElectionTimers;
 use crate::machine::{Snapshot, SnapshotData};
 use crate::shared::Counters;
 use crate::types::{MemberInfo, TypeConfig, Vote};
@@ -29,7 +29,7 @@ pub(crate) type RpcError = RPCError<TypeConfig>;
 /// Creates the network client for one member and purpose.
 #[derive(Clone)]
 pub(crate) struct ClientFactory {
-    pub(crate) timers: Arc<Timers>,
+    pub(crate) timers: Arc<ElectionTimers>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) counters: Arc<Counters>,
     /// Index of the last entry of this node's log.
@@ -38,7 +38,7 @@ pub(crate) struct ClientFactory {
 
 /// The network client for one member.
 pub(crate) struct RaftClient {
-    timers: Arc<Timers>,
+    timers: Arc<ElectionTimers>,
     peers: Arc<Peers>,
     counters: Arc<Counters>,
     log_end: watch::Receiver<u64>,

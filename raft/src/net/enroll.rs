@@ -1,7 +1,7 @@
 //! `Enter`: gives the cluster key to nodes that do not have it. It is the only call that strangers can make.
 
 use super::service::not_leader_reply;
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::enroll::KeyHolder;
 use crate::transport::RemoteEnd;
 use sched_proto::peer::enter_reply::Outcome;
@@ -16,17 +16,17 @@ pub(crate) const TOKEN_BYTES_MAX: usize = 1024;
 /// Maximum number of requests at a time.
 const CONCURRENT_ENROLLMENTS_MAX: usize = 8;
 /// Time for which a refused request keeps its place. So this node tries at most eight tokens a second.
-const REFUSAL_PENALTY: Duration = Duration::from_secs(1);
+const DELAY_AFTER_REFUSED_TOKEN: Duration = Duration::from_secs(1);
 
 /// The service for nodes without the cluster key. Like that for peers, it does not keep a stopped replica alive.
 #[derive(Clone)]
 pub(crate) struct EnrollService {
-    core: Weak<Core>,
+    core: Weak<RaftGroup>,
     places: Arc<Semaphore>,
 }
 
 impl EnrollService {
-    pub(crate) fn new(core: &Arc<Core>) -> Self {
+    pub(crate) fn new(core: &Arc<RaftGroup>) -> Self {
         Self {
             core: Arc::downgrade(core),
             places: Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX)),
@@ -60,7 +60,7 @@ impl peer::entrance_server::Entrance for EnrollService {
                     );
                 }
                 tokio::spawn(async move {
-                    tokio::time::sleep(REFUSAL_PENALTY).await;
+                    tokio::time::sleep(DELAY_AFTER_REFUSED_TOKEN).await;
                     drop(place);
                 });
                 Err(status)
@@ -69,7 +69,7 @@ impl peer::entrance_server::Entrance for EnrollService {
     }
 }
 
-async fn handle_enroll(core: &Core, remote: Option<&RemoteEnd>, token: &str) -> Result<Outcome, Status> {
+async fn handle_enroll(core: &RaftGroup, remote: Option<&RemoteEnd>, token: &str) -> Result<Outcome, Status> {
     let holder = core.options.key_holder.as_deref();
     let holder = holder.ok_or_else(|| Status::unavailable("this node has no cluster key"))?;
     let Some(node) = remote.and_then(RemoteEnd::peer) else {
@@ -77,7 +77,7 @@ async fn handle_enroll(core: &Core, remote: Option<&RemoteEnd>, token: &str) -> 
     };
     let number = node.node;
     if core.member_key(number) == Some(node.key) {
-        return Ok(keys_outcome(holder));
+        return Ok(cluster_keys_reply(holder));
     }
     if core.was_removed(number) {
         return Err(Status::permission_denied(format!(
@@ -97,10 +97,10 @@ async fn handle_enroll(core: &Core, remote: Option<&RemoteEnd>, token: &str) -> 
         .redeem_join_token(token, node, remote.and_then(RemoteEnd::address))
         .await?;
     tracing::info!(node = number, "a new node has got the cluster key");
-    Ok(keys_outcome(holder))
+    Ok(cluster_keys_reply(holder))
 }
 
-fn keys_outcome(holder: &dyn KeyHolder) -> Outcome {
+fn cluster_keys_reply(holder: &dyn KeyHolder) -> Outcome {
     let keys = holder.keys().into_iter();
     Outcome::Keys(ClusterKeys {
         keys: keys.map(|(epoch, pem)| peer::ClusterKey { epoch, pem }).collect(),

@@ -2,7 +2,7 @@
 
 use super::MESSAGE_BYTES_MAX;
 use super::acked::AckedPositions;
-use super::refusals::{LogOnce, Refusals};
+use super::refusals::{LogRateLimiter, Refusals};
 use crate::transport::{Channel, Network};
 use crate::types::MemberInfo;
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ pub(crate) struct Peers {
     /// Members that refuse this node's messages.
     pub(crate) refusals: Refusals,
     /// Members to which a snapshot could not be sent.
-    pub(crate) unsent_snapshots: LogOnce,
+    pub(crate) unsent_snapshots: LogRateLimiter,
 }
 
 impl Peers {
@@ -57,7 +57,7 @@ impl Peers {
             peers: Mutex::new(BTreeMap::new()),
             acked: AckedPositions::default(),
             refusals: Refusals::default(),
-            unsent_snapshots: LogOnce::default(),
+            unsent_snapshots: LogRateLimiter::default(),
         })
     }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// Time before a log line about the same node is repeated.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Time before a log line about strangers at the same address is repeated.
-pub(crate) const STRANGER_LOG_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const UNKNOWN_PEER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of nodes remembered. Senders choose the ids on the wire, so there may be any number of them.
 const SENDERS_MAX: usize = 64;
 
@@ -19,7 +19,7 @@ const SENDERS_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct Refusals {
     known: Mutex<BTreeMap<u64, String>>,
-    logged: LogOnce,
+    logged: LogRateLimiter,
 }
 
 impl Refusals {
@@ -80,25 +80,25 @@ impl RestartedRemovedNodes {
 }
 
 /// Suppresses repeated log lines: one per subject and interval.
-pub(crate) struct LogOnce<T = u64> {
+pub(crate) struct LogRateLimiter<T = u64> {
     interval: Duration,
     logged: Mutex<BTreeMap<T, Instant>>,
 }
 
-impl<T> Default for LogOnce<T> {
+impl<T> Default for LogRateLimiter<T> {
     fn default() -> Self {
         Self::with_interval(LOG_INTERVAL)
     }
 }
 
-impl<T> LogOnce<T> {
+impl<T> LogRateLimiter<T> {
     pub(crate) fn with_interval(interval: Duration) -> Self {
         let logged = Mutex::new(BTreeMap::new());
         Self { interval, logged }
     }
 }
 
-impl<T: Ord> LogOnce<T> {
+impl<T: Ord> LogRateLimiter<T> {
     /// Whether to log a line about this subject now.
     pub(crate) fn should_log(&self, about: T) -> bool {
         let mut logged = self.logged.lock();

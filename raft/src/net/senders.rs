@@ -6,7 +6,7 @@
 //!
 //! A removed member still has such a certificate. It can only ask whether it is a member.
 
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::transport::RemoteEnd;
 use sched_trust::Peer;
 use std::sync::{Arc, Weak};
@@ -15,10 +15,10 @@ use tonic::{Request, Status};
 
 /// Refuses the calls of strangers before their messages are read.
 #[derive(Clone)]
-pub(crate) struct PeerAuthInterceptor(Weak<Core>);
+pub(crate) struct PeerAuthInterceptor(Weak<RaftGroup>);
 
 impl PeerAuthInterceptor {
-    pub(crate) fn new(core: &Arc<Core>) -> Self {
+    pub(crate) fn new(core: &Arc<RaftGroup>) -> Self {
         Self(Arc::downgrade(core))
     }
 }
@@ -44,7 +44,7 @@ pub(crate) fn request_remote<T>(request: &Request<T>) -> Result<RemoteEnd, Statu
 }
 
 /// Checks that a message comes from the node that has opened the connection, and that this node still may send messages.
-pub(crate) fn check_member(core: &Core, remote: &RemoteEnd, from: u64) -> Result<(), Status> {
+pub(crate) fn check_member(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> Result<(), Status> {
     let peer = check_sender(core, remote, from)?;
     if core.was_removed(peer.node) {
         let why = format!("node {} was removed from the cluster", peer.node);
@@ -54,7 +54,7 @@ pub(crate) fn check_member(core: &Core, remote: &RemoteEnd, from: u64) -> Result
 }
 
 /// As [`check_member`], also for removed members.
-pub(crate) fn check_sender(core: &Core, remote: &RemoteEnd, from: u64) -> Result<Peer, Status> {
+pub(crate) fn check_sender(core: &RaftGroup, remote: &RemoteEnd, from: u64) -> Result<Peer, Status> {
     let peer = authenticate_peer(core, Some(remote)).map_err(|why| refuse_and_close(core, Some(remote), why))?;
     if peer.node != from {
         let why = format!(
@@ -68,7 +68,7 @@ pub(crate) fn check_sender(core: &Core, remote: &RemoteEnd, from: u64) -> Result
 }
 
 /// Returns the node that has opened a connection, or why it may not send messages.
-fn authenticate_peer(core: &Core, remote: Option<&RemoteEnd>) -> Result<Peer, String> {
+fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Peer, String> {
     let Some(peer) = remote.and_then(RemoteEnd::peer) else {
         return Err("the sender has shown no node's certificate".to_owned());
     };
@@ -88,7 +88,7 @@ fn authenticate_peer(core: &Core, remote: Option<&RemoteEnd>) -> Result<Peer, St
 }
 
 /// Returns the refusal of a message, and closes the connection.
-fn refuse_and_close(core: &Core, remote: Option<&RemoteEnd>, why: String) -> Status {
+fn refuse_and_close(core: &RaftGroup, remote: Option<&RemoteEnd>, why: String) -> Status {
     core.board.counters.peer_refused.add(1);
     let address = remote.and_then(RemoteEnd::address);
     if core.stranger_log.should_log(address) {

@@ -3,7 +3,7 @@
 use super::senders::{check_member, check_sender, request_remote};
 use super::{CALL_TIMEOUT, snapshot, wire};
 use crate::bootstrap::current_agreement;
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::error::ProposeError;
 use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
 use crate::role::Leader;
@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status, Streaming};
 /// The peer service of one replica. The reference is weak, so that a connection does not keep a stopped replica's data folder in use.
 #[derive(Clone)]
 pub(crate) struct Service {
-    core: Weak<Core>,
+    core: Weak<RaftGroup>,
     /// Allows one incoming snapshot at a time, as each needs disk space for a full copy.
     receiving: Arc<Semaphore>,
 }
@@ -40,32 +40,32 @@ const WRONG_NODE_ADVICE: &str = "one of the two nodes was started with the data 
      with its own folder, or with an empty one and --join";
 
 /// Time for which a heartbeat waits for this node's disk.
-const HEARTBEAT_WAIT: Duration = Duration::from_millis(10);
+const HEARTBEAT_DISK_WAIT_MAX: Duration = Duration::from_millis(10);
 
 type Replies = Pin<Box<dyn Stream<Item = Result<AppendReply, Status>> + Send>>;
 
 impl Service {
-    pub(crate) fn new(core: &Arc<Core>) -> Self {
+    pub(crate) fn new(core: &Arc<RaftGroup>) -> Self {
         Self {
             core: Arc::downgrade(core),
             receiving: Arc::new(Semaphore::new(1)),
         }
     }
 
-    fn core(&self) -> Result<Arc<Core>, Status> {
+    fn core(&self) -> Result<Arc<RaftGroup>, Status> {
         let core = self.core.upgrade().filter(|core| !core.stop.is_cancelled());
         core.ok_or_else(|| Status::unavailable("the node is stopping"))
     }
 }
 
 /// Checks that a message is for this node, and comes from a node that may send it.
-fn check_route_and_sender(core: &Core, remote: &RemoteEnd, route: Option<&Route>) -> Result<(), Status> {
+fn check_route_and_sender(core: &RaftGroup, remote: &RemoteEnd, route: Option<&Route>) -> Result<(), Status> {
     let route = check_receiver(core, route)?;
     check_member(core, remote, route.from)
 }
 
 /// Checks that a message is for this node and comes from its cluster.
-fn check_receiver<'a>(core: &Core, route: Option<&'a Route>) -> Result<&'a Route, Status> {
+fn check_receiver<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Route, Status> {
     let checked = check_route(core, route);
     if let Err(status) = &checked {
         core.board.counters.peer_refused.add(1);
@@ -82,7 +82,7 @@ fn check_receiver<'a>(core: &Core, route: Option<&'a Route>) -> Result<&'a Route
     checked
 }
 
-fn check_route<'a>(core: &Core, route: Option<&'a Route>) -> Result<&'a Route, Status> {
+fn check_route<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Route, Status> {
     let no = |why: String| Err(Status::failed_precondition(why));
     let Some(route) = route else {
         return no("the route is missing".to_owned());
@@ -123,7 +123,7 @@ fn raft_error_status(error: &impl std::fmt::Display) -> Status {
     Status::unavailable(format!("consensus: {error}"))
 }
 
-fn to_leader_hint(core: &Core, leader: Leader) -> LeaderHint {
+fn to_leader_hint(core: &RaftGroup, leader: Leader) -> LeaderHint {
     let term = core.roles.borrow().term;
     LeaderHint {
         node: leader.node.0,
@@ -134,7 +134,7 @@ fn to_leader_hint(core: &Core, leader: Leader) -> LeaderHint {
 }
 
 /// Returns the reply of a node that is not the leader.
-pub(crate) fn not_leader_reply(core: &Core, leader: Option<Leader>) -> peer::NotLeader {
+pub(crate) fn not_leader_reply(core: &RaftGroup, leader: Option<Leader>) -> peer::NotLeader {
     let leader = leader.filter(|leader| leader.node.0 != core.node);
     peer::NotLeader {
         leader: leader.map(|leader| to_leader_hint(core, leader)),
@@ -191,7 +191,7 @@ impl peer::peer_server::Peer for Service {
         // Sent as a stream of one append, because only the stream API reports the position of a conflict.
         let replies = core.stream_append(stream::iter([append])).await;
         let mut replies = std::pin::pin!(replies);
-        let reply = match tokio::time::timeout(HEARTBEAT_WAIT, replies.next()).await {
+        let reply = match tokio::time::timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
             // openraft answers after all earlier entries are synced. A heartbeat claims less: that this node has voted for no other leader,
             // and has an entry that it acknowledged before.
             Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
@@ -290,7 +290,7 @@ impl peer::peer_server::Peer for Service {
 }
 
 /// Passes a stream of appends to openraft and returns its replies. Ends at the first invalid message.
-async fn append_stream(core: Arc<Core>, remote: RemoteEnd, inbound: Streaming<AppendRequest>) -> Replies {
+async fn append_stream(core: Arc<RaftGroup>, remote: RemoteEnd, inbound: Streaming<AppendRequest>) -> Replies {
     let bad = Arc::new(Mutex::new(None));
     let appends = {
         let (core, bad) = (Arc::downgrade(&core), bad.clone());
@@ -320,7 +320,7 @@ async fn append_stream(core: Arc<Core>, remote: RemoteEnd, inbound: Streaming<Ap
 
 /// Returns the next append. The first message has the route, and names the `sender` of all.
 async fn next_append(
-    core: &Weak<Core>,
+    core: &Weak<RaftGroup>,
     remote: &RemoteEnd,
     inbound: &mut Streaming<AppendRequest>,
     sender: &mut Option<u64>,
@@ -345,7 +345,7 @@ async fn next_append(
 }
 
 async fn receive_snapshot(
-    core: &Core,
+    core: &RaftGroup,
     remote: &RemoteEnd,
     inbound: &mut Streaming<SnapshotPart>,
 ) -> Result<SnapshotReply, Status> {

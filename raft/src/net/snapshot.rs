@@ -153,12 +153,12 @@ pub(crate) async fn receive(
         };
         let name = files.get(chunk.file as usize).map(|file| file.name.clone());
         let name = name.ok_or_else(|| Status::invalid_argument(format!("there is no file {}", chunk.file)))?;
-        writer = run_blocking(move || write(writer, &name, &chunk)).await?;
+        writer = run_blocking(move || write_snapshot_chunk(writer, &name, &chunk)).await?;
     }
     run_blocking(move || writer.finish()).await
 }
 
-fn write(
+fn write_snapshot_chunk(
     mut writer: Box<dyn SnapshotWriter>,
     name: &str,
     chunk: &SnapshotChunk,

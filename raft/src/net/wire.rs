@@ -38,7 +38,7 @@ pub(crate) fn decode_log_id(position: &peer::Position) -> LogId {
     log_id(position.term, position.index)
 }
 
-pub(crate) fn encode_accepted(last: Option<&LogId>) -> peer::Accepted {
+pub(crate) fn encode_accepted_log_id(last: Option<&LogId>) -> peer::Accepted {
     peer::Accepted {
         last: last.map(encode_log_id),
     }
@@ -121,7 +121,7 @@ pub(crate) fn decode_append_request(request: peer::AppendRequest) -> Result<Appe
 pub(crate) fn encode_append_reply(result: &StreamAppendResult) -> peer::AppendReply {
     use peer::append_reply::Outcome;
     let outcome = match result {
-        Ok(last) => Outcome::Accepted(encode_accepted(last.as_ref())),
+        Ok(last) => Outcome::Accepted(encode_accepted_log_id(last.as_ref())),
         Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(encode_log_id(at)),
         Err(StreamAppendError::HigherVote(vote)) => Outcome::Higher(encode_ballot(vote)),
     };
@@ -218,9 +218,11 @@ pub(crate) fn decode_transfer_request(
 pub(crate) fn encode_transfer_reply(result: &TransferLeaderResult) -> peer::TransferLeaderReply {
     use peer::transfer_leader_reply::Outcome;
     let outcome = match result {
-        Ok(()) => Outcome::Accepted(encode_accepted(None)),
+        Ok(()) => Outcome::Accepted(encode_accepted_log_id(None)),
         Err(TransferLeaderError::VoteChanged { actual, .. }) => Outcome::Changed(encode_ballot(actual)),
-        Err(TransferLeaderError::LogNotFlushed { actual, .. }) => Outcome::Behind(encode_accepted(actual.as_ref())),
+        Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
+            Outcome::Behind(encode_accepted_log_id(actual.as_ref()))
+        }
     };
     peer::TransferLeaderReply { outcome: Some(outcome) }
 }
@@ -252,12 +254,12 @@ pub(crate) fn decode_transfer_reply(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Commands, LogEntry};
+    use crate::types::{EncodedCommands, LogEntry};
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
 
     fn entry(term: u64, index: u64) -> bytes::Bytes {
-        LogEntry::new(log_id(term, index), EntryPayload::Normal(Commands("x".into()))).record()
+        LogEntry::new(log_id(term, index), EntryPayload::Normal(EncodedCommands("x".into()))).record()
     }
 
     fn request(previous: Option<(u64, u64)>, entries: &[(u64, u64)]) -> peer::AppendRequest {

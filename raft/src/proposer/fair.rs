@@ -108,7 +108,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
     }
 
     /// Returns the next item if its flow is sparse. If there is any item of a sparse flow, one of them is next.
-    pub fn peek_sparse(&self) -> Option<&T> {
+    pub fn peek_if_within_fair_share(&self) -> Option<&T> {
         let (place, next) = self.waiting.first_key_value()?;
         (!place.is_busy).then_some(&next.value)
     }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn small_flow_is_served_next() {
+    fn flow_with_few_items_overtakes_a_busy_flow() {
         let mut queue = FairQueue::default();
         for value in 0..100 {
             queue.push('a', 1, value);
@@ -185,22 +185,22 @@ mod tests {
     }
 
     #[test]
-    fn sparse_flows_are_recognized() {
+    fn peek_finds_only_flows_within_their_fair_share() {
         let mut queue = FairQueue::default();
         for value in 0..100 {
             queue.push('a', 1, value);
         }
-        assert_eq!(queue.peek_sparse(), Some(&0), "a has had nothing yet");
+        assert_eq!(queue.peek_if_within_fair_share(), Some(&0), "a has had nothing yet");
         (0..10).for_each(|value| assert_eq!(queue.pop(), Some(value)));
-        assert_eq!(queue.peek_sparse(), None);
+        assert_eq!(queue.peek_if_within_fair_share(), None);
         queue.push('b', 1, 1000);
         queue.push('b', 1, 1001);
-        assert_eq!(queue.peek_sparse(), Some(&1000));
+        assert_eq!(queue.peek_if_within_fair_share(), Some(&1000));
         queue.pop();
-        assert_eq!(queue.peek_sparse(), None, "b has had its share for now");
+        assert_eq!(queue.peek_if_within_fair_share(), None, "b has had its share for now");
         (0..10).for_each(|_| assert!(queue.pop().is_some()));
         queue.push('b', 1, 1002);
-        assert_eq!(queue.peek_sparse(), Some(&1002));
+        assert_eq!(queue.peek_if_within_fair_share(), Some(&1002));
     }
 
     #[test]
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_time_earns_no_credit() {
+    fn long_idle_flow_gets_only_its_fair_share() {
         let mut queue = FairQueue::default();
         queue.push('b', 1, 1000);
         for value in 0..50 {

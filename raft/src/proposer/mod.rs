@@ -4,7 +4,7 @@
 //! There is no batching delay. While fewer entries than allowed are in flight, everything that waits is proposed at once; otherwise the
 //! next group fills up. So a single command is not delayed, and groups grow with the load. Callers that are ready to run at the same time
 //! share an entry, because each entry costs all nodes much more than each command. For the same reason, commands that nobody waits for
-//! can ride in the next entry ([`crate::Replica::propose_within`]).
+//! can ride in the next entry ([`crate::Replica::propose_within_delay`]).
 //!
 //! Clients share the proposer by fair queuing: see [`fair`]. That alone would change little, because one group takes in everything that a
 //! few hundred callers have waiting. So the number of client commands in flight is limited too, and with it the work ahead of a new
@@ -14,16 +14,16 @@
 mod fair;
 mod queue;
 
-use crate::core::Core;
+use crate::core::RaftGroup;
 use crate::error::ProposeError;
 use crate::role::Role;
 use crate::shared::Counters;
-use crate::types::{Callback, Commands, TypeConfig};
+use crate::types::{EncodedCommands, ProposalCallback, TypeConfig};
 pub use fair::{FairQueue, Ticket};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
-pub(crate) use queue::{Lane, Queue};
 use queue::{Proposal, ProposalGroup, RETRY_AFTER_MS};
+pub(crate) use queue::{ProposalSource, Queue};
 use sched_core::codec::{self, EncodedItem};
 use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
@@ -57,7 +57,11 @@ fn refuse_callers(callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, er
 }
 
 /// Proposes commands and waits for their answers, one per item, in order.
-pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<CommandWithOrigin>) -> Vec<ProposeResult> {
+pub(crate) async fn propose(
+    core: &RaftGroup,
+    lane: ProposalSource,
+    items: Vec<CommandWithOrigin>,
+) -> Vec<ProposeResult> {
     if !core.is_leader() {
         let error = if core.stop.is_cancelled() {
             ProposeError::Stopped
@@ -69,20 +73,20 @@ pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<CommandWithOrigi
     let deadline = tokio::time::Instant::now() + Duration::from_millis(core.options.propose_timeout_ms);
     let mut answers = Vec::with_capacity(items.len());
     let part_items_max = match lane {
-        Lane::Internal | Lane::Rider => ENTRY_COMMANDS_MAX,
+        ProposalSource::Internal | ProposalSource::Rider => ENTRY_COMMANDS_MAX,
         // Half of the in-flight limit, so that one call does not fill it.
-        Lane::Client(_) => (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX),
+        ProposalSource::Client(_) => (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX),
     };
     // Queue all parts before waiting for the first, so that they end up in adjacent entries.
     let parts = split_into_parts(items, part_items_max).into_iter();
-    let parts: Vec<Part> = parts.map(|part| enqueue(core, lane, part)).collect();
+    let parts: Vec<ProposalPartState> = parts.map(|part| enqueue(core, lane, part)).collect();
     core.queue.notify_proposer(lane).await;
     for part in parts {
         match part {
-            Part::Refused(items, error) => answers.extend(std::iter::repeat_n(Err(error), items)),
-            Part::Waiting(items, ticket, reply) => match tokio::time::timeout_at(deadline, reply).await {
+            ProposalPartState::Refused(items, error) => answers.extend(std::iter::repeat_n(Err(error), items)),
+            ProposalPartState::Waiting(items, ticket, reply) => match tokio::time::timeout_at(deadline, reply).await {
                 Ok(Ok(part)) => answers.extend(part),
-                Ok(Err(_)) => answers.extend(unknown_outcomes(core, items, "the replica stopped")),
+                Ok(Err(_)) => answers.extend(unknown_outcome_errors(core, items, "the replica stopped")),
                 Err(_) if core.queue.withdraw(lane, ticket) => {
                     core.board.counters.overloaded.add(1);
                     let error = ProposeError::Overloaded {
@@ -91,14 +95,14 @@ pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<CommandWithOrigi
                     };
                     answers.extend(std::iter::repeat_n(Err(error), items));
                 }
-                Err(_) => answers.extend(unknown_outcomes(core, items, "no quorum answered in time")),
+                Err(_) => answers.extend(unknown_outcome_errors(core, items, "no quorum answered in time")),
             },
         }
     }
     answers
 }
 
-enum Part {
+enum ProposalPartState {
     Refused(usize, ProposeError),
     Waiting(usize, Ticket, oneshot::Receiver<Vec<ProposeResult>>),
 }
@@ -123,10 +127,10 @@ fn split_into_parts(items: Vec<CommandWithOrigin>, part_items_max: usize) -> Vec
     parts
 }
 
-fn enqueue(core: &Core, lane: Lane, (items, bytes): (Vec<EncodedItem>, usize)) -> Part {
+fn enqueue(core: &RaftGroup, lane: ProposalSource, (items, bytes): (Vec<EncodedItem>, usize)) -> ProposalPartState {
     let count = items.len();
     if bytes > COMMAND_BYTES_MAX {
-        return Part::Refused(
+        return ProposalPartState::Refused(
             count,
             ProposeError::TooLarge {
                 bytes,
@@ -138,16 +142,16 @@ fn enqueue(core: &Core, lane: Lane, (items, bytes): (Vec<EncodedItem>, usize)) -
     match core.queue.push(lane, Proposal { items, bytes, reply }) {
         Ok(ticket) => {
             core.board.counters.proposed_items.add(count);
-            Part::Waiting(count, ticket, answer)
+            ProposalPartState::Waiting(count, ticket, answer)
         }
         Err(error) => {
             core.board.counters.overloaded.add(1);
-            Part::Refused(count, error)
+            ProposalPartState::Refused(count, error)
         }
     }
 }
 
-fn unknown_outcomes(core: &Core, items: usize, reason: &str) -> impl Iterator<Item = ProposeResult> + use<> {
+fn unknown_outcome_errors(core: &RaftGroup, items: usize, reason: &str) -> impl Iterator<Item = ProposeResult> + use<> {
     core.board.counters.unknown.add(items);
     std::iter::repeat_n(
         Err(ProposeError::Unknown {
@@ -157,13 +161,13 @@ fn unknown_outcomes(core: &Core, items: usize, reason: &str) -> impl Iterator<It
     )
 }
 
-fn not_leader_error(core: &Core) -> ProposeError {
+fn not_leader_error(core: &RaftGroup) -> ProposeError {
     let leader = core.leader().filter(|leader| leader.node.0 != core.node);
     ProposeError::NotLeader { leader }
 }
 
 /// Proposes queued commands until the replica stops.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(core: Arc<RaftGroup>) {
     let in_flight = Arc::new(Semaphore::new(core.options.in_flight_entries_max));
     let mut roles = core.roles.subscribe();
     loop {
@@ -187,7 +191,7 @@ pub(crate) async fn run(core: Arc<Core>) {
 
 /// An entry proposed and not yet applied.
 struct InFlightEntry {
-    core: Arc<Core>,
+    core: Arc<RaftGroup>,
     client_items: usize,
     _permit: OwnedSemaphorePermit,
     /// Makes the shutdown of the replica wait for this entry.
@@ -203,7 +207,7 @@ impl Drop for InFlightEntry {
 /// Waits for `wait`, and meanwhile rejects the queue whenever this node loses leadership, as the entries in flight may then never complete.
 /// Returns `None` when the replica stops.
 async fn wait_refusing_on_leadership_loss<T>(
-    core: &Core,
+    core: &RaftGroup,
     roles: &mut watch::Receiver<Role>,
     wait: impl Future<Output = T>,
 ) -> Option<T> {
@@ -228,11 +232,11 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
     let Ok(leader) = core.raft.as_leader() else {
         return refuse_callers(callers, &not_leader_error(&core));
     };
-    let commands = Commands(codec::encode_entry(leader.term(), stamp, &items).into());
+    let commands = EncodedCommands(codec::encode_entry(leader.term(), stamp, &items).into());
     drop(items);
     core.board.counters.proposed_entries.add(1);
     // If the callback is dropped without a call, its senders are too, and the callers report an unknown outcome.
-    let answered = Callback::new({
+    let answered = ProposalCallback::new({
         let core = core.clone();
         move |outcome| {
             drop(in_flight);
@@ -252,7 +256,7 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
 
 /// Sends the answers of one entry to its callers.
 fn answer_callers(
-    core: &Core,
+    core: &RaftGroup,
     callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
     outcome: ClientWriteResult<TypeConfig>,
 ) {
@@ -262,14 +266,14 @@ fn answer_callers(
             return refuse_callers(callers, &not_leader_error(core));
         }
         Err(ClientWriteError::LogEntryDiscarded(_)) => {
-            return answer_unknown(
+            return answer_with_unknown_outcome(
                 &core.board.counters,
                 callers,
                 "the leader changed while the command was in flight",
             );
         }
         Err(ClientWriteError::ChangeMembershipError(_)) => {
-            return answer_unknown(
+            return answer_with_unknown_outcome(
                 &core.board.counters,
                 callers,
                 "the replica stopped while the command was in flight",
@@ -279,7 +283,7 @@ fn answer_callers(
     let expected: usize = callers.iter().map(|(items, _)| items).sum();
     if replies.len() != expected {
         // Should not happen, as apply answers each item of an entry. If it does, no caller may get another's answer.
-        return answer_unknown(&core.board.counters, callers, "the answer was lost");
+        return answer_with_unknown_outcome(&core.board.counters, callers, "the answer was lost");
     }
     let mut replies = replies.into_iter();
     for (items, reply) in callers {
@@ -292,7 +296,11 @@ fn answer_callers(
     }
 }
 
-fn answer_unknown(counters: &Counters, callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, reason: &str) {
+fn answer_with_unknown_outcome(
+    counters: &Counters,
+    callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
+    reason: &str,
+) {
     let error = ProposeError::Unknown {
         reason: reason.to_owned(),
     };

@@ -16,11 +16,11 @@ const CLIENT_SHARE_DIVISOR: usize = 4;
 /// Fair queuing counts this many bytes of a command as one more command.
 const BYTES_PER_COST_UNIT: usize = 2048;
 /// Maximum number of commands of sparse clients in an entry that exceeds the in-flight limit. So this entry hardly delays the next one.
-const SPARSE_ITEMS_MAX: usize = 64;
+const LOW_TRAFFIC_CLIENT_COMMANDS_MAX: usize = 64;
 
 /// The source of a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lane {
+pub(crate) enum ProposalSource {
     /// The leader's duties.
     Internal,
     /// The same, for commands that wait for the next entry instead of causing one.
@@ -38,17 +38,17 @@ pub(super) struct Proposal {
 
 /// Proposals by origin, with their total size. The leader counts as one origin.
 #[derive(Default)]
-struct LaneQueue {
+struct PerSourceQueue {
     proposals: FairQueue<CommandOrigin, Proposal>,
     items: usize,
     bytes: usize,
 }
 
 #[derive(Default)]
-struct Lanes {
-    internal: LaneQueue,
-    clients: LaneQueue,
-    /// Client commands proposed and not yet applied, except for those of [`Lanes::take_sparse`].
+struct SourceQueues {
+    internal: PerSourceQueue,
+    clients: PerSourceQueue,
+    /// Client commands proposed and not yet applied, except for those of [`SourceQueues::take_low_traffic_client_commands`].
     in_flight: usize,
     /// The last entry had no room for the next client proposal, so clients go first into the next entry.
     clients_first: bool,
@@ -57,7 +57,7 @@ struct Lanes {
 
 /// The proposal queue. Each lane has its own limits.
 pub(crate) struct Queue {
-    lanes: Mutex<Lanes>,
+    lanes: Mutex<SourceQueues>,
     wake: Notify,
     items_max: usize,
     bytes_max: usize,
@@ -67,7 +67,7 @@ pub(crate) struct Queue {
 impl Queue {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
-            lanes: Mutex::new(Lanes::default()),
+            lanes: Mutex::new(SourceQueues::default()),
             wake: Notify::new(),
             items_max: options.queue_items_max,
             bytes_max: options.queue_bytes_max,
@@ -75,7 +75,7 @@ impl Queue {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Lanes> {
+    fn lock(&self) -> MutexGuard<'_, SourceQueues> {
         self.lanes.lock()
     }
 
@@ -86,21 +86,21 @@ impl Queue {
     }
 
     /// Adds a proposal. It waits for the next entry.
-    pub(super) fn push(&self, lane: Lane, proposal: Proposal) -> Result<Ticket, ProposeError> {
+    pub(super) fn push(&self, lane: ProposalSource, proposal: Proposal) -> Result<Ticket, ProposeError> {
         let mut lanes = self.lock();
         if lanes.closed {
             return Err(ProposeError::Stopped);
         }
         let (queue, origin) = match lane {
-            Lane::Internal | Lane::Rider => (&mut lanes.internal, CommandOrigin::default()),
-            Lane::Client(origin) => (&mut lanes.clients, origin),
+            ProposalSource::Internal | ProposalSource::Rider => (&mut lanes.internal, CommandOrigin::default()),
+            ProposalSource::Client(origin) => (&mut lanes.clients, origin),
         };
         let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
         let full = items > self.items_max || bytes > self.bytes_max;
         // An origin may queue at most as much as remains free for others, so that there is always room for another one.
         let room =
             (self.items_max.saturating_sub(items)).min(self.bytes_max.saturating_sub(bytes) / BYTES_PER_COST_UNIT);
-        let greedy = matches!(lane, Lane::Client(_)) && queue.proposals.queued_cost(origin) > room as u64;
+        let greedy = matches!(lane, ProposalSource::Client(_)) && queue.proposals.queued_cost(origin) > room as u64;
         // An empty queue accepts anything; otherwise a proposal above the limit could never be proposed.
         if (full || greedy) && !queue.proposals.is_empty() {
             return Err(ProposeError::Overloaded {
@@ -116,11 +116,11 @@ impl Queue {
     ///
     /// The proposer has its own thread, and would make an entry for the first of many clients. So a client lets the other tasks of its thread
     /// run first. A lone client is not delayed: it has no other command in flight.
-    pub(super) async fn notify_proposer(&self, lane: Lane) {
+    pub(super) async fn notify_proposer(&self, lane: ProposalSource) {
         match lane {
-            Lane::Rider => return,
-            Lane::Client(_) if self.lock().in_flight > 0 => tokio::task::yield_now().await,
-            Lane::Client(_) | Lane::Internal => {}
+            ProposalSource::Rider => return,
+            ProposalSource::Client(_) if self.lock().in_flight > 0 => tokio::task::yield_now().await,
+            ProposalSource::Client(_) | ProposalSource::Internal => {}
         }
         self.flush();
     }
@@ -133,11 +133,11 @@ impl Queue {
     }
 
     /// Removes a proposal from the queue. Returns whether it was still there, and will thus never be proposed.
-    pub(super) fn withdraw(&self, lane: Lane, ticket: Ticket) -> bool {
+    pub(super) fn withdraw(&self, lane: ProposalSource, ticket: Ticket) -> bool {
         let mut lanes = self.lock();
         let queue = match lane {
-            Lane::Internal | Lane::Rider => &mut lanes.internal,
-            Lane::Client(_) => &mut lanes.clients,
+            ProposalSource::Internal | ProposalSource::Rider => &mut lanes.internal,
+            ProposalSource::Client(_) => &mut lanes.clients,
         };
         let Some(proposal) = queue.proposals.withdraw(ticket) else {
             return false;
@@ -163,19 +163,19 @@ impl Queue {
         let mut lanes = self.lock();
         let mut group = ProposalGroup::default();
         if lanes.clients_first {
-            lanes.take_clients(&mut group, self.in_flight_max);
+            lanes.take_client_commands(&mut group, self.in_flight_max);
         }
         let share = if lanes.clients.proposals.is_empty() { 0 } else { 1 };
         let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
         lanes
             .internal
-            .take_into(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
-        let had_clients = lanes.take_clients(&mut group, self.in_flight_max);
+            .move_fitting_proposals_to_group(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
+        let had_clients = lanes.take_client_commands(&mut group, self.in_flight_max);
         // Without this, a proposal larger than the clients' share would never be taken.
         lanes.clients_first = had_clients && group.client_items == 0;
         lanes
             .internal
-            .take_into(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
+            .move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
         if !group.items.is_empty() && lanes.internal.items + lanes.clients.items > 0 {
             // For the commands that did not fit.
             self.wake.notify_one();
@@ -217,20 +217,21 @@ impl Queue {
     }
 }
 
-impl Lanes {
+impl SourceQueues {
     /// Adds client commands to the group as far as they fit and the in-flight limit allows. Returns whether any were eligible.
-    fn take_clients(&mut self, group: &mut ProposalGroup, in_flight_max: usize) -> bool {
+    fn take_client_commands(&mut self, group: &mut ProposalGroup, in_flight_max: usize) -> bool {
         if self.clients.proposals.is_empty() {
             return false;
         }
         let window = in_flight_max.saturating_sub(self.in_flight);
         if window == 0 {
-            self.take_sparse(group);
+            self.take_low_traffic_client_commands(group);
             return false;
         }
         let before = group.items.len();
         let items_max = ENTRY_COMMANDS_MAX.min(before.saturating_add(window));
-        self.clients.take_into(group, items_max, ENTRY_BYTES_MAX);
+        self.clients
+            .move_fitting_proposals_to_group(group, items_max, ENTRY_BYTES_MAX);
         let taken = group.items.len() - before;
         group.client_items += taken;
         self.in_flight += taken;
@@ -239,9 +240,9 @@ impl Lanes {
 
     /// Adds commands of sparse clients, although the others have reached the in-flight limit. So a single caller waits only for what is in
     /// flight, and not for the next large entry too. The maximum number of entries in flight limits these commands.
-    fn take_sparse(&mut self, group: &mut ProposalGroup) {
-        let items_max = ENTRY_COMMANDS_MAX.min(group.items.len() + SPARSE_ITEMS_MAX);
-        while let Some(next) = self.clients.proposals.peek_sparse()
+    fn take_low_traffic_client_commands(&mut self, group: &mut ProposalGroup) {
+        let items_max = ENTRY_COMMANDS_MAX.min(group.items.len() + LOW_TRAFFIC_CLIENT_COMMANDS_MAX);
+        while let Some(next) = self.clients.proposals.peek_if_within_fair_share()
             && (next.reply.is_closed() || group.has_room(next, items_max, ENTRY_BYTES_MAX))
         {
             self.clients.move_next(group);
@@ -256,8 +257,8 @@ impl Proposal {
     }
 }
 
-impl LaneQueue {
-    fn take_into(&mut self, group: &mut ProposalGroup, items_max: usize, bytes_max: usize) {
+impl PerSourceQueue {
+    fn move_fitting_proposals_to_group(&mut self, group: &mut ProposalGroup, items_max: usize, bytes_max: usize) {
         while let Some(next) = self.proposals.peek() {
             let fits = group.has_room(next, items_max, bytes_max);
             if !fits && !group.items.is_empty() && !next.reply.is_closed() {
@@ -313,7 +314,7 @@ mod tests {
     use sched_core::Command;
     use sched_core::command::CommandWithOrigin;
 
-    const CLIENT: Lane = Lane::Client(CommandOrigin(1));
+    const CLIENT: ProposalSource = ProposalSource::Client(CommandOrigin(1));
 
     fn queue(items_max: usize) -> Queue {
         Queue {
@@ -327,7 +328,7 @@ mod tests {
 
     fn push(
         queue: &Queue,
-        lane: Lane,
+        lane: ProposalSource,
         items: usize,
         bytes: usize,
     ) -> Result<oneshot::Receiver<Vec<ProposeResult>>, ProposeError> {
@@ -337,12 +338,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rider_lane_does_not_wake_proposer_and_precedes_client_commands() {
+    async fn deferred_commands_do_not_wake_proposer_and_precede_client_commands() {
         use futures::FutureExt;
         let queue = queue(usize::MAX);
         let is_woken = || queue.wake.notified().now_or_never().is_some();
-        let rider = push(&queue, Lane::Rider, 2, 10).unwrap();
-        queue.notify_proposer(Lane::Rider).await;
+        let rider = push(&queue, ProposalSource::Rider, 2, 10).unwrap();
+        queue.notify_proposer(ProposalSource::Rider).await;
         assert!(!is_woken());
         queue.flush();
         assert!(is_woken());
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_bounded() {
+    fn proposals_beyond_entry_limit_go_into_the_next_entry() {
         let queue = queue(usize::MAX);
         let waiting: Vec<_> = (0..3).map(|_| push(&queue, CLIENT, 500, 1000).unwrap()).collect();
         assert_eq!(queue.take_group().callers.len(), 2, "a third does not fit");
@@ -410,7 +411,7 @@ mod tests {
         let queue = queue(usize::MAX);
         let clients: Vec<_> = (0..2000).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
         let internal: Vec<_> = (0..2000)
-            .map(|_| push(&queue, Lane::Internal, 1, 10).unwrap())
+            .map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap())
             .collect();
         let group = queue.take_group();
         assert_eq!(group.items.len(), ENTRY_COMMANDS_MAX);
@@ -431,14 +432,14 @@ mod tests {
     }
 
     #[test]
-    fn full_client_lane_does_not_block_internal_lane() {
+    fn full_client_queue_does_not_block_leader_commands() {
         let queue = queue(10);
         let waiting = push(&queue, CLIENT, 10, 10).unwrap();
         assert!(matches!(
             push(&queue, CLIENT, 1, 1),
             Err(ProposeError::Overloaded { waiting: 10, .. })
         ));
-        assert!(push(&queue, Lane::Internal, 1, 1).is_ok());
+        assert!(push(&queue, ProposalSource::Internal, 1, 1).is_ok());
         drop(waiting);
     }
 
@@ -447,7 +448,7 @@ mod tests {
         let queue = queue(100);
         let mut waiting: Vec<_> = (0..200).filter_map(|_| push(&queue, CLIENT, 1, 10).ok()).collect();
         assert!((50..=51).contains(&waiting.len()), "{}", waiting.len());
-        waiting.push(push(&queue, Lane::Client(CommandOrigin(2)), 1, 10).unwrap());
+        waiting.push(push(&queue, ProposalSource::Client(CommandOrigin(2)), 1, 10).unwrap());
         let (second, reply) = (queue.take_group(), waiting.pop().unwrap());
         assert_eq!(second.items.len(), waiting.len() + 1);
         drop(reply);
@@ -462,14 +463,14 @@ mod tests {
         let clients: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 10);
         assert!(queue.take_group().items.is_empty(), "the rest waits");
-        let internal = push(&queue, Lane::Internal, 20, 10).unwrap();
+        let internal = push(&queue, ProposalSource::Internal, 20, 10).unwrap();
         assert_eq!(
             (queue.take_group().items.len(), queue.lock().in_flight),
             (20, 10),
             "the limit does not apply to the leader"
         );
         // A new client is served before the rest of the flood.
-        let other = push(&queue, Lane::Client(CommandOrigin(2)), 1, 10).unwrap();
+        let other = push(&queue, ProposalSource::Client(CommandOrigin(2)), 1, 10).unwrap();
         queue.release_in_flight(2);
         let mut next = queue.take_group();
         assert_eq!(next.client_items, 2);
@@ -498,14 +499,14 @@ mod tests {
     }
 
     #[test]
-    fn sparse_client_bypasses_in_flight_limit_during_flood() {
+    fn low_traffic_client_bypasses_in_flight_limit_during_flood() {
         let queue = Queue {
             in_flight_max: 10,
             ..queue(usize::MAX)
         };
         let flood: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 10);
-        let other = Lane::Client(CommandOrigin(2));
+        let other = ProposalSource::Client(CommandOrigin(2));
         let mut sparse: Vec<_> = (0..2).map(|_| push(&queue, other, 1, 10).unwrap()).collect();
         let group = queue.take_group();
         assert_eq!((group.items.len(), group.client_items), (1, 0));
@@ -518,7 +519,13 @@ mod tests {
             queue.take_group().items.is_empty(),
             "its second command waits for its turn"
         );
-        let large = push(&queue, Lane::Client(CommandOrigin(3)), SPARSE_ITEMS_MAX + 1, 10).unwrap();
+        let large = push(
+            &queue,
+            ProposalSource::Client(CommandOrigin(3)),
+            LOW_TRAFFIC_CLIENT_COMMANDS_MAX + 1,
+            10,
+        )
+        .unwrap();
         assert!(queue.take_group().items.is_empty(), "so do many commands at once");
         drop((flood, sparse, large));
     }
@@ -528,7 +535,7 @@ mod tests {
         let queue = queue(usize::MAX);
         let large = push(&queue, CLIENT, ENTRY_COMMANDS_MAX, 10).unwrap();
         let internal: Vec<_> = (0..4000)
-            .map(|_| push(&queue, Lane::Internal, 1, 10).unwrap())
+            .map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap())
             .collect();
         assert_eq!(queue.take_group().client_items, 0, "it exceeds the clients' share");
         assert_eq!(queue.take_group().client_items, ENTRY_COMMANDS_MAX, "so it goes next");

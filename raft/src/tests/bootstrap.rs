@@ -1,7 +1,7 @@
 //! Cluster bootstrap.
 
 use super::support::*;
-use crate::bootstrap::Agreement;
+use crate::bootstrap::BootstrapAgreement;
 use crate::types::MemberInfo;
 use crate::{BootstrapState, RaftError};
 use sched_storage::{DataDir, Storage};
@@ -145,7 +145,7 @@ fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun
     let member_addresses: BTreeMap<u64, MemberInfo> = nodes
         .map(|(n, folder)| (folder.identity().node.0, addresses(n)))
         .collect();
-    let mut agreement = Agreement::new(member_addresses);
+    let mut agreement = BootstrapAgreement::new(member_addresses);
     agreement.begun = begun;
     for folder in &folders[..agreed] {
         folder.save_bootstrap_agreement(&agreement.encode()).unwrap();

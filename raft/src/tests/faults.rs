@@ -1,7 +1,7 @@
 //! Invalid peers and failed nodes.
 
 use super::support::*;
-use crate::types::Commands;
+use crate::types::EncodedCommands;
 use sched_proto::peer;
 use sched_trust::NodeKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_closes_only_its_connection() {
+async fn invalid_bytes_close_only_their_connection() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let address = cluster.nodes[0].address;
     for garbage in [
@@ -136,7 +136,7 @@ async fn unreadable_entry_stops_the_node_with_advice() {
     let mut cluster = Cluster::start_and_bootstrap(1, |options| options.propose_timeout_ms = 2_000).await;
     let replica = cluster.replica(0).clone();
     submit_one(&replica).await.unwrap();
-    let junk = Commands(bytes::Bytes::from_static(b"written by a release of the future"));
+    let junk = EncodedCommands(bytes::Bytes::from_static(b"written by a release of the future"));
     replica.core().raft.write(junk).await.unwrap();
     let mut fatal = cluster.nodes[0].fatal.subscribe();
     let told = wait_or_panic("the fatal hook", fatal.wait_for(|told| !told.is_empty()))

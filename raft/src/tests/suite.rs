@@ -1,13 +1,13 @@
 //! openraft's test suite for log storage and state machine, on RocksDB.
 
 use super::support::open_group;
-use crate::election::Timers;
-use crate::fault::FaultCell;
+use crate::election::ElectionTimers;
+use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::shared::ApplyPublisher;
 use crate::types::{Runtime, TypeConfig};
-use crate::views::Views;
+use crate::views::TablesWithSharedView;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use sched_core::apply::apply_entry;
@@ -23,9 +23,9 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, Guard> for Builder {
     async fn build(&self) -> Result<(Guard, Log, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (data, group) = open_group(dir.path());
-        let faults = FaultCell::new(1, 0, dir.path().display().to_string());
-        let log = Log::new(group.log, faults.clone(), Timers::new(75, 250..500));
-        let views = Views::new(group.state);
+        let faults = FirstFailureCell::new(1, 0, dir.path().display().to_string());
+        let log = Log::new(group.log, faults.clone(), ElectionTimers::new(75, 250..500));
+        let views = TablesWithSharedView::new(group.state);
         let machine = StateMachine::open(views, group.snapshots, apply_entry, ApplyPublisher::new(), faults).unwrap();
         Ok(((data, dir), log, machine))
     }

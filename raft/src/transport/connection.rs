@@ -51,7 +51,7 @@ impl Connections {
         from: SocketAddr,
         identity: &Identity,
     ) -> Option<Connection> {
-        let peer = Peer::from_tls_stream(&stream, identity.cluster());
+        let peer = Peer::from_tls_stream(&stream, identity.cluster_fingerprint());
         let is_known = peer.is_some_and(|peer| peer.is_certified);
         let place = self.places.clone().try_acquire_owned();
         let stranger = match is_known {
@@ -64,7 +64,7 @@ impl Connections {
         };
         let remote = RemoteEnd::with_unauthenticated_permit(peer, Some(from.ip().to_canonical()), stranger);
         let mut open = self.open.lock();
-        open.retain(|remote| !remote.close_token().is_cancelled());
+        open.retain(|remote| !remote.close_cancellation_token().is_cancelled());
         open.push(remote.clone());
         Some(Connection {
             stream,
@@ -92,7 +92,7 @@ async fn wait_for_close(remote: RemoteEnd) {
         }
     };
     tokio::select! {
-        () = remote.close_token().cancelled() => tokio::time::sleep(CLOSE_DELAY).await,
+        () = remote.close_cancellation_token().cancelled() => tokio::time::sleep(CLOSE_DELAY).await,
         () = is_overdue, if remote.is_unauthenticated() => {}
     }
 }

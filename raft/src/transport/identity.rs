@@ -77,20 +77,20 @@ impl Identity {
         (self.0.tls.clone(), self.0.plain.clone())
     }
 
-    pub(super) fn cluster(&self) -> Fingerprint {
-        self.current().cluster
+    pub(super) fn cluster_fingerprint(&self) -> Fingerprint {
+        self.current_credentials().cluster
     }
 
     /// Returns which server to trust, and the certificate to show to it.
     pub(super) fn dial_credentials(&self, key: Option<KeyHash>) -> (TrustAnchor, Arc<NodeCertificate>) {
-        let CurrentCredentials { cluster, certificate } = self.current();
+        let CurrentCredentials { cluster, certificate } = self.current_credentials();
         (
             key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node),
             certificate,
         )
     }
 
-    fn current(&self) -> CurrentCredentials {
+    fn current_credentials(&self) -> CurrentCredentials {
         self.0.current.read().clone()
     }
 }

@@ -63,7 +63,7 @@ impl RemoteEnd {
         self.0.closed.cancel();
     }
 
-    pub(super) fn close_token(&self) -> &CancellationToken {
+    pub(super) fn close_cancellation_token(&self) -> &CancellationToken {
         &self.0.closed
     }
 }

@@ -21,7 +21,7 @@ use tower::ServiceExt;
 /// Maximum number of concurrent calls per connection.
 const STREAMS_MAX: u32 = 256;
 /// Time for running calls to finish when the node stops.
-const STOP_GRACE: Duration = Duration::from_secs(2);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Dials peers over TCP, and accepts their connections on a socket. Both sides show certificates.
 pub struct Tcp {
@@ -97,7 +97,7 @@ impl Network for Tcp {
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         let stopped = async {
             stop.cancelled().await;
-            tokio::time::sleep(STOP_GRACE).await;
+            tokio::time::sleep(STOP_GRACE_PERIOD).await;
         };
         tokio::select! {
             served = serving => if let Err(error) = served {

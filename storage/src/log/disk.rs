@@ -1,12 +1,12 @@
 //! The log's database.
 
 use super::LogState;
-use super::inventory::{Inventory, LogSummary, fingerprint};
+use super::inventory::{LogSummary, LogSummaryTracker, hash_entry};
 use super::reader::RangeRead;
 use super::tail::Tail;
 use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use crate::record::LogPosition;
-use crate::rocks::{self, LOG_ENTRIES, LOG_META};
+use crate::rocks::{self, LOG_ENTRIES_COLUMN_FAMILY, LOG_META_COLUMN_FAMILY};
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB, Direction, IteratorMode, ReadOptions, WriteBatch};
 use sched_core::codec::{self, Kind};
@@ -25,7 +25,7 @@ pub(super) struct LogDb {
     pub(super) folder: PathBuf,
 }
 
-pub(super) fn key(index: u64) -> [u8; 8] {
+pub(super) fn encode_entry_key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
@@ -45,7 +45,7 @@ impl LogDb {
     }
 
     fn read_meta<T: DeserializeOwned + Default>(&self, key: &'static [u8], kind: Kind) -> Result<T> {
-        let bytes = self.db.get_cf(self.cf(LOG_META)?, key);
+        let bytes = self.db.get_cf(self.cf(LOG_META_COLUMN_FAMILY)?, key);
         let Some(bytes) = bytes.map_err(|e| self.convert_error("read the log's markers", &e))? else {
             return Ok(T::default());
         };
@@ -56,7 +56,7 @@ impl LogDb {
     /// Adds the log summary after this batch.
     pub(super) fn put_summary(&self, batch: &mut WriteBatch, standing: &LogSummary) -> Result<()> {
         batch.put_cf(
-            self.cf(LOG_META)?,
+            self.cf(LOG_META_COLUMN_FAMILY)?,
             KEY_SUMMARY,
             codec::encode(Kind::LogStanding, standing),
         );
@@ -66,7 +66,7 @@ impl LogDb {
     /// Adds the last known committed position.
     pub(super) fn put_committed(&self, batch: &mut WriteBatch, committed: Option<LogPosition>) -> Result<()> {
         batch.put_cf(
-            self.cf(LOG_META)?,
+            self.cf(LOG_META_COLUMN_FAMILY)?,
             KEY_COMMITTED,
             codec::encode(Kind::LogPosition, &committed),
         );
@@ -80,23 +80,23 @@ impl LogDb {
 
     /// Reads every entry and compares the result with the stored summary.
     pub(super) fn load(&self, standing: &LogSummary, cache_bytes: usize) -> Result<LogState> {
-        let mut inventory = Inventory::empty_at(standing);
+        let mut inventory = LogSummaryTracker::empty_at(standing);
         let mut tail = Tail::new(standing.first, cache_bytes);
         let mut options = ReadOptions::default();
         // An explicit lower bound avoids iterating over purged entries.
-        options.set_iterate_lower_bound(key(standing.first).to_vec());
+        options.set_iterate_lower_bound(encode_entry_key(standing.first).to_vec());
         options.set_readahead_size(READ_AHEAD_BYTES);
         options.fill_cache(false);
         for item in self
             .db
-            .iterator_cf_opt(self.cf(LOG_ENTRIES)?, options, IteratorMode::Start)
+            .iterator_cf_opt(self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, options, IteratorMode::Start)
         {
             let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
             let next = inventory.summary().next;
-            if *found != key(next) {
+            if *found != encode_entry_key(next) {
                 return Err(self.damaged_error(format!("log entry {next} is missing")));
             }
-            inventory.append(fingerprint(next, &bytes));
+            inventory.append(hash_entry(next, &bytes));
             tail.push(Bytes::from(Vec::from(bytes)), standing.number);
             tail.evict(standing.number);
         }
@@ -121,13 +121,16 @@ impl LogDb {
 
     /// Reads entries from disk up to `before`. Returns the first missing index, if any.
     pub(super) fn read(&self, read: &mut RangeRead, before: u64) -> Result<Option<u64>> {
-        let from = key(read.at);
+        let from = encode_entry_key(read.at);
         let mut options = ReadOptions::default();
-        options.set_iterate_range(from.to_vec()..key(before).to_vec());
+        options.set_iterate_range(from.to_vec()..encode_entry_key(before).to_vec());
         let mode = IteratorMode::From(&from, Direction::Forward);
-        for item in self.db.iterator_cf_opt(self.cf(LOG_ENTRIES)?, options, mode) {
+        for item in self
+            .db
+            .iterator_cf_opt(self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, options, mode)
+        {
             let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
-            if *found != key(read.at) {
+            if *found != encode_entry_key(read.at) {
                 return Ok(Some(read.at));
             }
             if !read.try_push(Bytes::from(Vec::from(bytes))) {

@@ -28,14 +28,14 @@ pub(super) struct LogSummary {
 
 /// The current summary and the data needed to update it.
 #[derive(Default)]
-pub(super) struct Inventory {
+pub(super) struct LogSummaryTracker {
     standing: LogSummary,
     /// Fingerprints of all entries, in log order.
     prints: VecDeque<u64>,
 }
 
 /// Returns a hash of an entry's index and content.
-pub(super) fn fingerprint(index: u64, bytes: &[u8]) -> u64 {
+pub(super) fn hash_entry(index: u64, bytes: &[u8]) -> u64 {
     let content = (u64::from(crc32c::crc32c(bytes)) << 32) ^ bytes.len() as u64;
     // The finalizer of splitmix64: every input bit affects every output bit.
     let mut x = content ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -44,7 +44,7 @@ pub(super) fn fingerprint(index: u64, bytes: &[u8]) -> u64 {
     x ^ (x >> 31)
 }
 
-impl Inventory {
+impl LogSummaryTracker {
     /// Returns the inventory of an empty log that begins where `standing` does. The caller then adds the entries found on disk.
     pub(super) fn empty_at(standing: &LogSummary) -> Self {
         let standing = LogSummary {
@@ -122,10 +122,10 @@ impl Inventory {
 mod tests {
     use super::*;
 
-    fn inventory_with_entries(range: std::ops::Range<u64>) -> Inventory {
-        let mut inventory = Inventory::default();
+    fn inventory_with_entries(range: std::ops::Range<u64>) -> LogSummaryTracker {
+        let mut inventory = LogSummaryTracker::default();
         inventory.set_first_index(range.start);
-        range.for_each(|i| inventory.append(fingerprint(i, b"same")));
+        range.for_each(|i| inventory.append(hash_entry(i, b"same")));
         inventory
     }
 
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_covers_exactly_the_remaining_entries() {
+    fn log_checksum_covers_exactly_the_remaining_entries() {
         let mut inventory = inventory_with_entries(5..100);
         inventory.truncate(50);
         inventory.purge(position_at(19));
@@ -169,11 +169,11 @@ mod tests {
     }
 
     #[test]
-    fn swapped_altered_and_missing_entries_change_the_sum() {
+    fn swapped_altered_and_missing_entries_change_the_log_checksum() {
         let sum = |entries: &[(u64, &[u8])]| {
             entries
                 .iter()
-                .fold(0u64, |sum, (i, bytes)| sum.wrapping_add(fingerprint(*i, bytes)))
+                .fold(0u64, |sum, (i, bytes)| sum.wrapping_add(hash_entry(*i, bytes)))
         };
         let whole = sum(&[(1, b"a"), (2, b"b"), (3, b"c")]);
         assert_ne!(whole, sum(&[(1, b"b"), (2, b"a"), (3, b"c")]));

@@ -21,7 +21,7 @@ use crate::interface::{LogStats, LogStore, WriteCallback, WriteFuture};
 use crate::record::LogPosition;
 use bytes::Bytes;
 use disk::LogDb;
-use inventory::{Inventory, fingerprint};
+use inventory::{LogSummaryTracker, hash_entry};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ use std::thread::{self, JoinHandle};
 use sync_marker::SyncMarker;
 use tail::Tail;
 use tokio::sync::oneshot;
-use writer::{Change, Write, Writer};
+use writer::{Change, QueuedWrite, Writer};
 
 /// Subfolder of the log's database in the group's folder.
 const FOLDER: &str = "log";
@@ -41,10 +41,10 @@ const SYNC_MARKER_FILE: &str = "SYNCED";
 /// A handle to the log. The writer thread ends when the last handle is dropped.
 #[derive(Clone)]
 pub(crate) struct RocksLog {
-    handle: Arc<Handle>,
+    handle: Arc<SharedLogOwner>,
 }
 
-struct Handle {
+struct SharedLogOwner {
     log: Arc<Log>,
     writer: Option<JoinHandle<()>>,
     _context: GroupContext,
@@ -60,13 +60,13 @@ struct Log {
 
 /// The log as callers see it, including writes that are still queued.
 struct LogState {
-    inventory: Inventory,
+    inventory: LogSummaryTracker,
     tail: Tail,
     committed: Option<LogPosition>,
     /// Whether `committed` has changed since it was last written.
     committed_changed: bool,
     /// Waiting writes. Callers limit its length: the Raft layer keeps entries in flight until they are durable.
-    queue: VecDeque<Write>,
+    queue: VecDeque<QueuedWrite>,
     /// Number of truncations and purges. A reader restarts when it changes.
     removals: u64,
     failure: Option<StorageError>,
@@ -124,7 +124,7 @@ impl RocksLog {
             .spawn(move || writer.run());
         let writer = spawned.map_err(|e| StorageError::io(&log.disk.folder, "start writer thread", e))?;
         Ok(Self {
-            handle: Arc::new(Handle {
+            handle: Arc::new(SharedLogOwner {
                 log,
                 writer: Some(writer),
                 _context: ctx.clone(),
@@ -164,10 +164,7 @@ impl LogStore for RocksLog {
     fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback) {
         let log = self.log();
         // Computed without the lock, so that readers and the writer thread can continue.
-        let prints: Vec<u64> = entries
-            .iter()
-            .map(|(index, bytes)| fingerprint(*index, bytes))
-            .collect();
+        let prints: Vec<u64> = entries.iter().map(|(index, bytes)| hash_entry(*index, bytes)).collect();
         let mut state = log.state.lock();
         let first = match state.prepare_append(&log.disk.folder, &entries) {
             Ok(first) => first,
@@ -318,7 +315,7 @@ impl Log {
             "tail and inventory agree"
         );
         let standing = state.inventory.next_write_summary();
-        state.queue.push_back(Write { standing, change, done });
+        state.queue.push_back(QueuedWrite { standing, change, done });
         self.wake.notify_one();
     }
 }
@@ -386,7 +383,7 @@ fn check_not_shortened(folder: &Path, seen: u64, number: u64) -> Result<()> {
     Err(StorageError::damaged(folder, problem, REMEDY_REJOIN))
 }
 
-impl Drop for Handle {
+impl Drop for SharedLogOwner {
     fn drop(&mut self) {
         self.log.state.lock().closing = true;
         self.log.wake.notify_one();

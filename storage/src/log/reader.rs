@@ -5,7 +5,7 @@ use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use bytes::Bytes;
 
 /// Result of reading from memory.
-enum ReadStep {
+enum MemoryReadResult {
     /// The end of the range or the byte limit is reached.
     Done,
     /// Entries before this index are only on disk.
@@ -47,19 +47,19 @@ impl RangeRead {
         true
     }
 
-    fn read_from_memory(&mut self, state: &LogState) -> ReadStep {
+    fn read_from_memory(&mut self, state: &LogState) -> MemoryReadResult {
         if state.removals != self.removals {
-            return ReadStep::Again;
+            return MemoryReadResult::Again;
         }
         while self.at < self.to {
             let Some(bytes) = state.tail.get(self.at) else {
-                return ReadStep::Disk(state.tail.first_index().min(self.to));
+                return MemoryReadResult::Disk(state.tail.first_index().min(self.to));
             };
             if !self.try_push(bytes.clone()) {
                 break;
             }
         }
-        ReadStep::Done
+        MemoryReadResult::Done
     }
 }
 
@@ -70,9 +70,9 @@ impl Log {
         loop {
             let step = read.read_from_memory(&self.state.lock());
             match step {
-                ReadStep::Done => return Ok(read.found),
-                ReadStep::Again => read = RangeRead::start(&self.state.lock(), from, to, max_bytes),
-                ReadStep::Disk(before) => {
+                MemoryReadResult::Done => return Ok(read.found),
+                MemoryReadResult::Again => read = RangeRead::start(&self.state.lock(), from, to, max_bytes),
+                MemoryReadResult::Disk(before) => {
                     let missing = self.disk.read(&mut read, before)?;
                     let state = self.state.lock();
                     if state.removals != read.removals {

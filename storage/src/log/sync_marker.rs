@@ -67,7 +67,7 @@ impl SyncMarker {
         for offset in SLOT_OFFSETS {
             bytes[offset as usize..][..SLOT_BYTES].copy_from_slice(&encode_slot(0));
         }
-        files::replace(path, &bytes)?;
+        files::replace_file_atomically(path, &bytes)?;
         let file = OpenOptions::new()
             .read(true)
             .write(true)

@@ -1,11 +1,11 @@
 //! The thread that writes the log.
 
-use super::disk::key;
+use super::disk::encode_entry_key;
 use super::inventory::LogSummary;
 use super::{Log, SyncMarker, WriteCallback};
 use crate::error::{Result, StorageError};
 use crate::record::LogPosition;
-use crate::rocks::LOG_ENTRIES;
+use crate::rocks::LOG_ENTRIES_COLUMN_FAMILY;
 use bytes::Bytes;
 use rocksdb::{WriteBatch, WriteOptions};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) enum Change {
     Purge { first: u64, upto: u64 },
 }
 
-pub(super) struct Write {
+pub(super) struct QueuedWrite {
     /// The log summary after this write.
     pub(super) standing: LogSummary,
     pub(super) change: Change,
@@ -41,12 +41,12 @@ pub(super) struct Writer {
 
 /// The next batch to write.
 struct PendingBatch {
-    writes: Vec<Write>,
+    writes: Vec<QueuedWrite>,
     committed: Option<Option<LogPosition>>,
 }
 
-impl Write {
-    fn bytes(&self) -> usize {
+impl QueuedWrite {
+    fn size_bytes(&self) -> usize {
         match &self.change {
             Change::Append { entries, .. } => entries.iter().map(Bytes::len).sum(),
             Change::Vote | Change::Truncate { .. } | Change::Purge { .. } => 0,
@@ -92,7 +92,7 @@ impl Writer {
         while bytes < BATCH_BYTES_MAX
             && let Some(write) = state.queue.pop_front()
         {
-            bytes += write.bytes();
+            bytes += write.size_bytes();
             writes.push(write);
         }
         let committed = std::mem::take(&mut state.committed_changed).then_some(state.committed);
@@ -103,7 +103,7 @@ impl Writer {
         let started = Instant::now();
         let mut batch = WriteBatch::default();
         for write in &work.writes {
-            self.stage(&mut batch, &write.change)?;
+            self.add_change_to_batch(&mut batch, &write.change)?;
         }
         let last = work.writes.last().map(|w| &w.standing);
         if let Some(standing) = last {
@@ -129,12 +129,12 @@ impl Writer {
         Ok(())
     }
 
-    fn stage(&self, batch: &mut WriteBatch, change: &Change) -> Result<()> {
-        let log = self.log.disk.cf(LOG_ENTRIES)?;
+    fn add_change_to_batch(&self, batch: &mut WriteBatch, change: &Change) -> Result<()> {
+        let log = self.log.disk.cf(LOG_ENTRIES_COLUMN_FAMILY)?;
         match change {
             Change::Append { first, entries } => {
                 for (index, bytes) in (*first..).zip(entries) {
-                    batch.put_cf(log, key(index), bytes);
+                    batch.put_cf(log, encode_entry_key(index), bytes);
                     self.log.counters.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 }
                 self.log
@@ -143,9 +143,11 @@ impl Writer {
                     .fetch_add(entries.len() as u64, Ordering::Relaxed);
             }
             Change::Vote => {}
-            Change::Truncate { from, to } => batch.delete_range_cf(log, key(*from), key(*to)),
+            Change::Truncate { from, to } => batch.delete_range_cf(log, encode_entry_key(*from), encode_entry_key(*to)),
             // Starts at the first entry, not at zero, to keep the range deletion as small as possible.
-            Change::Purge { first, upto } if first <= upto => batch.delete_range_cf(log, key(*first), key(upto + 1)),
+            Change::Purge { first, upto } if first <= upto => {
+                batch.delete_range_cf(log, encode_entry_key(*first), encode_entry_key(upto + 1))
+            }
             Change::Purge { .. } => {}
         }
         Ok(())
@@ -170,8 +172,15 @@ impl Writer {
 
     /// Deletes files that contain only purged entries, without waiting for a compaction.
     fn delete_purged_files(&self, first: u64, last: u64) {
-        let Ok(cf) = self.log.disk.cf(LOG_ENTRIES) else { return };
-        if let Err(e) = self.log.disk.db.delete_file_in_range_cf(cf, key(first), key(last)) {
+        let Ok(cf) = self.log.disk.cf(LOG_ENTRIES_COLUMN_FAMILY) else {
+            return;
+        };
+        if let Err(e) = self
+            .log
+            .disk
+            .db
+            .delete_file_in_range_cf(cf, encode_entry_key(first), encode_entry_key(last))
+        {
             // The entries are already deleted, so the next compaction frees the space.
             tracing::warn!(error = %e, "could not delete files of purged log entries");
         }

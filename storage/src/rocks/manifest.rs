@@ -50,7 +50,7 @@ fn find_damaged_record(file: &[u8]) -> Option<usize> {
                 let is_last = (number + 1) * BLOCK_BYTES >= file.len();
                 return (!is_last).then_some(number * BLOCK_BYTES + at);
             };
-            if mask(crc32c::crc32c(checked)) != u32::from_le_bytes([a, b, c, d]) {
+            if mask_checksum(crc32c::crc32c(checked)) != u32::from_le_bytes([a, b, c, d]) {
                 return Some(number * BLOCK_BYTES + at);
             }
             at = end;
@@ -60,7 +60,7 @@ fn find_damaged_record(file: &[u8]) -> Option<usize> {
 }
 
 /// Applies RocksDB's checksum mask, which avoids problems with checksums over data that contains checksums.
-fn mask(crc: u32) -> u32 {
+fn mask_checksum(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
@@ -71,7 +71,10 @@ mod tests {
     fn record(data: &[u8]) -> Vec<u8> {
         let checked: Vec<u8> = [&[1], data].concat();
         let length = u16::try_from(data.len()).expect("a short record");
-        let header = [&mask(crc32c::crc32c(&checked)).to_le_bytes()[..], &length.to_le_bytes()];
+        let header = [
+            &mask_checksum(crc32c::crc32c(&checked)).to_le_bytes()[..],
+            &length.to_le_bytes(),
+        ];
         [header.concat(), checked].concat()
     }
 

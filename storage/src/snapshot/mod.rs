@@ -42,7 +42,7 @@ pub struct SnapshotInfo {
 
 impl StoredSnapshots {
     /// Combines the stored snapshots with the tables from which new ones are taken.
-    pub(crate) fn with_state(self, state: RocksState) -> RocksSnapshots {
+    pub(crate) fn with_state_tables(self, state: RocksState) -> RocksSnapshots {
         RocksSnapshots {
             stored: Arc::new(self),
             state,
@@ -53,7 +53,10 @@ impl StoredSnapshots {
 impl Snapshots for RocksSnapshots {
     fn build(&self) -> Result<Arc<dyn SnapshotReader>> {
         let ctx = self.state.context();
-        let scratch = ScratchDir::reserve(ctx.tmp.join(format!("checkpoint-{:016x}", random(&ctx.tmp)?)))?;
+        let scratch = ScratchDir::for_uncreated_path(
+            ctx.tmp
+                .join(format!("checkpoint-{:016x}", random_snapshot_suffix(&ctx.tmp)?)),
+        )?;
         let applied = self.state.checkpoint(scratch.path())?;
         Ok(Arc::new(self.store_checkpoint(scratch, applied)?))
     }
@@ -94,7 +97,10 @@ impl RocksSnapshots {
     /// Returns a name that is unique in the cluster.
     fn new_snapshot_id(&self, applied: &AppliedState) -> Result<String> {
         let (index, term) = applied.last.map_or((0, 0), |last| (last.index, last.term));
-        Ok(format!("{index}-{term}-{:016x}", random(&self.stored.folder())?))
+        Ok(format!(
+            "{index}-{term}-{:016x}",
+            random_snapshot_suffix(&self.stored.folder())?
+        ))
     }
 
     /// Hashes, syncs and stores the files of a checkpoint. Files of the previous snapshot are already synced, and keep their hashes.
@@ -126,6 +132,6 @@ impl RocksSnapshots {
     }
 }
 
-fn random(near: &Path) -> Result<u64> {
+fn random_snapshot_suffix(near: &Path) -> Result<u64> {
     getrandom::u64().map_err(|e| StorageError::io(near, "generate a random snapshot name", e.into()))
 }

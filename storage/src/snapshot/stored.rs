@@ -82,7 +82,7 @@ impl StoredSnapshots {
 
     /// Adds a folder with complete and durable files to the stored snapshots.
     pub(super) fn store(&self, files: ScratchDir, manifest: Manifest) -> Result<StoredReader> {
-        files::replace(&files.path().join(MANIFEST_FILE), &manifest.encode())?;
+        files::replace_file_atomically(&files.path().join(MANIFEST_FILE), &manifest.encode())?;
         let folder = self.folder().join(&manifest.id);
         files.keep_as(&folder)?;
         let stored = Arc::new(StoredSnapshot::new(&self.context, folder, manifest));

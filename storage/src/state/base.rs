@@ -1,8 +1,8 @@
 //! The base of the views: the tables in RocksDB at one moment, below the write-back buffers.
 
-use super::buffer::{Buffer, NetChange, ScanQuery, ShadowPredicate};
+use super::buffer::{Buffer, IsKeyOverriddenFn, NetChange, ScanQuery};
 use super::db::StateDb;
-use super::gaps::{FoundGap, GAP_TOMBSTONES_MIN, Gaps, successor_key};
+use super::gaps::{EmptyKeyRanges, FoundEmptyRange, GAP_TOMBSTONES_MIN, successor_key};
 use crate::error::Result;
 use parking_lot::Mutex;
 use rocksdb::perf::PerfContext;
@@ -26,7 +26,7 @@ const KEY_UPPER_BOUND: [u8; 40] = [0xff; 40];
 /// Tombstones in a row that a read may skip if it must be quick. They take about 0.1 ms.
 const TOMBSTONE_SKIPS_MAX: u64 = 1000;
 
-type AllGaps = [Arc<Gaps>; Table::ALL.len()];
+type EmptyRangesByTable = [Arc<EmptyKeyRanges>; Table::ALL.len()];
 
 /// Where a read may look.
 #[derive(Clone, Copy)]
@@ -37,17 +37,17 @@ pub(super) enum ReadScope {
 }
 
 /// An unchanging state of the database. It keeps replaced tables on disk until it is dropped.
-pub(super) struct BaseLayer {
+pub(super) struct DatabaseSnapshotLayer {
     /// Options of all reads of single keys, by [`ReadScope`]. They refer to the snapshot, so they are dropped first.
     options: [ReadOptions; 2],
     snapshot: OwnedSnapshot,
-    gaps: Mutex<AllGaps>,
+    gaps: Mutex<EmptyRangesByTable>,
     /// For each table, the empty range around the first key that was not found. New keys are mostly ordered by time, as are those of
     /// requests, so nearly all later reads of missing keys end here.
     vacant: [OnceLock<Range<Vec<u8>>>; Table::ALL.len()],
 }
 
-impl BaseLayer {
+impl DatabaseSnapshotLayer {
     /// Returns the current state of a database.
     pub(super) fn new(db: Arc<StateDb>) -> Result<Self> {
         let snapshot = OwnedSnapshot::try_new(db, |db| db.db().map(|db| db.snapshot()))?;
@@ -66,13 +66,13 @@ impl BaseLayer {
     /// Writes a buffer to the database in one batch, and returns the new state. The database must be in this state.
     pub(super) fn write(&self, buffer: &Buffer) -> Result<Self> {
         let db = self.db();
-        let mut batch = StateDb::batch(buffer.batch_bytes(), buffer.applied());
+        let mut batch = StateDb::new_write_batch(buffer.batch_bytes(), buffer.applied());
         for range in buffer.deleted_ranges() {
-            batch.delete_range_cf(db.table(range.table)?, &range.from, &range.to);
+            batch.delete_range_cf(db.table_column_family(range.table)?, &range.from, &range.to);
         }
         let mut key = Vec::new();
         for table in Table::ALL {
-            let cf = db.table(table)?;
+            let cf = db.table_column_family(table)?;
             for (inline, outcome) in buffer.net_changes(table) {
                 inline.copy_to(&mut key);
                 match outcome {
@@ -88,7 +88,7 @@ impl BaseLayer {
     }
 
     /// Takes over the gaps that scans have found in the state before a buffer was written.
-    pub(super) fn inherit_gaps(&self, before: &Self, written: &Buffer) {
+    pub(super) fn inherit_empty_ranges(&self, before: &Self, written: &Buffer) {
         let known = before.gaps.lock().clone();
         let rest = |table: Table| known[table as usize].split_at_keys(|from, to| written.live_keys(table, from, to));
         *self.gaps.lock() = Table::ALL.map(rest).map(Arc::new);
@@ -105,7 +105,7 @@ impl BaseLayer {
         let db = self.db();
         let value = db
             .db()?
-            .get_cf_opt(db.table(table)?, key, &self.options[reach as usize]);
+            .get_cf_opt(db.table_column_family(table)?, key, &self.options[reach as usize]);
         let value = value.map_err(|e| db.convert_error("read the tables", &e))?;
         if value.is_none() && vacant.get().is_none() && key < KEY_UPPER_BOUND.as_slice() {
             let range = match (self.empty_range_around(table, key, reach), reach) {
@@ -142,7 +142,7 @@ impl BaseLayer {
     pub(super) fn scan(
         &self,
         query: ScanQuery<'_>,
-        is_hidden: ShadowPredicate<'_>,
+        is_hidden: IsKeyOverriddenFn<'_>,
         reach: ReadScope,
     ) -> Result<Vec<Pair>> {
         self.scan_with(snapshot_read_options(&self.snapshot, reach), query, is_hidden)
@@ -152,13 +152,15 @@ impl BaseLayer {
         &self,
         mut options: ReadOptions,
         query: ScanQuery<'_>,
-        is_hidden: ShadowPredicate<'_>,
+        is_hidden: IsKeyOverriddenFn<'_>,
     ) -> Result<Vec<Pair>> {
         let db = self.db();
         options.set_iterate_range(query.from.to_vec()..query.to.to_vec());
         let known = self.gaps.lock()[query.table as usize].clone();
         let mut scan = Scan {
-            iterator: db.db()?.raw_iterator_cf_opt(db.table(query.table)?, options),
+            iterator: db
+                .db()?
+                .raw_iterator_cf_opt(db.table_column_family(query.table)?, options),
             query,
             is_hidden,
             found: Vec::new(),
@@ -192,14 +194,14 @@ fn snapshot_read_options(snapshot: &OwnedSnapshot, reach: ReadScope) -> ReadOpti
 struct Scan<'a> {
     iterator: DBRawIterator<'a>,
     query: ScanQuery<'a>,
-    is_hidden: ShadowPredicate<'a>,
-    found: Vec<FoundGap>,
+    is_hidden: IsKeyOverriddenFn<'a>,
+    found: Vec<FoundEmptyRange>,
     /// RocksDB's counters of this thread. It counts by default.
     counters: PerfContext,
 }
 
 impl Scan<'_> {
-    fn forward(&mut self, known: &Gaps) -> Vec<Pair> {
+    fn forward(&mut self, known: &EmptyKeyRanges) -> Vec<Pair> {
         let mut pairs = Vec::new();
         let mut at = self.query.from.to_vec();
         while pairs.len() < self.query.limit {
@@ -213,18 +215,18 @@ impl Scan<'_> {
                 None => self.iterator.seek(&at),
             });
             let key = self.iterator.key();
-            if should_record_gap(skipped, jump.is_some()) {
+            if should_cache_empty_range(skipped, jump.is_some()) {
                 let (from, to) = (at, key.unwrap_or(self.query.to).to_vec());
-                self.found.push(FoundGap { from, to, skipped });
+                self.found.push(FoundEmptyRange { from, to, skipped });
             }
             let Some(key) = key else { break };
             at = successor_key(key);
-            pairs.extend(self.pair());
+            pairs.extend(self.current_visible_pair());
         }
         pairs
     }
 
-    fn backward(&mut self, known: &Gaps) -> Vec<Pair> {
+    fn backward(&mut self, known: &EmptyKeyRanges) -> Vec<Pair> {
         let mut pairs = Vec::new();
         let mut before = self.query.to.to_vec();
         while pairs.len() < self.query.limit {
@@ -239,26 +241,26 @@ impl Scan<'_> {
                 None => self.iterator.seek_to_last(),
             });
             let key = self.iterator.key();
-            if should_record_gap(skipped, jump.is_some()) {
+            if should_cache_empty_range(skipped, jump.is_some()) {
                 let (from, to) = (key.map_or_else(|| self.query.from.to_vec(), successor_key), before);
-                self.found.push(FoundGap { from, to, skipped });
+                self.found.push(FoundEmptyRange { from, to, skipped });
             }
             let Some(key) = key else { break };
             before = key.to_vec();
-            pairs.extend(self.pair());
+            pairs.extend(self.current_visible_pair());
         }
         pairs
     }
 
     /// Returns the current pair, unless it is hidden.
-    fn pair(&self) -> Option<Pair> {
+    fn current_visible_pair(&self) -> Option<Pair> {
         let (key, value) = self.iterator.item()?;
         (!(self.is_hidden)(key)).then(|| (key.to_vec(), value.to_vec()))
     }
 }
 
 /// Whether a gap was expensive to cross, or extends a known one.
-fn should_record_gap(skipped: u64, has_jumped: bool) -> bool {
+fn should_cache_empty_range(skipped: u64, has_jumped: bool) -> bool {
     skipped >= GAP_TOMBSTONES_MIN || (has_jumped && skipped > 0)
 }
 

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Memory of a key in its tree, whose nodes are about half full.
-const KEY_BYTES: usize = 2 * size_of::<InlineKey>();
+const MEMORY_BYTES_PER_KEY: usize = 2 * size_of::<InlineKey>();
 /// Maximum number of deletions in one table. A scan steps over all of them.
 const DELETIONS_MAX: usize = 4096;
 /// Maximum number of range deletions. A read checks all of them.
-const RANGES_MAX: usize = 16;
+const RANGE_DELETIONS_MAX: usize = 16;
 
 /// Number of a batch in its buffer, from 1.
 pub(super) type BatchNumber = usize;
@@ -25,7 +25,7 @@ pub(super) type BatchNumber = usize;
 pub(super) struct Buffer {
     /// For each key, the place of its newest version in `versions`.
     keys: [BTreeMap<InlineKey, usize>; Table::ALL.len()],
-    versions: Vec<Version>,
+    versions: Vec<KeyVersion>,
     /// The bytes of all values. One allocation is freed much faster than one for each.
     values: Vec<u8>,
     /// Deleted ranges. They hide keys of older buffers and of the database.
@@ -36,7 +36,7 @@ pub(super) struct Buffer {
     applied: AppliedState,
 }
 
-struct Version {
+struct KeyVersion {
     batch: BatchNumber,
     /// Place in `values`, or `None` for a deletion.
     value: Option<Range<usize>>,
@@ -72,7 +72,7 @@ pub(super) struct ScanQuery<'a> {
 }
 
 /// Says whether a newer buffer has replaced or deleted a key.
-pub(super) type ShadowPredicate<'a> = &'a dyn Fn(&[u8]) -> bool;
+pub(super) type IsKeyOverriddenFn<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 impl Buffer {
     /// Returns an empty buffer for the batches after a log position.
@@ -90,7 +90,7 @@ impl Buffer {
     }
 
     /// Returns an empty buffer for the batches after this one's. It most likely needs as much space, and is not copied while it grows.
-    pub(super) fn successor(&self) -> Self {
+    pub(super) fn new_next_buffer(&self) -> Self {
         Self {
             versions: Vec::with_capacity(self.versions.len() + self.versions.len() / 8),
             values: Vec::with_capacity(self.values.len() + self.values.len() / 8),
@@ -99,7 +99,7 @@ impl Buffer {
     }
 
     /// Returns the number of the newest batch, or 0 if there is none.
-    pub(super) fn batches(&self) -> BatchNumber {
+    pub(super) fn newest_batch_number(&self) -> BatchNumber {
         self.batches
     }
 
@@ -111,12 +111,12 @@ impl Buffer {
     /// Whether the next batch belongs into a new buffer.
     pub(super) fn is_full(&self, bytes_max: usize) -> bool {
         self.key_bytes + self.values.len() + size_of_val(self.versions.as_slice()) >= bytes_max
-            || self.ranges.len() >= RANGES_MAX
+            || self.ranges.len() >= RANGE_DELETIONS_MAX
             || self.deletions.iter().any(|count| *count >= DELETIONS_MAX)
     }
 
     /// Adds a batch.
-    pub(super) fn add(&mut self, changes: Changes, applied: &AppliedState) {
+    pub(super) fn add_batch(&mut self, changes: Changes, applied: &AppliedState) {
         self.batches += 1;
         self.applied.clone_from(applied);
         for change in changes {
@@ -138,7 +138,7 @@ impl Buffer {
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         let older = self.keys[table as usize].insert(InlineKey::new(key), self.versions.len());
         if older.is_none() {
-            self.key_bytes += KEY_BYTES.max(key.len());
+            self.key_bytes += MEMORY_BYTES_PER_KEY.max(key.len());
         }
         self.deletions[table as usize] += usize::from(value.is_none());
         let value = value.map(|value| {
@@ -146,11 +146,11 @@ impl Buffer {
             self.values.len() - value.len()..self.values.len()
         });
         let batch = self.batches;
-        self.versions.push(Version { batch, value, older });
+        self.versions.push(KeyVersion { batch, value, older });
     }
 
     /// Returns the versions of a key, the newest first.
-    fn key_versions(&self, newest: usize) -> impl Iterator<Item = &Version> {
+    fn key_versions(&self, newest: usize) -> impl Iterator<Item = &KeyVersion> {
         std::iter::successors(self.versions.get(newest), |version| self.versions.get(version.older?))
     }
 
@@ -178,7 +178,7 @@ impl Buffer {
     }
 
     /// Returns the pairs that this buffer has put up to a batch. The range must not be empty.
-    pub(super) fn scan(&self, query: ScanQuery<'_>, batch: BatchNumber, is_hidden: ShadowPredicate<'_>) -> Vec<Pair> {
+    pub(super) fn scan(&self, query: ScanQuery<'_>, batch: BatchNumber, is_hidden: IsKeyOverriddenFn<'_>) -> Vec<Pair> {
         let keys = self.keys[query.table as usize].range(InlineKey::new(query.from)..InlineKey::new(query.to));
         let pair = |(key, newest): (&InlineKey, &usize)| {
             let value = self.value_at_batch(*newest, batch)??;
@@ -279,7 +279,7 @@ mod tests {
         for (values, expected) in table {
             let mut buffer = Buffer::new(AppliedState::default());
             for value in values {
-                buffer.add(vec![change(7, *value)], &AppliedState::default());
+                buffer.add_batch(vec![change(7, *value)], &AppliedState::default());
             }
             let outcomes: Vec<_> = buffer.net_changes(TABLE).map(|(_, outcome)| outcome).collect();
             assert_eq!(outcomes, [expected], "{values:?}");
@@ -294,15 +294,19 @@ mod tests {
             to: vec![2],
         };
         for (change, bytes_max, expected) in [
-            (change(7, Some(1)), KEY_BYTES + 10 * (1 + size_of::<Version>()), 10),
+            (
+                change(7, Some(1)),
+                MEMORY_BYTES_PER_KEY + 10 * (1 + size_of::<KeyVersion>()),
+                10,
+            ),
             (change(7, None), usize::MAX, DELETIONS_MAX),
-            (range, usize::MAX, RANGES_MAX),
+            (range, usize::MAX, RANGE_DELETIONS_MAX),
         ] {
             let mut buffer = Buffer::new(AppliedState::default());
-            while !buffer.is_full(bytes_max) && buffer.batches() <= expected {
-                buffer.add(vec![change.clone()], &AppliedState::default());
+            while !buffer.is_full(bytes_max) && buffer.newest_batch_number() <= expected {
+                buffer.add_batch(vec![change.clone()], &AppliedState::default());
             }
-            assert_eq!(buffer.batches(), expected, "{change:?}");
+            assert_eq!(buffer.newest_batch_number(), expected, "{change:?}");
         }
     }
 }

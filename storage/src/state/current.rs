@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 const FILE: &str = "CURRENT";
 
 /// The number of the current folder. Each new folder gets a higher number.
-pub(crate) struct CurrentFile {
+pub(crate) struct CurrentFolderPointer {
     state: PathBuf,
     number: Option<u64>,
 }
 
-impl CurrentFile {
+impl CurrentFolderPointer {
     pub(crate) fn read(state: &Path) -> Result<Self> {
         let path = state.join(FILE);
         let number = match files::read_optional(&path)? {
@@ -54,7 +54,7 @@ impl CurrentFile {
     /// Durably makes `number` the current folder.
     pub(crate) fn switch_to(&mut self, number: u64) -> Result<()> {
         files::sync_dir(&self.state)?;
-        files::replace(&self.state.join(FILE), format_contents(number).as_bytes())?;
+        files::replace_file_atomically(&self.state.join(FILE), format_contents(number).as_bytes())?;
         self.number = Some(number);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! A database of state tables.
 
-use super::current::CurrentFile;
+use super::current::CurrentFolderPointer;
 use crate::dir::GroupContext;
 use crate::error::{REMEDY_REBUILD, Result, StorageError};
 use crate::files::{self, ScratchDir};
@@ -37,11 +37,11 @@ impl StateDb {
     }
 
     /// Creates empty tables and makes them current.
-    pub(crate) fn create(ctx: &GroupContext, current: &mut CurrentFile) -> Result<Self> {
+    pub(crate) fn create(ctx: &GroupContext, current: &mut CurrentFolderPointer) -> Result<Self> {
         let (number, folder) = current.next_folder();
         let scratch = ScratchDir::new(folder.clone())?;
         let db = Self::new(ctx.shared.open_state(&folder, true, REMEDY_REBUILD)?, folder, ctx);
-        db.write(Self::batch(0, &AppliedState::default()))?;
+        db.write(Self::new_write_batch(0, &AppliedState::default()))?;
         // From here on, a missing `applied` record means damage.
         db.flush()?;
         scratch.keep();
@@ -52,7 +52,7 @@ impl StateDb {
     /// Creates tables from a verified snapshot and durably makes them current. `remedy` is for a snapshot that cannot be used.
     pub(crate) fn from_snapshot(
         ctx: &GroupContext,
-        current: &mut CurrentFile,
+        current: &mut CurrentFolderPointer,
         from: &StoredReader,
         remedy: &'static str,
     ) -> Result<Self> {
@@ -99,7 +99,7 @@ impl StateDb {
     }
 
     /// Returns a batch with a log position, and with space for its changes, so that it is not copied while it grows.
-    pub(super) fn batch(bytes: usize, applied: &AppliedState) -> WriteBatch {
+    pub(super) fn new_write_batch(bytes: usize, applied: &AppliedState) -> WriteBatch {
         let mut batch = WriteBatch::with_capacity_bytes(BATCH_OVERHEAD + bytes);
         batch.put(KEY_APPLIED, codec::encode(Kind::Applied, applied));
         batch
@@ -112,7 +112,7 @@ impl StateDb {
         written.map_err(|e| self.convert_error("write the tables", &e))
     }
 
-    pub(super) fn table(&self, table: Table) -> Result<&ColumnFamily> {
+    pub(super) fn table_column_family(&self, table: Table) -> Result<&ColumnFamily> {
         self.cf(table.name())
     }
 

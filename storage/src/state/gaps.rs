@@ -14,17 +14,17 @@ pub(super) const GAP_TOMBSTONES_MIN: u64 = 32;
 /// Maximum number of gaps per table. Beyond it, the gap that saves the least is dropped.
 const GAPS_MAX: usize = 64;
 /// Number of new keys at which a gap is split. With more, it loses the part between these and the last one.
-const SPLITS_MAX: usize = 16;
+const SPLIT_KEYS_MAX: usize = 16;
 
 /// Gaps of one table at one point in time.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
-pub(super) struct Gaps {
+pub(super) struct EmptyKeyRanges {
     /// First key of each gap, with the gap's end (exclusive) and the number of tombstones it skips.
     ranges: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
 }
 
 /// A gap found by a scan.
-pub(super) struct FoundGap {
+pub(super) struct FoundEmptyRange {
     pub(super) from: Vec<u8>,
     pub(super) to: Vec<u8>,
     pub(super) skipped: u64,
@@ -38,7 +38,7 @@ pub(super) fn successor_key(key: &[u8]) -> Vec<u8> {
     next
 }
 
-impl Gaps {
+impl EmptyKeyRanges {
     /// Returns the end of the gap that contains `at`.
     pub(super) fn gap_end(&self, at: &[u8]) -> Option<&[u8]> {
         let (_, (end, _)) = self.ranges.range::<[u8], _>((Unbounded, Included(at))).next_back()?;
@@ -91,7 +91,7 @@ impl Gaps {
         let mut rest = Self::default();
         for (start, (end, saves)) in &self.ranges {
             let (mut keys, mut from, mut saves) = (put_in(start, end), start.clone(), *saves);
-            for (number, key) in keys.by_ref().take(SPLITS_MAX).enumerate() {
+            for (number, key) in keys.by_ref().take(SPLIT_KEYS_MAX).enumerate() {
                 // Queues get new keys at their ends, so most tombstones are before the first key or after the last.
                 let share = if number == 0 { saves / 2 } else { 0 };
                 saves -= share;
@@ -104,8 +104,8 @@ impl Gaps {
     }
 
     /// Adds the gaps that a scan has found.
-    pub(super) fn insert_all(&mut self, found: Vec<FoundGap>) {
-        for FoundGap { from, to, skipped } in found {
+    pub(super) fn insert_all(&mut self, found: Vec<FoundEmptyRange>) {
+        for FoundEmptyRange { from, to, skipped } in found {
             self.insert(from, to, skipped);
         }
     }
@@ -122,13 +122,13 @@ mod tests {
         i.to_be_bytes().to_vec()
     }
 
-    fn gaps_from_ranges(of: &[(u64, u64)]) -> Gaps {
-        let mut known = Gaps::default();
+    fn gaps_from_ranges(of: &[(u64, u64)]) -> EmptyKeyRanges {
+        let mut known = EmptyKeyRanges::default();
         of.iter().for_each(|(from, to)| known.insert(key(*from), key(*to), 10));
         known
     }
 
-    fn ranges(known: &Gaps) -> Vec<(Vec<u8>, Vec<u8>)> {
+    fn ranges(known: &EmptyKeyRanges) -> Vec<(Vec<u8>, Vec<u8>)> {
         known
             .ranges
             .iter()
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn touching_gaps_are_merged() {
+    fn adjacent_empty_ranges_are_merged() {
         assert_eq!(ranges(&gaps_from_ranges(&[(1, 3), (5, 7)])).len(), 2);
         for joined in [
             &[(1, 3), (3, 9)][..],
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_ends_are_found_from_inside_and_from_the_edges() {
+    fn empty_range_bounds_are_found_from_inside_and_from_the_edges() {
         let known = gaps_from_ranges(&[(10, 20), (30, 40)]);
         let end = |at| known.gap_end(&key(at)).map(<[u8]>::to_vec);
         let start = |at| known.gap_start(&key(at)).map(<[u8]>::to_vec);
@@ -166,32 +166,32 @@ mod tests {
         assert_eq!([end(35), start(35)], [Some(key(40)), Some(key(30))]);
     }
 
-    fn split_gaps(gaps: &Gaps, put: &BTreeSet<Vec<u8>>) -> Gaps {
+    fn split_gaps(gaps: &EmptyKeyRanges, put: &BTreeSet<Vec<u8>>) -> EmptyKeyRanges {
         gaps.split_at_keys(|from, to| put.range(from.to_vec()..to.to_vec()).cloned())
     }
 
     #[test]
-    fn new_keys_split_a_gap_and_its_ends_remain() {
+    fn new_keys_split_an_empty_range_and_keep_its_outer_parts() {
         let gaps = gaps_from_ranges(&[(1, 900)]);
         let split = ranges(&split_gaps(&gaps, &[key(5), key(900)].into()));
         assert_eq!(split, [(key(1), key(5)), (successor_key(&key(5)), key(900))]);
         let split = ranges(&split_gaps(&gaps, &(100..800).map(key).collect()));
-        assert_eq!(split.len(), SPLITS_MAX + 1);
+        assert_eq!(split.len(), SPLIT_KEYS_MAX + 1);
         assert_eq!(
-            (&split[0], &split[SPLITS_MAX]),
+            (&split[0], &split[SPLIT_KEYS_MAX]),
             (&(key(1), key(100)), &(successor_key(&key(799)), key(900)))
         );
     }
 
     #[test]
-    fn gaps_are_bounded_and_never_contain_existing_keys() {
+    fn cached_empty_ranges_are_limited_and_hold_no_key() {
         let mut rng = StdRng::seed_from_u64(1);
-        let (mut gaps, mut live) = (Gaps::default(), BTreeSet::<Vec<u8>>::new());
+        let (mut gaps, mut live) = (EmptyKeyRanges::default(), BTreeSet::<Vec<u8>>::new());
         for _ in 0..2000 {
             for _ in 0..3 {
                 let from = key(rng.random_range(0..2000));
                 let to = live.range(from.clone()..).next().cloned().unwrap_or_else(|| key(2000));
-                gaps.insert_all(vec![FoundGap { from, to, skipped: 40 }]);
+                gaps.insert_all(vec![FoundEmptyRange { from, to, skipped: 40 }]);
             }
             live.retain(|_| rng.random_bool(0.5));
             let put: BTreeSet<_> = (0..rng.random_range(0..60))

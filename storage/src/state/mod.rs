@@ -25,7 +25,7 @@ use crate::record::{AppliedState, LogPosition};
 use crate::snapshot::{StoredReader, StoredSnapshots};
 use arc_swap::ArcSwap;
 use base::ReadScope;
-use current::CurrentFile;
+use current::CurrentFolderPointer;
 use db::StateDb;
 use parking_lot::Mutex;
 use sched_core::tables::Changes;
@@ -46,28 +46,28 @@ struct Inner {
     /// The layers of the writer, for readers.
     layers: ArcSwap<Layers>,
     /// Locked while tables are written or replaced, so that no batch is written to replaced tables.
-    writing: Mutex<(Writer, CurrentFile)>,
+    writing: Mutex<(Writer, CurrentFolderPointer)>,
     context: GroupContext,
 }
 
 impl Inner {
-    fn seal(&self, writer: &mut Writer) -> Result<()> {
-        writer.seal()?;
+    fn rotate_write_buffer(&self, writer: &mut Writer) -> Result<()> {
+        writer.rotate_write_buffer()?;
         self.layers.store(writer.layers().clone());
         Ok(())
     }
 
     /// Writes all batches so far to the database, and returns it. Other batches can be added meanwhile.
-    fn write_back(&self) -> Result<Arc<StateDb>> {
-        let before = self.writing.lock().0.write_back();
+    fn write_buffers_to_database(&self) -> Result<Arc<StateDb>> {
+        let before = self.writing.lock().0.pending_buffer_flush();
         before.finish()?;
         let last = {
             let writer = &mut self.writing.lock().0;
             // Otherwise the buffer is sealed already, or the tables are replaced.
-            if Arc::ptr_eq(&writer.write_back(), &before) {
-                self.seal(writer)?;
+            if Arc::ptr_eq(&writer.pending_buffer_flush(), &before) {
+                self.rotate_write_buffer(writer)?;
             }
-            writer.write_back()
+            writer.pending_buffer_flush()
         };
         Ok(last.finish()?.db().clone())
     }
@@ -75,7 +75,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if let Err(e) = self.write_back() {
+        if let Err(e) = self.write_buffers_to_database() {
             tracing::warn!(error = %e, "could not write the newest changes of the tables; the next start applies them again");
         }
     }
@@ -86,7 +86,7 @@ impl RocksState {
     pub(crate) fn open(ctx: &GroupContext, purged: Option<LogPosition>, snapshots: &StoredSnapshots) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
         files::make_dir(&folder)?;
-        let mut current = CurrentFile::read(&folder)?;
+        let mut current = CurrentFolderPointer::read(&folder)?;
         let mut db = match current.number() {
             Some(_) => StateDb::open(ctx, current.folder(), REMEDY_REBUILD)?,
             None => StateDb::create(ctx, &mut current)?,
@@ -111,14 +111,14 @@ impl RocksState {
 
     /// Creates a checkpoint with at least all batches so far, in a new folder, and returns its log position.
     pub(crate) fn checkpoint(&self, to: &std::path::Path) -> Result<AppliedState> {
-        self.inner.write_back()?.checkpoint(self.context(), to)
+        self.inner.write_buffers_to_database()?.checkpoint(self.context(), to)
     }
 
     pub(crate) fn context(&self) -> &GroupContext {
         &self.inner.context
     }
 
-    fn is_full(&self, writer: &Writer) -> bool {
+    fn is_write_buffer_full(&self, writer: &Writer) -> bool {
         let bytes_max = self.context().shared.options().write_back_bytes;
         writer.layers().open.read().is_full(bytes_max)
     }
@@ -137,10 +137,10 @@ impl RocksState {
 impl StateStore for RocksState {
     fn write(&self, changes: Changes, applied: &AppliedState) -> Result<()> {
         let writer = &mut self.inner.writing.lock().0;
-        if self.is_full(writer) {
-            self.inner.seal(writer)?;
+        if self.is_write_buffer_full(writer) {
+            self.inner.rotate_write_buffer(writer)?;
         }
-        writer.layers().open.write().add(changes, applied);
+        writer.layers().open.write().add_batch(changes, applied);
         Ok(())
     }
 
@@ -154,7 +154,7 @@ impl StateStore for RocksState {
 
     fn nonblocking_view(&self) -> Option<StateView> {
         let writer = &self.inner.writing.lock().0;
-        let must_wait = writer.is_busy() && self.is_full(writer);
+        let must_wait = writer.is_flush_in_progress() && self.is_write_buffer_full(writer);
         (!must_wait).then(|| Box::new(LayeredView::new(writer.layers().clone(), ReadScope::Memory)) as StateView)
     }
 }

@@ -1,7 +1,7 @@
 //! Views of the tables: two write-back buffers on top of the database.
 
-use super::base::{BaseLayer, ReadScope};
-use super::buffer::{BatchNumber, Buffer, ScanQuery, ShadowPredicate};
+use super::base::{DatabaseSnapshotLayer, ReadScope};
+use super::buffer::{BatchNumber, Buffer, IsKeyOverriddenFn, ScanQuery};
 use crate::error::Result;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sched_core::StorageFault;
@@ -35,7 +35,7 @@ pub(super) struct Layers {
     /// The buffer before it, which is written to the database in the background. Afterwards it serves as a cache.
     pub(super) sealed: SharedBuffer,
     /// The database without both.
-    pub(super) base: Arc<BaseLayer>,
+    pub(super) base: Arc<DatabaseSnapshotLayer>,
 }
 
 /// A consistent, owned view of the tables. Cheap to take. Keeps its buffers in memory, and replaced tables on disk, until it is dropped.
@@ -51,7 +51,7 @@ type Layer<'a> = (&'a SharedBuffer, BatchNumber);
 
 impl LayeredView {
     pub(super) fn new(layers: Arc<Layers>, reach: ReadScope) -> Self {
-        let batch = layers.open.read().batches();
+        let batch = layers.open.read().newest_batch_number();
         Self { layers, batch, reach }
     }
 
@@ -86,7 +86,7 @@ impl LayeredView {
         &self,
         buffers: &[Layer<'_>],
         mut query: ScanQuery<'_>,
-        is_hidden: ShadowPredicate<'_>,
+        is_hidden: IsKeyOverriddenFn<'_>,
     ) -> Result<Vec<Pair>> {
         let Some((&(buffer, batch), older)) = buffers.split_first() else {
             return self.layers.base.scan(query, is_hidden, self.reach);

@@ -1,6 +1,6 @@
 //! Adds batches to the open buffer, and writes full buffers to the database in the background, one at a time.
 
-use super::base::BaseLayer;
+use super::base::DatabaseSnapshotLayer;
 use super::buffer::Buffer;
 use super::db::StateDb;
 use super::view::{Layers, SharedBuffer};
@@ -9,17 +9,17 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 
 /// The write of a sealed buffer to the database.
-pub(super) struct WriteBack {
+pub(super) struct BufferFlush {
     layers: Arc<Layers>,
-    written: OnceLock<Result<Arc<BaseLayer>>>,
+    written: OnceLock<Result<Arc<DatabaseSnapshotLayer>>>,
 }
 
-impl WriteBack {
+impl BufferFlush {
     /// Returns the database with the sealed buffer. The first caller writes it, and the others wait.
-    pub(super) fn finish(&self) -> Result<Arc<BaseLayer>> {
+    pub(super) fn finish(&self) -> Result<Arc<DatabaseSnapshotLayer>> {
         let write = || {
             let sealed = self.layers.sealed.read();
-            match sealed.batches() {
+            match sealed.newest_batch_number() {
                 0 => Ok(self.layers.base.clone()),
                 _ => self.layers.base.write(&sealed).map(Arc::new),
             }
@@ -30,7 +30,7 @@ impl WriteBack {
 
 /// The writing side of one database.
 pub(super) struct Writer {
-    write_back: Arc<WriteBack>,
+    write_back: Arc<BufferFlush>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -40,9 +40,9 @@ impl Writer {
         let layers = Layers {
             open: SharedBuffer::new(Buffer::new(applied.clone())),
             sealed: SharedBuffer::new(Buffer::new(applied)),
-            base: Arc::new(BaseLayer::new(Arc::new(db))?),
+            base: Arc::new(DatabaseSnapshotLayer::new(Arc::new(db))?),
         };
-        let write_back = WriteBack {
+        let write_back = BufferFlush {
             written: OnceLock::from(Ok(layers.base.clone())),
             layers: Arc::new(layers),
         };
@@ -57,12 +57,12 @@ impl Writer {
     }
 
     /// Returns the write of the sealed buffer.
-    pub(super) fn write_back(&self) -> Arc<WriteBack> {
+    pub(super) fn pending_buffer_flush(&self) -> Arc<BufferFlush> {
         self.write_back.clone()
     }
 
-    /// Whether [`seal`](Self::seal) would have to wait.
-    pub(super) fn is_busy(&self) -> bool {
+    /// Whether [`encrypt`](Self::rotate_write_buffer) would have to wait.
+    pub(super) fn is_flush_in_progress(&self) -> bool {
         self.write_back.written.get().is_none()
     }
 
@@ -70,13 +70,13 @@ impl Writer {
     ///
     /// # Errors
     /// The sealed buffer could not be written. Nothing changes, and all later calls fail too.
-    pub(super) fn seal(&mut self) -> Result<()> {
+    pub(super) fn rotate_write_buffer(&mut self) -> Result<()> {
         let base = self.write_back.finish()?;
-        self.join();
-        base.inherit_gaps(&self.layers().base, &self.layers().sealed.read());
+        self.join_flush_thread();
+        base.inherit_empty_ranges(&self.layers().base, &self.layers().sealed.read());
         let sealed = self.layers().open.clone();
-        let open = SharedBuffer::new(sealed.read().successor());
-        let next = Arc::new(WriteBack {
+        let open = SharedBuffer::new(sealed.read().new_next_buffer());
+        let next = Arc::new(BufferFlush {
             layers: Arc::new(Layers { open, sealed, base }),
             written: OnceLock::new(),
         });
@@ -92,7 +92,7 @@ impl Writer {
         Ok(())
     }
 
-    fn join(&mut self) {
+    fn join_flush_thread(&mut self) {
         // After a panic, the next call of `finish` repeats the work.
         let _ = self.thread.take().map(JoinHandle::join);
     }
@@ -101,6 +101,6 @@ impl Writer {
 impl Drop for Writer {
     /// Waits for the thread, which keeps the database open.
     fn drop(&mut self) {
-        self.join();
+        self.join_flush_thread();
     }
 }

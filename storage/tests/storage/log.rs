@@ -160,7 +160,7 @@ fn purging_frees_disk_space() {
 }
 
 #[test]
-fn gaps_and_overlaps_are_refused() {
+fn appends_that_skip_or_repeat_log_indexes_are_refused() {
     let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     append_and_wait(&group.log, entries(5..8));

@@ -137,7 +137,7 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
 
 /// The keys are in the database before they are deleted, so each leaves a tombstone there.
 #[test]
-fn reading_the_head_stays_fast_while_a_deep_queue_drains() {
+fn reading_first_queue_entry_stays_fast_while_a_long_queue_drains() {
     const ROUND: u64 = 400;
     const ROUNDS: u64 = 50;
     let tmp = temp_folder();
@@ -170,7 +170,7 @@ fn reading_the_head_stays_fast_while_a_deep_queue_drains() {
 }
 
 #[test]
-fn reading_the_head_stays_fast_after_many_removals() {
+fn reading_first_queue_entry_stays_fast_after_many_removals() {
     for urgent in [false, true] {
         let tmp = temp_folder();
         let dir = sched_storage::DataDir::open(tmp.path()).unwrap();

@@ -321,7 +321,7 @@ fn a_file_that_was_damaged_since_the_last_snapshot_is_not_sent() {
 
 /// Tables and snapshot are links to one file, so the advice must not be to replace one of them by the other.
 #[test]
-fn damage_to_file_shared_by_tables_and_snapshot_advises_rejoin() {
+fn error_for_damaged_file_shared_by_tables_and_snapshot_advises_rejoining() {
     const ADVICE: &str = "with an empty data folder and add it to the cluster as a new member";
     let tmp = temp_folder();
     let (id, name) = {
