@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// What all attempts of a worker share.
-pub(crate) struct Runner {
+pub(crate) struct AttemptRunner {
     pub(crate) executors: Executors,
     pub(crate) output: Arc<OutputStore>,
     pub(crate) clock: WorkerClock,
@@ -31,7 +31,7 @@ pub(crate) struct Runner {
     pub(crate) tracer: Tracer,
 }
 
-impl Runner {
+impl AttemptRunner {
     /// Runs an attempt to its end. Returns `None` if it was detached. Dropping the future kills it, unless it is [outside](DetachedAttempts).
     pub(crate) async fn run(&self, job: &Job, stopper: &StopRequester) -> Option<RunResult> {
         log_step(job, "run started");
@@ -56,7 +56,7 @@ impl Runner {
             ..job.clone()
         };
         let result = self.run_with_start_time(started, &job, stopper).await?;
-        self.tracer.record(span(&job, context, parent, &result));
+        self.tracer.record(build_attempt_span(&job, context, parent, &result));
         Some(result)
     }
 
@@ -104,11 +104,15 @@ impl Runner {
         let mut output = OutputWriter::new(&self.output, job.run, job.attempt_number);
         let has_secrets = !secret_names(&job.action).is_empty();
         if has_secrets {
-            output.set_mask(SecretRedactor::new(job.secrets.values()));
+            output.set_secret_mask(SecretRedactor::new(job.secrets.values()));
         }
         // An adopted attempt has started under the rules of its time.
         let is_adopted = self.outside.file(job.token).is_some();
-        let mut outcome = match if is_adopted { Ok(()) } else { self.check(job) } {
+        let mut outcome = match if is_adopted {
+            Ok(())
+        } else {
+            self.check_action_allowed(job)
+        } {
             Ok(()) => self.execute_with_time_limit(job, stopper, &mut output, started).await,
             Err(reason) => Outcome::failure(reason),
         };
@@ -142,7 +146,7 @@ impl Runner {
     }
 
     /// Checks an action again at its start, because the rules may be newer than the task.
-    fn check(&self, job: &Job) -> Result<(), String> {
+    fn check_action_allowed(&self, job: &Job) -> Result<(), String> {
         self.rules.check(&job.action)?;
         with_action_summary(&job.action, |activity| job.rules.check(activity)).map_err(|e| e.to_string())
     }
@@ -202,7 +206,7 @@ fn failure_reason(verdict: &Verdict) -> Option<&str> {
     }
 }
 
-fn span(job: &Job, context: TraceContext, parent: TraceContext, result: &RunResult) -> Span {
+fn build_attempt_span(job: &Job, context: TraceContext, parent: TraceContext, result: &RunResult) -> Span {
     let mut attributes = vec![
         KeyValue::new("task", job.run.task.to_string()),
         KeyValue::new("run", job.run.to_string()),

@@ -175,7 +175,7 @@ impl WorkerConfig {
     }
 
     /// Whether the cluster can only be reached from this machine.
-    pub(crate) fn is_local(&self) -> bool {
+    pub(crate) fn is_cluster_loopback_only(&self) -> bool {
         self.join.iter().all(|address| is_loopback(address))
     }
 
@@ -222,7 +222,7 @@ mod tests {
             (config.slots, config.drain_ms, config.name.as_str()),
             (SLOTS_DEFAULT, 10_000, "")
         );
-        assert!(config.is_local());
+        assert!(config.is_cluster_loopback_only());
         let no_dir = WorkerSettings {
             data_dir: None,
             ..settings("127.0.0.1:1")

@@ -50,9 +50,10 @@ const ENGINE_SOCKETS: [&str; 5] = [
 /// Sockets in the runtime folder of a user, whose owners start programs for this user: the service manager, and engines of containers.
 const USER_SOCKETS: [&str; 4] = ["bus", "systemd/private", "docker.sock", "podman/podman.sock"];
 /// What helps a worker that runs as root.
-const ADVICE_FOR_ROOT: &str = "run the worker as another user, or choose one to which it can change (--task-user)";
+const CONFINEMENT_ADVICE_FOR_ROOT: &str =
+    "run the worker as another user, or choose one to which it can change (--task-user)";
 /// What helps other workers.
-const ADVICE: &str =
+const CONFINEMENT_ADVICE_FOR_NON_ROOT: &str =
     "allow user namespaces, use a kernel with Landlock (5.19), or start the worker with --unconfined-commands";
 
 /// What a worker needs to know about tasks.
@@ -87,7 +88,7 @@ pub(crate) struct ProcessContext {
 
 impl ProcessContext {
     /// Returns the command's view of the file system, if it is not the worker's.
-    pub(crate) fn view(&self) -> Option<&MountView> {
+    pub(crate) fn mount_view(&self) -> Option<&MountView> {
         self.confinement.as_ref()?.view.as_ref()
     }
 }
@@ -95,7 +96,7 @@ impl ProcessContext {
 /// How a worker starts commands.
 #[derive(Debug)]
 pub struct Confinement {
-    method: Method,
+    method: ConfinementMethod,
     folders: WorkFolders,
     /// Users that tasks name.
     users: UserCache,
@@ -107,7 +108,7 @@ pub struct Confinement {
 }
 
 #[derive(Debug)]
-enum Method {
+enum ConfinementMethod {
     /// As the worker's user.
     Open,
     /// As another user.
@@ -147,7 +148,7 @@ impl Confinement {
         let mut this = Self {
             home: home.unwrap_or_else(|| folders.default_dir().into()),
             name: user::current_user_name().into(),
-            method: Method::Open,
+            method: ConfinementMethod::Open,
             users: UserCache::default(),
             folders,
             sockets: Vec::new(),
@@ -160,11 +161,11 @@ impl Confinement {
         let engine = options.rules.containers.clone();
         let mut problems = Vec::new();
         let (advice, methods) = if is_root {
-            (ADVICE_FOR_ROOT, this.task_user_methods(&options))
+            (CONFINEMENT_ADVICE_FOR_ROOT, this.task_user_methods(&options))
         } else {
-            (ADVICE, same_user_methods(options))
+            (CONFINEMENT_ADVICE_FOR_NON_ROOT, same_user_methods(options))
         };
-        for method in methods.unwrap_or_else(|problem| vec![Method::Refused(problem)]) {
+        for method in methods.unwrap_or_else(|problem| vec![ConfinementMethod::Refused(problem)]) {
             this.sockets = privileged_sockets(engine.as_ref(), method.uid());
             this.method = method;
             match this.probe_method(supervisor) {
@@ -177,7 +178,7 @@ impl Confinement {
         }
         let reason = format!("this worker cannot confine commands: {}; {advice}", problems.join(", "));
         tracing::warn!(reason, "commands are refused");
-        this.method = Method::Refused(reason);
+        this.method = ConfinementMethod::Refused(reason);
         this
     }
 
@@ -185,7 +186,7 @@ impl Confinement {
     #[cfg(test)]
     pub(crate) fn unconfined(folder: &Path, home: &str, name: &str) -> Self {
         Self {
-            method: Method::Open,
+            method: ConfinementMethod::Open,
             folders: WorkFolders::with_default_dir(folder),
             users: UserCache::default(),
             sockets: Vec::new(),
@@ -195,7 +196,7 @@ impl Confinement {
     }
 
     /// Returns the ways to start commands as the task user, the best first.
-    fn task_user_methods(&self, options: &TaskOptions) -> Result<Vec<Method>, String> {
+    fn task_user_methods(&self, options: &TaskOptions) -> Result<Vec<ConfinementMethod>, String> {
         let user = user::find_or_nobody(&options.rules.task_user)?;
         // Settings that name no file are empty.
         let files = options.secret_files.iter();
@@ -206,7 +207,7 @@ impl Confinement {
             Some(closed) => vec![WorkDirAccess::Covering(closed, files), WorkDirAccess::Entered],
             None => vec![WorkDirAccess::Open],
         };
-        let method = |way| Method::AsUser {
+        let method = |way| ConfinementMethod::AsUser {
             user: user.clone(),
             way,
             rules: isolation_rules(),
@@ -227,12 +228,12 @@ impl Confinement {
             ..ProcessSpec::default()
         };
         let tried = probe_confinement(supervisor, &spec, place.rules.as_deref());
-        tried.map_err(|e| format!("{} {e}", self.method.requirement()))
+        tried.map_err(|e| format!("{} {e}", self.method.describe_requirement()))
     }
 
     fn log_method(&self) {
         match &self.method {
-            Method::AsUser {
+            ConfinementMethod::AsUser {
                 user,
                 way: WorkDirAccess::Entered,
                 ..
@@ -240,20 +241,20 @@ impl Confinement {
                 user = user.name,
                 "commands run as another user, who cannot name the work folder by its path: `cd FOLDER` fails there"
             ),
-            Method::AsUser { user, .. } => tracing::info!(user = user.name, "commands run as another user"),
-            Method::InView { .. } => tracing::info!("commands run without access to the data folder"),
-            Method::UnderRules { data_dir, .. } => tracing::info!(
+            ConfinementMethod::AsUser { user, .. } => tracing::info!(user = user.name, "commands run as another user"),
+            ConfinementMethod::InView { .. } => tracing::info!("commands run without access to the data folder"),
+            ConfinementMethod::UnderRules { data_dir, .. } => tracing::info!(
                 data_dir = %data_dir.display(),
                 "commands run without access to the data folder, and cannot create files directly in a folder above it"
             ),
-            Method::Open | Method::Refused(_) => {}
+            ConfinementMethod::Open | ConfinementMethod::Refused(_) => {}
         }
     }
 
     /// Whether [`place`](Self::process_context) needs only a few cached inodes for a command that names neither user nor folder. That takes less time
     /// than a change of threads.
     pub(crate) fn is_context_cached(&self, namespace: &str) -> bool {
-        !matches!(self.method, Method::UnderRules { .. }) && self.folders.path(namespace).is_dir()
+        !matches!(self.method, ConfinementMethod::UnderRules { .. }) && self.folders.path(namespace).is_dir()
     }
 
     /// Returns where a command of a namespace starts. Blocks: it uses files, and may ask a directory service for users.
@@ -263,15 +264,15 @@ impl Confinement {
         user: Option<&str>,
         dir: Option<&str>,
     ) -> Result<ProcessContext, String> {
-        if let Method::Refused(reason) = &self.method {
+        if let ConfinementMethod::Refused(reason) = &self.method {
             return Err(reason.clone());
         }
         if let Some(user) = user {
             let user = self.users.find(user)?;
-            return named_user_context(user, dir, !matches!(self.method, Method::Open));
+            return named_user_context(user, dir, !matches!(self.method, ConfinementMethod::Open));
         }
         let owner = match &self.method {
-            Method::AsUser { user, .. } => Some(&user.credentials),
+            ConfinementMethod::AsUser { user, .. } => Some(&user.credentials),
             _ => None,
         };
         let work = self.folders.get_or_create(namespace, owner);
@@ -286,7 +287,7 @@ impl Confinement {
             ..ProcessContext::default()
         };
         let place = self.add_confinement(place, work, work_id, dir.is_some())?;
-        if let (Some(view), Some(dir)) = (place.view(), place.dirs.last())
+        if let (Some(view), Some(dir)) = (place.mount_view(), place.dirs.last())
             && view.hides(dir)
         {
             return Err(format!(
@@ -334,11 +335,11 @@ impl Confinement {
             false => self.home.clone(),
         };
         Ok(match &self.method {
-            Method::Open | Method::Refused(_) => ProcessContext {
+            ConfinementMethod::Open | ConfinementMethod::Refused(_) => ProcessContext {
                 umask: umask::task_umask(),
                 ..place
             },
-            Method::AsUser { user, way, rules } => {
+            ConfinementMethod::AsUser { user, way, rules } => {
                 if !matches!(way, WorkDirAccess::Covering(..)) {
                     self.check_sockets(|socket| may_connect(socket, &user.credentials))?;
                 }
@@ -369,12 +370,12 @@ impl Confinement {
                     ..place
                 }
             }
-            Method::InView { data_dir, files, rules } => ProcessContext {
+            ConfinementMethod::InView { data_dir, files, rules } => ProcessContext {
                 home: home(data_dir),
                 confinement: Some(kept(data_dir, files, true, *rules)),
                 ..place
             },
-            Method::UnderRules { data_dir, rulesets } => {
+            ConfinementMethod::UnderRules { data_dir, rulesets } => {
                 // Before kernel 7.1, Landlock has no rules for connections to sockets.
                 self.check_sockets(|socket| access(socket, Access::WRITE_OK).is_ok())?;
                 ProcessContext {
@@ -391,32 +392,32 @@ impl Confinement {
     }
 }
 
-impl Method {
+impl ConfinementMethod {
     /// Returns the user id of the commands.
     fn uid(&self) -> u32 {
         match self {
-            Method::AsUser { user, .. } => user.credentials.uid,
+            ConfinementMethod::AsUser { user, .. } => user.credentials.uid,
             _ => geteuid().as_raw(),
         }
     }
 
     /// Names what a failed trial was missing.
-    fn requirement(&self) -> &'static str {
+    fn describe_requirement(&self) -> &'static str {
         match self {
-            Method::AsUser {
+            ConfinementMethod::AsUser {
                 way: WorkDirAccess::Covering(..),
                 ..
             } => "mounts:",
-            Method::AsUser { .. } => "change of user:",
-            Method::InView { .. } => "user namespaces:",
-            Method::UnderRules { .. } => "Landlock:",
-            Method::Open | Method::Refused(_) => "",
+            ConfinementMethod::AsUser { .. } => "change of user:",
+            ConfinementMethod::InView { .. } => "user namespaces:",
+            ConfinementMethod::UnderRules { .. } => "Landlock:",
+            ConfinementMethod::Open | ConfinementMethod::Refused(_) => "",
         }
     }
 }
 
 /// Returns the ways to start commands as the worker's user, but without its secrets, the best first.
-fn same_user_methods(options: TaskOptions) -> Result<Vec<Method>, String> {
+fn same_user_methods(options: TaskOptions) -> Result<Vec<ConfinementMethod>, String> {
     let data_dir = options.data_dir.canonicalize();
     let data_dir = data_dir.map_err(|e| format!("{}: {e}", options.data_dir.display()))?;
     // This user's own keys and tokens, wherever its programs look for them.
@@ -431,12 +432,12 @@ fn same_user_methods(options: TaskOptions) -> Result<Vec<Method>, String> {
     let files: Vec<PathBuf> = files.filter_map(|file| std::path::absolute(file).ok()).collect();
     let hidden = std::iter::once(data_dir.clone()).chain(files.iter().cloned()).collect();
     Ok(vec![
-        Method::InView {
+        ConfinementMethod::InView {
             data_dir: data_dir.clone(),
             files,
             rules: isolation_rules(),
         },
-        Method::UnderRules {
+        ConfinementMethod::UnderRules {
             data_dir,
             rulesets: RulesetCache::new(hidden),
         },
@@ -551,7 +552,7 @@ mod tests {
         }
     }
 
-    fn confinement(method: Method, folders: WorkFolders) -> Confinement {
+    fn confinement(method: ConfinementMethod, folders: WorkFolders) -> Confinement {
         Confinement {
             method,
             home: folders.default_dir().into(),
@@ -567,7 +568,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folders = folders(dir.path());
         let found = Confinement::detect(TaskOptions::default(), folders.clone(), None);
-        assert!(matches!(found.method, Method::Open));
+        assert!(matches!(found.method, ConfinementMethod::Open));
         if geteuid().is_root() {
             return;
         }
@@ -576,7 +577,7 @@ mod tests {
             ..TaskOptions::default()
         };
         let found = Confinement::detect(local, folders, Some(Path::new("/no/such/program")));
-        assert!(matches!(found.method, Method::Open));
+        assert!(matches!(found.method, ConfinementMethod::Open));
     }
 
     #[test]
@@ -588,7 +589,11 @@ mod tests {
         };
         let found = Confinement::detect(options, folders(dir.path()), Some(Path::new("/no/such/program")));
         let reason = found.process_context(DEFAULT_NAMESPACE, None, None).unwrap_err();
-        let advice = if geteuid().is_root() { ADVICE_FOR_ROOT } else { ADVICE };
+        let advice = if geteuid().is_root() {
+            CONFINEMENT_ADVICE_FOR_ROOT
+        } else {
+            CONFINEMENT_ADVICE_FOR_NON_ROOT
+        };
         assert!(
             reason.starts_with("this worker cannot confine commands: ") && reason.ends_with(advice),
             "{reason}"
@@ -599,7 +604,7 @@ mod tests {
     fn engine_and_service_manager_sockets_are_hidden_from_commands() {
         let dir = tempfile::tempdir().unwrap();
         let folders = folders(dir.path());
-        let in_view = Method::InView {
+        let in_view = ConfinementMethod::InView {
             data_dir: dir.path().canonicalize().unwrap(),
             files: Vec::new(),
             rules: LandlockMode::None,
@@ -608,7 +613,7 @@ mod tests {
         let engine = EngineChoice::Socket("/srv/engine.sock".into());
         confinement.sockets = privileged_sockets(Some(&engine), 1000);
         let place = confinement.process_context(DEFAULT_NAMESPACE, None, None).unwrap();
-        let emptied = &place.view().unwrap().emptied;
+        let emptied = &place.mount_view().unwrap().emptied;
         for socket in ["/srv/engine.sock", "/var/run/docker.sock", "/run/user/1000/bus"] {
             assert!(emptied.contains(&socket.into()), "{socket}: {emptied:?}");
         }
@@ -621,11 +626,11 @@ mod tests {
         let data_dir = dir.path().canonicalize().unwrap();
         let socket = data_dir.join("engine.sock");
         let user = own_user();
-        let under_rules = Method::UnderRules {
+        let under_rules = ConfinementMethod::UnderRules {
             data_dir: data_dir.clone(),
             rulesets: RulesetCache::new(vec![data_dir]),
         };
-        let as_user = Method::AsUser {
+        let as_user = ConfinementMethod::AsUser {
             user,
             way: WorkDirAccess::Entered,
             rules: LandlockMode::None,
@@ -647,7 +652,7 @@ mod tests {
     fn the_worker_files_are_hidden_and_the_work_folder_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let (folders, data_dir) = (folders(dir.path()), dir.path().canonicalize().unwrap());
-        let in_view = Method::InView {
+        let in_view = ConfinementMethod::InView {
             data_dir: data_dir.clone(),
             files: vec!["/etc/token".into()],
             rules: LandlockMode::None,
@@ -661,7 +666,7 @@ mod tests {
         let work = data_dir.join("worker/namespaces/shop");
         assert_eq!((&place.dirs[..], place.umask), (&[work.clone()][..], Some(0o077)));
         assert_eq!(place.home, work, "a home in the data folder would be hidden");
-        let view = place.view().unwrap();
+        let view = place.mount_view().unwrap();
         assert_eq!((&view.covered, &view.shown), (&data_dir, &work));
         let folder = fs::metadata(&work).unwrap();
         assert_eq!(view.shown_id, (folder.dev(), folder.ino()));
@@ -702,7 +707,7 @@ mod tests {
             (WorkDirAccess::Entered, 0, true),
             (WorkDirAccess::Open, 1, false),
         ] {
-            let method = Method::AsUser {
+            let method = ConfinementMethod::AsUser {
                 user: user.clone(),
                 way,
                 rules: LandlockMode::None,
@@ -717,7 +722,7 @@ mod tests {
             assert_eq!(place.dirs.len(), dirs);
             assert!(
                 place
-                    .view()
+                    .mount_view()
                     .is_none_or(|view| view.emptied == [Path::new("/etc/token")])
             );
             assert_eq!(place.confinement.unwrap().entry.is_some(), has_entry);

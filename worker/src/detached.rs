@@ -26,7 +26,7 @@ const FOLDER: &str = "outside";
 /// Changes with each start of the machine. Nothing that ran before survives that.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Files that wait for another command. Each is open, and short commands keep fewer than this busy.
-const SPARE_FILES_MAX: usize = 128;
+const REUSABLE_FILES_MAX: usize = 128;
 
 /// When an attempt started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +46,7 @@ impl StartTime {
     }
 
     /// Converts a later time since the same boot to the worker's clock.
-    pub(crate) fn wall_at(self, boot: Duration) -> Timestamp {
+    pub(crate) fn to_wall_clock_time(self, boot: Duration) -> Timestamp {
         let passed = boot.saturating_sub(self.boot).as_millis();
         self.wall.plus_millis(i64::try_from(passed).unwrap_or(0))
     }
@@ -129,7 +129,7 @@ impl DetachedAttempts {
     }
 
     /// Returns the attempts that have a file.
-    pub(crate) fn tokens(&self) -> Vec<AttemptToken> {
+    pub(crate) fn attempt_tokens(&self) -> Vec<AttemptToken> {
         self.files().used.keys().copied().collect()
     }
 
@@ -174,7 +174,7 @@ impl DetachedAttempts {
     }
 
     /// Opens the file of a container again, locked, for a new supervisor. Returns `None` if it has one.
-    pub(crate) fn lock(&self, token: AttemptToken) -> io::Result<Option<File>> {
+    pub(crate) fn reopen_locked_file(&self, token: AttemptToken) -> io::Result<Option<File>> {
         let path = self.files().used.get(&token).map(|entry| entry.path.clone());
         let file = open(&path.ok_or(ErrorKind::NotFound)?)?;
         match file.try_lock() {
@@ -185,7 +185,7 @@ impl DetachedAttempts {
     }
 
     /// Returns a locked file for a command. Its supervisor writes the record, so that this process does not wait for the disk.
-    pub(crate) async fn reserve(&self, token: AttemptToken) -> io::Result<Arc<AttemptFile>> {
+    pub(crate) async fn reserve_command_file(&self, token: AttemptToken) -> io::Result<Arc<AttemptFile>> {
         let spare = self.files().spare.pop();
         let entry = match spare {
             Some(entry) => entry,
@@ -215,7 +215,7 @@ impl DetachedAttempts {
         let Some(entry) = files.used.get_mut(&token) else {
             return true;
         };
-        let is_taken = std::mem::take(&mut entry.is_reusable) && files.spare.len() < SPARE_FILES_MAX;
+        let is_taken = std::mem::take(&mut entry.is_reusable) && files.spare.len() < REUSABLE_FILES_MAX;
         if is_taken {
             files.spare.extend(files.used.remove(&token));
         }
@@ -302,7 +302,7 @@ mod tests {
         assert!(!file.windows(6).any(|part| part == b"canary"));
 
         let again = DetachedAttempts::open(dir.path()).unwrap();
-        assert_eq!(again.tokens(), [token(3)]);
+        assert_eq!(again.attempt_tokens(), [token(3)]);
         let record = again.adoptable_record(token(3)).unwrap();
         let without = Job {
             secrets: Secrets::default(),
@@ -312,10 +312,10 @@ mod tests {
         assert_eq!(record.started.wall, started.wall);
         assert!(again.adoptable_record(token(4)).is_none());
 
-        let supervisor = outside.lock(token(3)).unwrap();
-        assert!(supervisor.is_some() && again.lock(token(3)).unwrap().is_none());
+        let supervisor = outside.reopen_locked_file(token(3)).unwrap();
+        assert!(supervisor.is_some() && again.reopen_locked_file(token(3)).unwrap().is_none());
         again.delete_file(token(3));
-        assert!(paths(&again).is_empty() && again.tokens().is_empty());
+        assert!(paths(&again).is_empty() && again.attempt_tokens().is_empty());
     }
 
     #[test]
@@ -332,7 +332,10 @@ mod tests {
                 .unwrap();
         }
         let again = DetachedAttempts::open_in_boot(dir.path(), "another").unwrap();
-        assert_eq!((again.tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));
+        assert_eq!(
+            (again.attempt_tokens(), paths(&again).len()),
+            (vec![token(3), token(4)], 2)
+        );
         assert!(again.adoptable_record(token(3)).is_some() && again.adoptable_record(token(4)).is_none());
     }
 
@@ -340,13 +343,19 @@ mod tests {
     async fn attempt_file_is_reused_only_if_marked_reusable() {
         let dir = tempfile::tempdir().unwrap();
         let outside = DetachedAttempts::open(dir.path()).unwrap();
-        let first = outside.reserve(token(1)).await.unwrap();
+        let first = outside.reserve_command_file(token(1)).await.unwrap();
         outside.allow_reuse(token(1));
-        let second = outside.reserve(token(2)).await.unwrap();
+        let second = outside.reserve_command_file(token(2)).await.unwrap();
         assert!(!Arc::ptr_eq(&first, &second), "the end of the first is not recorded");
         assert!(outside.try_recycle(token(1)) && !outside.try_recycle(token(2)));
-        assert!(Arc::ptr_eq(&first, &outside.reserve(token(3)).await.unwrap()));
+        assert!(Arc::ptr_eq(
+            &first,
+            &outside.reserve_command_file(token(3)).await.unwrap()
+        ));
         assert!(!outside.try_recycle(token(3)));
-        assert!(outside.lock(token(3)).unwrap().is_none(), "it stays locked");
+        assert!(
+            outside.reopen_locked_file(token(3)).unwrap().is_none(),
+            "it stays locked"
+        );
     }
 }

@@ -1,13 +1,13 @@
 //! The host of a machine's worker: the journal on disk, and attempts that executors run.
 
 use crate::WorkerStatus;
-use crate::attempt::{Runner, log_step};
+use crate::attempt::{AttemptRunner, log_step};
 use crate::detached::AttemptRecord as Outsider;
 use crate::executors::PodWaitReasons;
 use crate::journal::Journal;
 use crate::output::{OutputStore, ReadError};
 use crate::stop::StopRequester;
-use crate::supervisor::{Lease, Supervision};
+use crate::supervisor::{Lease, SupervisorManager};
 use crate::wire::{job_from_wire, run_id_from_wire};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending};
@@ -28,10 +28,10 @@ use tokio::task::JoinSet;
 const RESULT_BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// See the module.
-pub(crate) struct MachineHost {
+pub(crate) struct LocalAttemptHost {
     journal: Journal,
-    runner: Arc<Runner>,
-    supervision: Option<Supervision>,
+    runner: Arc<AttemptRunner>,
+    supervision: Option<SupervisorManager>,
     /// Returns the id of the worker's cluster, or an empty string while it is unknown.
     cluster: Arc<dyn Fn() -> String + Send + Sync>,
     /// Tells executors the id of the cluster, as its leader has said it.
@@ -50,11 +50,11 @@ pub(crate) struct MachineHost {
     is_progress_due: bool,
 }
 
-impl MachineHost {
+impl LocalAttemptHost {
     pub(crate) fn new(
         journal: Journal,
-        runner: Runner,
-        supervision: Option<Supervision>,
+        runner: AttemptRunner,
+        supervision: Option<SupervisorManager>,
         (cluster, known_cluster): (Arc<dyn Fn() -> String + Send + Sync>, watch::Sender<String>),
         mut nodes: watch::Receiver<Vec<String>>,
         leave: mpsc::Receiver<Duration>,
@@ -124,7 +124,7 @@ impl MachineHost {
     }
 }
 
-impl Drop for MachineHost {
+impl Drop for LocalAttemptHost {
     /// Also if the worker is aborted, so that no caller waits for its end.
     fn drop(&mut self) {
         self.status.send_modify(|status| {
@@ -134,11 +134,11 @@ impl Drop for MachineHost {
     }
 }
 
-impl WorkerHost for MachineHost {
+impl WorkerHost for LocalAttemptHost {
     fn execute_command(&mut self, order: EngineCommand) {
         match order {
             EngineCommand::Write(record @ Record::Ended { token, .. })
-                if self.supervision.as_ref().is_some_and(Supervision::is_saturated)
+                if self.supervision.as_ref().is_some_and(SupervisorManager::is_saturated)
                     && self.runner.outside.file(token).is_some() =>
             {
                 self.journal.write_within(record, RESULT_BATCH_DELAY);
@@ -153,7 +153,7 @@ impl WorkerHost for MachineHost {
                 self.is_progress_due = true;
                 self.journal.on_session_opened();
             }
-            EngineCommand::Renew => self.journal.renew(),
+            EngineCommand::Renew => self.journal.replace_with_new_journal(),
             EngineCommand::Start(token, run) => self.start(token, *run),
             EngineCommand::Stop(token, urgency, cause) => {
                 if let Some(stopper) = self.stoppers.get(&token) {
@@ -166,7 +166,7 @@ impl WorkerHost for MachineHost {
 
     async fn next_event(&mut self) -> Event {
         tokio::select! {
-            event = self.journal.next() => event,
+            event = self.journal.next_event() => event,
             // An attempt is aborted only when the worker itself ends.
             Some(Ok((token, result))) = self.runs.join_next() => {
                 self.stoppers.remove(&token);
@@ -195,7 +195,7 @@ impl WorkerHost for MachineHost {
     }
 
     fn read_output(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
-        read(self.runner.output.clone(), request).boxed()
+        read_output_chunk(self.runner.output.clone(), request).boxed()
     }
 
     fn progress(&mut self) -> Vec<pb::Progress> {
@@ -245,7 +245,7 @@ impl WorkerHost for MachineHost {
     }
 }
 
-async fn read(output: Arc<OutputStore>, request: pb::OutputRequest) -> pb::OutputChunk {
+async fn read_output_chunk(output: Arc<OutputStore>, request: pb::OutputRequest) -> pb::OutputChunk {
     let run = match run_id_from_wire(request.run) {
         Ok(run) => run,
         Err(e) => return output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string()),
@@ -281,7 +281,7 @@ mod tests {
     async fn attempt_end_is_not_delayed_while_start_permits_are_exhausted() {
         let RunnerHarness { dir, runner } = RunnerHarness::new();
         let (journal, _) = Journal::open(dir.path(), inline_journal_options(), Timestamp::EPOCH).unwrap();
-        let supervision = Supervision::new(
+        let supervision = SupervisorManager::new(
             "/no/such/program".into(),
             dir.path(),
             Duration::ZERO,
@@ -293,7 +293,7 @@ mod tests {
             starting.push(leave);
         }
         let (_leave, left) = mpsc::channel(1);
-        let mut machine = MachineHost::new(
+        let mut machine = LocalAttemptHost::new(
             journal,
             Arc::into_inner(runner).unwrap(),
             Some(supervision),

@@ -46,14 +46,14 @@ use sched_proto::convert::worker as wire;
 #[cfg(test)]
 mod tests;
 
-use attempt::Runner;
+use attempt::AttemptRunner;
 use confinement::{Confinement, TaskOptions, WorkFolders};
 use detached::DetachedAttempts;
 use executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
     MailOptions, NodeQueueExecutor, SampleExecutor,
 };
-use host::MachineHost;
+use host::LocalAttemptHost;
 use journal::{Journal, JournalError, JournalOptions};
 use orphans::OrphanReaper;
 use output::{OutputLimits, OutputStore};
@@ -69,7 +69,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use supervisor::{ContainmentError, ProcessContainment, Supervision};
+use supervisor::{ContainmentError, ProcessContainment, SupervisorManager};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use traces::Tracer;
@@ -199,12 +199,12 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let confinement = Confinement::detect(options.tasks, folders, options.supervisor.as_deref());
     let supervision = options
         .supervisor
-        .map(|program| Supervision::new(program, &dir, options.grace, options.containment))
+        .map(|program| SupervisorManager::new(program, &dir, options.grace, options.containment))
         .transpose()?;
     let cluster = options.mail.cluster.clone();
     let clock = options.clock;
     let (known_cluster, cluster_id) = watch::channel(String::new());
-    let runner = Runner {
+    let runner = AttemptRunner {
         executors: Executors {
             command: CommandExecutor::new(
                 BaseEnvironment::from_environment(),
@@ -246,7 +246,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let engine = Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
     let (leave, left) = mpsc::channel(4);
     let (status, watched) = watch::channel(WorkerStatus::default());
-    let mut machine = MachineHost::new(
+    let mut machine = LocalAttemptHost::new(
         journal,
         runner,
         supervision.clone(),
@@ -284,7 +284,7 @@ fn find_detached_attempts(
     recovered: &mut RecoveredState,
 ) -> (Vec<detached::AttemptRecord>, Vec<AttemptToken>) {
     let (mut followed, mut forgotten) = (Vec::new(), Vec::new());
-    for token in outside.tokens() {
+    for token in outside.attempt_tokens() {
         let is_it = |record: &Record| match record {
             Record::Started { token: other, .. } | Record::Ended { token: other, .. } => *other == token,
             Record::Refused { .. } | Record::Recorded { .. } | Record::Opening { .. } | Record::Opened { .. } => false,
@@ -313,7 +313,7 @@ pub struct WorkerHandle {
     leave: mpsc::Sender<Duration>,
     status: watch::Receiver<WorkerStatus>,
     task: JoinHandle<()>,
-    supervision: Option<Supervision>,
+    supervision: Option<SupervisorManager>,
     _orphans: OrphanReaper,
 }
 

@@ -44,12 +44,12 @@ impl Signals {
 
     /// Waits for a signal to stop, and returns its name.
     pub async fn wait_for_stop(&mut self) -> &'static str {
-        let name = self.next().await;
+        let name = self.next_stop_signal().await;
         self.hang_up_stops = false;
         name
     }
 
-    async fn next(&mut self) -> &'static str {
+    async fn next_stop_signal(&mut self) -> &'static str {
         loop {
             let ([terminate, interrupt, quit], [usr1, usr2]) = (&mut self.stop, &mut self.others);
             let name = tokio::select! {

@@ -272,7 +272,7 @@ impl StandaloneWorker {
                 rules: config.owner.clone(),
                 data_dir: folder.dir.clone(),
                 secret_files: config.secret_files(),
-                is_local: config.is_local(),
+                is_local: config.is_cluster_loopback_only(),
             },
             tracer: tracer.clone(),
             mail: config.mail.options(move || known.cluster()),

@@ -23,7 +23,7 @@ const QUEUE_MAX: usize = 4096;
 /// Maximum number of spans per request.
 const BATCH_MAX: usize = 512;
 /// How long a span waits for others, to share a request with them.
-const LINGER: Duration = Duration::from_secs(1);
+const SPAN_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for sending the last spans.
@@ -37,19 +37,19 @@ pub struct Tracer(Option<Arc<Queue>>);
 
 #[derive(Debug)]
 struct Queue {
-    items: mpsc::Sender<Item>,
-    counts: Arc<Counts>,
+    items: mpsc::Sender<ExportQueueItem>,
+    counts: Arc<SpanCounts>,
 }
 
 /// Number of spans by what became of them.
 #[derive(Debug, Default)]
-struct Counts {
+struct SpanCounts {
     exported: AtomicU64,
     dropped: AtomicU64,
 }
 
 #[derive(Debug)]
-enum Item {
+enum ExportQueueItem {
     Span(Box<SpanData>),
     /// Answered when all earlier spans are sent.
     Flush(oneshot::Sender<()>),
@@ -117,7 +117,7 @@ impl Tracer {
         let resource = Resource::builder_empty().with_service_name(service);
         exporter.set_resource(&resource.with_attributes(attributes).build());
         let (items, queue) = mpsc::channel(QUEUE_MAX);
-        let counts = Arc::new(Counts::default());
+        let counts = Arc::new(SpanCounts::default());
         tokio::spawn(export(exporter, queue, counts.clone()));
         Ok(Self(Some(Arc::new(Queue { items, counts }))))
     }
@@ -132,7 +132,11 @@ impl Tracer {
         let Some(queue) = self.0.as_ref().filter(|_| span.context.sampled) else {
             return;
         };
-        if queue.items.try_send(Item::Span(Box::new(to_span_data(span)))).is_err() {
+        if queue
+            .items
+            .try_send(ExportQueueItem::Span(Box::new(to_span_data(span))))
+            .is_err()
+        {
             queue.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -142,7 +146,7 @@ impl Tracer {
         let Some(queue) = &self.0 else { return };
         let (done, sent) = oneshot::channel();
         let flushed = async {
-            if queue.items.send(Item::Flush(done)).await.is_ok() {
+            if queue.items.send(ExportQueueItem::Flush(done)).await.is_ok() {
                 // Fails only if the exporter has ended, and then there is nothing to wait for.
                 let _ = sent.await;
             }
@@ -152,15 +156,15 @@ impl Tracer {
 
     /// Returns the number of spans that the collector has accepted.
     pub fn exported_count(&self) -> u64 {
-        self.count(|counts| &counts.exported)
+        self.read_counter(|counts| &counts.exported)
     }
 
     /// Returns the number of spans that were dropped, because the queue was full or the collector did not accept them.
     pub fn dropped_count(&self) -> u64 {
-        self.count(|counts| &counts.dropped)
+        self.read_counter(|counts| &counts.dropped)
     }
 
-    fn count(&self, of: impl Fn(&Counts) -> &AtomicU64) -> u64 {
+    fn read_counter(&self, of: impl Fn(&SpanCounts) -> &AtomicU64) -> u64 {
         self.0
             .as_ref()
             .map_or(0, |queue| of(&queue.counts).load(Ordering::Relaxed))
@@ -168,7 +172,7 @@ impl Tracer {
 }
 
 /// Sends spans in batches until no [`Tracer`] is left.
-async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Item>, counts: Arc<Counts>) {
+async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueItem>, counts: Arc<SpanCounts>) {
     let mut is_failing = false;
     let mut items = Vec::with_capacity(BATCH_MAX);
     while queue.recv_many(&mut items, BATCH_MAX).await > 0 {
@@ -176,8 +180,8 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Item>, counts:
         let (mut spans, mut waiting) = (Vec::with_capacity(items.len()), Vec::new());
         for item in items.drain(..) {
             match item {
-                Item::Span(span) => spans.push(*span),
-                Item::Flush(done) => waiting.push(done),
+                ExportQueueItem::Span(span) => spans.push(*span),
+                ExportQueueItem::Flush(done) => waiting.push(done),
             }
         }
         let count = spans.len() as u64;
@@ -208,9 +212,9 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Item>, counts:
 }
 
 /// Adds items to a batch until it is full, a caller waits for it, or it has lingered long enough.
-async fn fill_batch(items: &mut Vec<Item>, queue: &mut mpsc::Receiver<Item>) {
-    let until = Instant::now() + LINGER;
-    while items.len() < BATCH_MAX && !items.iter().any(|item| matches!(item, Item::Flush(_))) {
+async fn fill_batch(items: &mut Vec<ExportQueueItem>, queue: &mut mpsc::Receiver<ExportQueueItem>) {
+    let until = Instant::now() + SPAN_BATCH_DELAY;
+    while items.len() < BATCH_MAX && !items.iter().any(|item| matches!(item, ExportQueueItem::Flush(_))) {
         let left = BATCH_MAX - items.len();
         match timeout_at(until, queue.recv_many(items, left)).await {
             Ok(count) if count > 0 => {}

@@ -123,7 +123,7 @@ impl LeaderContact {
         let passed = PHASE_THRESHOLDS
             .iter()
             .rev()
-            .find(|(tenths, _)| age >= self.lease_tenths(*tenths));
+            .find(|(tenths, _)| age >= self.lease_tenths_as_duration(*tenths));
         passed.map_or(LeaderContactPhase::Good, |(_, phase)| *phase)
     }
 
@@ -132,12 +132,12 @@ impl LeaderContact {
         let age = now.saturating_sub(self.last.filter(|_| self.has_session)?);
         PHASE_THRESHOLDS
             .iter()
-            .map(|(tenths, _)| self.lease_tenths(*tenths))
+            .map(|(tenths, _)| self.lease_tenths_as_duration(*tenths))
             .find(|at| *at > age)
             .map(|at| at - age)
     }
 
-    fn lease_tenths(&self, tenths: u32) -> Duration {
+    fn lease_tenths_as_duration(&self, tenths: u32) -> Duration {
         self.lease * tenths / 10
     }
 }
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn phases_follow_the_age_of_the_last_contact() {
+    fn contact_phase_depends_on_time_since_last_contact() {
         let mut contact = LeaderContact::new();
         assert_eq!(contact.phase(secs(100)), LeaderContactPhase::GivenUp);
         assert_eq!(contact.time_to_next_phase(secs(100)), None);

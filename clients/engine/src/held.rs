@@ -41,7 +41,7 @@ struct Entry {
 #[derive(Debug)]
 enum State {
     /// Not started.
-    Coming { run: Box<pb::Run>, step: StartStep },
+    Coming { run: Box<pb::Run>, step: StartPrecondition },
     /// Started. With a `lease`, it is stopped before that ends; `stopped` says how far this has come.
     Running {
         lease: Option<Duration>,
@@ -55,7 +55,7 @@ enum State {
 
 /// What an attempt that has not started waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum StartStep {
+enum StartPrecondition {
     /// A slot and good contact.
     Waiting,
     /// Its record on disk. From here on it has a slot.
@@ -139,7 +139,7 @@ impl HeldAttempts {
         self.entries.len() == self.detached
     }
 
-    pub(crate) fn next_stop(&self) -> Option<Duration> {
+    pub(crate) fn next_stop_time(&self) -> Option<Duration> {
         self.next_stop
     }
 
@@ -202,7 +202,7 @@ impl HeldAttempts {
         } else if is_full {
             "no slot is free"
         } else {
-            let step = StartStep::Waiting;
+            let step = StartPrecondition::Waiting;
             self.waiting.push_back(token);
             return self.insert(id, token, State::Coming { run, step });
         };
@@ -239,7 +239,7 @@ impl HeldAttempts {
             if let Some(Entry { id, state, .. }) = self.entries.get_mut(&token)
                 && let State::Coming { step, .. } = state
             {
-                *step = StartStep::Starting;
+                *step = StartPrecondition::Starting;
                 self.busy += 1;
                 self.orders
                     .push(EngineCommand::Write(Record::Started { run: *id, token }));
@@ -250,17 +250,17 @@ impl HeldAttempts {
     /// Takes the next step of an attempt whose record is on disk.
     ///
     /// Without good contact nothing starts. The attempt is refused instead, and the refusal is written after the start.
-    pub(crate) fn on_written(&mut self, mark: AwaitedRecord, has_good_contact: bool) {
+    pub(crate) fn on_journal_record_written(&mut self, mark: AwaitedRecord, has_good_contact: bool) {
         let (AwaitedRecord::Started(token) | AwaitedRecord::Over(token)) = mark;
         let Some(entry) = self.entries.get_mut(&token) else {
             return;
         };
         match (&mut entry.state, mark) {
-            (State::Coming { run, step }, AwaitedRecord::Started(_)) if *step == StartStep::Starting => {
+            (State::Coming { run, step }, AwaitedRecord::Started(_)) if *step == StartPrecondition::Starting => {
                 if !has_good_contact {
                     self.refuse(token, NO_CONTACT_REASON);
                 } else if needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms) {
-                    *step = StartStep::Asking;
+                    *step = StartPrecondition::Asking;
                     self.untold.insert(token);
                 } else {
                     self.start(token);
@@ -280,11 +280,11 @@ impl HeldAttempts {
     pub(crate) fn on_granted(&mut self, token: AttemptToken, has_good_contact: bool) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Coming {
-                step: StartStep::Asking,
+                step: StartPrecondition::Asking,
                 ..
             }) if has_good_contact => self.start(token),
             Some(State::Coming {
-                step: StartStep::Asking,
+                step: StartPrecondition::Asking,
                 ..
             }) => self.refuse(token, NO_CONTACT_REASON),
             // It was refused or has ended, and the leader has not heard of it.
@@ -317,7 +317,7 @@ impl HeldAttempts {
     }
 
     /// The worker has let go of a running attempt. It keeps its slot, and is named in Hello.
-    pub(crate) fn detach(&mut self, token: AttemptToken) {
+    pub(crate) fn detach_running_attempt(&mut self, token: AttemptToken) {
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Running { .. } = entry.state
         {
@@ -349,8 +349,8 @@ impl HeldAttempts {
         };
         let id = entry.id;
         match step {
-            StartStep::Waiting => self.waiting.retain(|waiting| *waiting != token),
-            StartStep::Starting | StartStep::Asking => self.busy -= 1,
+            StartPrecondition::Waiting => self.waiting.retain(|waiting| *waiting != token),
+            StartPrecondition::Starting | StartPrecondition::Asking => self.busy -= 1,
         }
         self.queue_report(id, token, Report::Refused(reason.to_owned()));
     }
@@ -376,7 +376,7 @@ impl HeldAttempts {
     }
 
     /// The end of an attempt is committed. The attempt is forgotten, but its token is remembered.
-    pub(crate) fn on_recorded(&mut self, token: AttemptToken) {
+    pub(crate) fn on_result_committed(&mut self, token: AttemptToken) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Over { .. }) => {
                 self.mark_completed(token);
@@ -396,7 +396,7 @@ impl HeldAttempts {
     }
 
     /// Stops the attempts whose leases are about to end, after this time without contact.
-    pub(crate) fn stop_expiring(&mut self, silence: Duration) {
+    pub(crate) fn stop_attempts_with_expiring_leases(&mut self, silence: Duration) {
         if self.next_stop.is_none_or(|next| silence < next) {
             return;
         }
@@ -474,7 +474,7 @@ impl HeldAttempts {
     }
 
     /// The attempts belong to another worker: what runs is killed, and nothing is reported.
-    pub(crate) fn disown(&mut self) {
+    pub(crate) fn abandon_all_attempts(&mut self) {
         self.disowned = true;
         self.stop(StopUrgency::Kill, StopCause::Cancelled);
         let is_over =
@@ -486,7 +486,7 @@ impl HeldAttempts {
         self.detached = 0;
     }
 
-    /// A new journal has begun after [`disown`](Self::disown).
+    /// A new journal has begun after [`disown`](Self::abandon_all_attempts).
     pub(crate) fn on_journal_renewed(&mut self) {
         self.disowned = false;
     }
@@ -508,7 +508,7 @@ impl HeldAttempts {
     pub(crate) fn requeue_unanswered(&mut self, before: Duration) {
         for (token, entry) in &self.entries {
             let waits = match &entry.state {
-                State::Coming { step, .. } => *step == StartStep::Asking,
+                State::Coming { step, .. } => *step == StartPrecondition::Asking,
                 State::Running { .. } | State::Detached => false,
                 State::Over { written, .. } => *written,
             };
@@ -526,14 +526,14 @@ impl HeldAttempts {
         let attempt = attempt_to_wire(entry.id, token);
         let bytes = match &entry.state {
             State::Coming {
-                step: StartStep::Asking,
+                step: StartPrecondition::Asking,
                 ..
             } => {
                 batch.grant_requests.push(attempt);
                 0
             }
             State::Over { report, written: true } => match report {
-                Report::Ended(result) => outbox::add_completed(batch, attempt, result),
+                Report::Ended(result) => outbox::add_completion_report(batch, attempt, result),
                 Report::Refused(reason) => {
                     let (attempt, reason) = (Some(attempt), reason.clone());
                     batch.nacks.push(pb::Nack { attempt, reason });
@@ -543,6 +543,6 @@ impl HeldAttempts {
             _ => return 0,
         };
         entry.told = Some(now);
-        bytes.max(outbox::ENTRY_BYTES)
+        bytes.max(outbox::BYTES_PER_ATTEMPT_MIN)
     }
 }

@@ -1,6 +1,6 @@
 //! The leader's messages.
 
-use crate::{Engine, EngineCommand, LeaderContactPhase, RenewalStage, Stream};
+use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderContactPhase, LeaderStreamState};
 use sched_core::{AttemptToken, RunId, SessionId};
 use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, journal_id_to_wire, journal_position_to_wire};
 use sched_proto::worker as pb;
@@ -16,11 +16,11 @@ const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 impl Engine {
     /// Introduces the worker on a new connection. Contact counts from here, if the leader answers.
     pub(crate) fn send_hello(&mut self) {
-        let Stream::Dialing { address } = &self.stream else {
+        let LeaderStreamState::Dialing { address } = &self.stream else {
             return;
         };
         let (address, sent) = (address.clone(), self.now);
-        self.stream = Stream::Opening { address, sent };
+        self.stream = LeaderStreamState::Opening { address, sent };
         let (journal_high, journal_low) = journal_id_to_wire(self.journal.id);
         let hello = pb::Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -38,7 +38,7 @@ impl Engine {
             openings: self.journal.openings.clone(),
             cluster: String::new(),
         };
-        self.push_order(EngineCommand::Hello(Box::new(hello)));
+        self.push_command(EngineCommand::Hello(Box::new(hello)));
     }
 
     pub(crate) fn on_message(&mut self, message: pb::ToWorker) {
@@ -58,7 +58,7 @@ impl Engine {
             self.contact.on_heartbeat_ack(ack.seq);
         }
         for (_, token) in self.valid_attempts(&message.recorded) {
-            self.held.on_recorded(token);
+            self.held.on_result_committed(token);
         }
         for run in message.runs {
             match attempt_from_wire(run.attempt.as_ref()) {
@@ -88,7 +88,7 @@ impl Engine {
     }
 
     fn on_welcome(&mut self, welcome: &pb::Welcome) {
-        let Stream::Opening { address, sent } = &self.stream else {
+        let LeaderStreamState::Opening { address, sent } = &self.stream else {
             return tracing::warn!(worker = self.identity.name, "unexpected Welcome ignored");
         };
         let (address, sent) = (address.clone(), *sent);
@@ -105,8 +105,8 @@ impl Engine {
             self.cluster = Some(welcome.cluster.clone());
         }
         self.nodes.hint = Some(address.clone());
-        self.stream = Stream::Open { address };
-        self.push_order(EngineCommand::Opened);
+        self.stream = LeaderStreamState::Open { address };
+        self.push_command(EngineCommand::Opened);
         self.held.requeue_unanswered(Duration::MAX);
         self.goodbye = self.held.is_draining();
     }
@@ -126,11 +126,11 @@ impl Engine {
                 reason,
                 "journal refused: runs are killed, and this worker joins as a new one"
             );
-            self.held.disown();
+            self.held.abandon_all_attempts();
             self.contact.abandon_session();
             self.phase = LeaderContactPhase::GivenUp;
             self.session = None;
-            self.renewing.get_or_insert(RenewalStage::Ending);
+            self.renewing.get_or_insert(JournalRenewalStage::Ending);
             return self.disconnect(reason, Some(Duration::ZERO));
         }
         tracing::warn!(worker, reason, "refused by the leader");

@@ -1,6 +1,6 @@
 //! The worker's side of the protocol as a state machine: no clock, no network, no disk, no processes.
 //!
-//! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::take_orders`] returns what is to be done about it, in order, and
+//! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::take_commands`] returns what is to be done about it, in order, and
 //! [`Engine::next_message`] what is to be told to the leader. `docs/protocol.md` says what a worker promises; `testscripts/` shows how the
 //! engine keeps it.
 //!
@@ -138,7 +138,7 @@ pub struct Status {
 
 /// Where the stream to the leader stands.
 #[derive(Debug)]
-enum Stream {
+enum LeaderStreamState {
     /// There is none. The next attempt is at this time.
     Idle(Duration),
     Dialing {
@@ -155,22 +155,24 @@ enum Stream {
     },
 }
 
-impl Stream {
+impl LeaderStreamState {
     fn address(&self) -> Option<&str> {
         match self {
-            Stream::Idle(_) => None,
-            Stream::Dialing { address } | Stream::Opening { address, .. } | Stream::Open { address } => Some(address),
+            LeaderStreamState::Idle(_) => None,
+            LeaderStreamState::Dialing { address }
+            | LeaderStreamState::Opening { address, .. }
+            | LeaderStreamState::Open { address } => Some(address),
         }
     }
 
     fn is_open(&self) -> bool {
-        matches!(self, Stream::Open { .. })
+        matches!(self, LeaderStreamState::Open { .. })
     }
 }
 
 /// The journal belongs to another worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum RenewalStage {
+enum JournalRenewalStage {
     /// Attempts of the old journal still run.
     Ending,
     /// The new journal was ordered.
@@ -185,12 +187,12 @@ pub struct Engine {
     now: Duration,
     /// When the worker started. Until its first contact, the leases of the attempts that it follows count from here.
     started: Duration,
-    stream: Stream,
-    nodes: Nodes,
+    stream: LeaderStreamState,
+    nodes: LeaderCandidates,
     session: Option<SessionId>,
     cluster: Option<String>,
     journal: JournalInfo,
-    renewing: Option<RenewalStage>,
+    renewing: Option<JournalRenewalStage>,
     held: HeldAttempts,
     contact: LeaderContact,
     /// The phase that was acted upon.
@@ -204,7 +206,7 @@ pub struct Engine {
 
 /// Where the leader may be.
 #[derive(Debug, Default)]
-struct Nodes {
+struct LeaderCandidates {
     all: Vec<String>,
     next: usize,
     /// Where a node said that the leader is, or where it was last. Tried first.
@@ -213,7 +215,7 @@ struct Nodes {
     silent: Option<String>,
 }
 
-impl Nodes {
+impl LeaderCandidates {
     fn pick(&mut self) -> Option<String> {
         let silent = self.silent.take();
         if let Some(hint) = self.hint.take() {
@@ -235,8 +237,8 @@ impl Engine {
             identity,
             now,
             started: now,
-            stream: Stream::Idle(now),
-            nodes: Nodes::default(),
+            stream: LeaderStreamState::Idle(now),
+            nodes: LeaderCandidates::default(),
             session: None,
             cluster: None,
             journal,
@@ -254,14 +256,16 @@ impl Engine {
         self.now = now;
         match event {
             Event::Tick => {}
-            Event::Nodes(nodes) => self.on_nodes(nodes),
+            Event::Nodes(nodes) => self.on_node_addresses_changed(nodes),
             Event::Connected => self.send_hello(),
             Event::Message(message) => self.on_message(*message),
             Event::Disconnected(reason) => self.disconnect(&reason, None),
             Event::Written(marks, journal) => {
                 self.journal = journal;
                 let is_good = self.has_good_contact();
-                marks.into_iter().for_each(|mark| self.held.on_written(mark, is_good));
+                marks
+                    .into_iter()
+                    .for_each(|mark| self.held.on_journal_record_written(mark, is_good));
             }
             Event::JournalFailed(_) => self.held.on_journal_failed(),
             Event::Renewed(journal) => {
@@ -271,8 +275,8 @@ impl Engine {
                 self.held.on_journal_renewed();
             }
             Event::Ended(token, result) => self.held.on_ended(token, result),
-            Event::Detached(token) => self.held.detach(token),
-            Event::Leave(patience) => self.on_leave(patience),
+            Event::Detached(token) => self.held.detach_running_attempt(token),
+            Event::Leave(patience) => self.on_shutdown_requested(patience),
         }
         self.run_timers();
     }
@@ -309,7 +313,7 @@ impl Engine {
         }
     }
 
-    fn push_order(&mut self, order: EngineCommand) {
+    fn push_command(&mut self, order: EngineCommand) {
         self.held.orders.push(order);
     }
 

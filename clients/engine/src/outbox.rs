@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Approximate size of a message. A report has up to 32 KiB, and the leader accepts messages of 4 MiB.
 const BATCH_BYTES: usize = 1024 * 1024;
 /// Size that every attempt in a message counts for at least, so that a message has at most 2048 of them.
-pub(crate) const ENTRY_BYTES: usize = 512;
+pub(crate) const BYTES_PER_ATTEMPT_MIN: usize = 512;
 
 impl Engine {
     /// Returns the next message for the open stream, or `None` if there is nothing to say. Call it when the message can be sent, because
@@ -59,9 +59,9 @@ impl Engine {
 }
 
 /// Adds the report of an attempt that ended. Returns its approximate size in bytes.
-pub(crate) fn add_completed(batch: &mut pb::FromWorker, attempt: pb::Attempt, result: &RunResult) -> usize {
+pub(crate) fn add_completion_report(batch: &mut pb::FromWorker, attempt: pb::Attempt, result: &RunResult) -> usize {
     let result = result_to_wire(result);
-    let bytes = ENTRY_BYTES + result.output_tail.len() + result.result.len() + result.reason.len();
+    let bytes = BYTES_PER_ATTEMPT_MIN + result.output_tail.len() + result.result.len() + result.reason.len();
     batch.completed.push(pb::Completed {
         attempt: Some(attempt),
         result: Some(result),

@@ -1,7 +1,7 @@
 //! What the passing of time causes: contact, dialling, heartbeats, repeats, leaving.
 
 use crate::contact::LeaderContactPhase;
-use crate::{Engine, EngineCommand, RenewalStage, Stream};
+use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderStreamState};
 use std::time::Duration;
 
 /// Time for the leader to answer Hello: the session must be committed, also on a busy cluster.
@@ -13,7 +13,7 @@ const BACKOFF_DURING_LEASE_MAX: Duration = Duration::from_millis(400);
 /// Time after which an unanswered request or report is repeated: the leader may have been unable to propose it.
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for the last results to be recorded when the worker leaves.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+const FINAL_RESULTS_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(crate) struct Timers {
@@ -69,16 +69,16 @@ impl Engine {
     pub fn wake_at(&self) -> Duration {
         let leaving = self.timers.leaving.as_ref();
         let stream = match &self.stream {
-            Stream::Idle(at) => [Some(*at).filter(|_| self.renewing.is_none()), None],
-            Stream::Dialing { .. } => [None, None],
-            Stream::Opening { sent, .. } => [Some(*sent + WELCOME_TIMEOUT), None],
-            Stream::Open { .. } => {
+            LeaderStreamState::Idle(at) => [Some(*at).filter(|_| self.renewing.is_none()), None],
+            LeaderStreamState::Dialing { .. } => [None, None],
+            LeaderStreamState::Opening { sent, .. } => [Some(*sent + WELCOME_TIMEOUT), None],
+            LeaderStreamState::Open { .. } => {
                 let repeat_at = Some(self.timers.repeat_at).filter(|_| !self.held.is_empty());
                 [Some(self.timers.heartbeat_at), repeat_at]
             }
         };
         let others = [
-            self.held.next_stop().map(|silence| self.last_contact() + silence),
+            self.held.next_stop_time().map(|silence| self.last_contact() + silence),
             self.contact.time_to_next_phase(self.now).map(|left| self.now + left),
             leaving
                 .filter(|leaving| !leaving.stopped)
@@ -93,13 +93,14 @@ impl Engine {
     pub(crate) fn run_timers(&mut self) {
         let now = self.now;
         self.update_contact_phase();
-        self.held.stop_expiring(now.saturating_sub(self.last_contact()));
+        self.held
+            .stop_attempts_with_expiring_leases(now.saturating_sub(self.last_contact()));
         match &self.stream {
-            Stream::Idle(at) if *at <= now && self.renewing.is_none() => self.dial(),
-            Stream::Opening { sent, .. } if *sent + WELCOME_TIMEOUT <= now => {
+            LeaderStreamState::Idle(at) if *at <= now && self.renewing.is_none() => self.dial(),
+            LeaderStreamState::Opening { sent, .. } if *sent + WELCOME_TIMEOUT <= now => {
                 self.disconnect("Hello was not answered in time", None);
             }
-            Stream::Open { .. } => {
+            LeaderStreamState::Open { .. } => {
                 if self.timers.heartbeat_at <= now {
                     self.heartbeat = true;
                     self.timers.heartbeat_at = now + self.timers.heartbeat_every;
@@ -115,9 +116,9 @@ impl Engine {
         if self.has_good_contact() {
             self.held.assign_free_slots();
         }
-        if self.renewing == Some(RenewalStage::Ending) && self.held.running_count() == 0 {
-            self.renewing = Some(RenewalStage::Ordered);
-            self.push_order(EngineCommand::Renew);
+        if self.renewing == Some(JournalRenewalStage::Ending) && self.held.running_count() == 0 {
+            self.renewing = Some(JournalRenewalStage::Ordered);
+            self.push_command(EngineCommand::Renew);
         }
     }
 
@@ -149,11 +150,11 @@ impl Engine {
     fn dial(&mut self) {
         self.stream = match self.nodes.pick() {
             Some(address) => {
-                self.push_order(EngineCommand::Dial(address.clone()));
-                Stream::Dialing { address }
+                self.push_command(EngineCommand::Dial(address.clone()));
+                LeaderStreamState::Dialing { address }
             }
             // Until a node is known.
-            None => Stream::Idle(Duration::MAX),
+            None => LeaderStreamState::Idle(Duration::MAX),
         };
     }
 
@@ -172,16 +173,16 @@ impl Engine {
             BACKOFF_RANGE.1
         };
         let pause = pause.unwrap_or_else(|| self.timers.next_backoff(longest).mul_f64(self.identity.pause_factor));
-        self.stream = Stream::Idle(self.now + pause);
+        self.stream = LeaderStreamState::Idle(self.now + pause);
         // Everything that is unanswered is told again after the next Welcome.
         self.held.untold.clear();
         self.heartbeat = false;
         self.goodbye = false;
-        self.push_order(EngineCommand::HangUp);
+        self.push_command(EngineCommand::HangUp);
     }
 
     /// Other nodes are known, for example because another one leads.
-    pub(crate) fn on_nodes(&mut self, nodes: Vec<String>) {
+    pub(crate) fn on_node_addresses_changed(&mut self, nodes: Vec<String>) {
         if nodes.is_empty() {
             // The old leader may still be there.
             return;
@@ -193,12 +194,12 @@ impl Engine {
         match self.stream.address() {
             Some(address) if self.nodes.all.iter().any(|node| node == address) => {}
             Some(_) => self.disconnect("another leader is known", Some(Duration::ZERO)),
-            None => self.stream = Stream::Idle(self.now),
+            None => self.stream = LeaderStreamState::Idle(self.now),
         }
     }
 
     /// Begins to leave, or shortens the time to do so.
-    pub(crate) fn on_leave(&mut self, patience: Duration) {
+    pub(crate) fn on_shutdown_requested(&mut self, patience: Duration) {
         let stop_at = self.now.saturating_add(patience);
         if let Some(leaving) = &mut self.timers.leaving {
             leaving.stop_at = leaving.stop_at.min(stop_at);
@@ -224,7 +225,7 @@ impl Engine {
             self.held.stop_all();
         }
         if self.held.running_count() == 0 {
-            leaving.gone_by.get_or_insert(self.now + RECORD_TIMEOUT);
+            leaving.gone_by.get_or_insert(self.now + FINAL_RESULTS_COMMIT_TIMEOUT);
         }
     }
 

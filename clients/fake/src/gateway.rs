@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Nothing a test waits for takes this long.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node that workers dial. Dropping it stops it.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl FakeLeader {
     ///
     /// When none does in time.
     pub async fn accept(&mut self) -> WorkerStream {
-        let stream = timeout(PATIENCE, self.streams.recv()).await;
+        let stream = timeout(WAIT_TIMEOUT, self.streams.recv()).await;
         stream.expect("a worker dials in time").expect("the server runs")
     }
 
@@ -162,7 +162,7 @@ impl WorkerStream {
                 }
             }
         };
-        timeout(PATIENCE, next)
+        timeout(WAIT_TIMEOUT, next)
             .await
             .expect("the worker says something in time")
     }

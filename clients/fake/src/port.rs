@@ -8,10 +8,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tonic::transport::server::Connected;
 
-static KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().expect("random numbers"));
+static CLUSTER_KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().expect("random numbers"));
 static TLS: LazyLock<ServerTls> = LazyLock::new(|| {
     let node = NodeKey::generate().expect("random numbers");
-    let certificate = KEY
+    let certificate = CLUSTER_KEY
         .issue_node_certificate(&node, 1)
         .expect("a certificate of the fake cluster");
     ServerTls::new(&certificate).expect("a certificate for TLS")
@@ -19,12 +19,12 @@ static TLS: LazyLock<ServerTls> = LazyLock::new(|| {
 
 /// Returns the key of the fake clusters.
 pub fn cluster_key() -> &'static ClusterKey {
-    &KEY
+    &CLUSTER_KEY
 }
 
 /// Returns the admin token of the fake clusters.
 pub fn admin_token() -> Token {
-    KEY.admin_token()
+    CLUSTER_KEY.admin_token()
 }
 
 /// Returns the credentials of an admin of the fake clusters.
@@ -36,7 +36,7 @@ pub fn credentials() -> Credentials {
 pub fn accept_tls_connections(
     listener: TcpListener,
 ) -> impl Stream<Item = io::Result<impl AsyncRead + AsyncWrite + Connected + Send + Unpin + 'static>> + Send {
-    let plain = PlaintextHandler::new(&KEY, || Ok("ready\n".to_owned()));
+    let plain = PlaintextHandler::new(&CLUSTER_KEY, || Ok("ready\n".to_owned()));
     let listener = Listener::new(listener, TLS.clone(), plain);
     futures::stream::unfold(listener, |mut listener| async move {
         let (connection, _) = listener.accept().await?;

@@ -36,7 +36,7 @@ pub enum Fault {
 /// The encoded replies to a request, or its refusal.
 type Replies = Result<Vec<Result<Bytes, Status>>, Status>;
 /// Answers an encoded request, and adds it to the executed ones.
-type Script = Box<dyn FnMut(Bytes, &mut Vec<Bytes>) -> Replies + Send>;
+type RequestHandler = Box<dyn FnMut(Bytes, &mut Vec<Bytes>) -> Replies + Send>;
 
 /// State shared by all nodes.
 #[derive(Default)]
@@ -44,7 +44,7 @@ pub(crate) struct State {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) leader: Option<usize>,
     pub(crate) authorization: Option<AsciiMetadataValue>,
-    pub(crate) scripts: BTreeMap<Call, Script>,
+    pub(crate) scripts: BTreeMap<Call, RequestHandler>,
     pub(crate) received: Vec<Call>,
     pub(crate) executed: BTreeMap<Call, Vec<Bytes>>,
     pub(crate) node_faults: BTreeMap<usize, VecDeque<Fault>>,

@@ -68,7 +68,7 @@ impl Client {
         // The last reply for each item: accepted items stay accepted when the others run out of time.
         let last: Mutex<Option<v1::SubmitManyReply>> = Mutex::default();
         let send = |node: &Connection| {
-            let (mut node, request, last) = (node.scheduler(), request.clone(), &last);
+            let (mut node, request, last) = (node.scheduler_client(), request.clone(), &last);
             async move {
                 let reply = node.submit_many(request).await?;
                 *last.lock() = Some(reply.get_ref().clone());

@@ -1,10 +1,10 @@
 //! Building a client.
 
-use crate::call::{Caller, Options};
+use crate::call::{Options, RetryingCaller};
 use crate::client::Client;
 use crate::endpoint;
 use crate::error::ClientError;
-use crate::targets::Targets;
+use crate::targets::KnownNodes;
 use sched_trust::Credentials;
 use std::sync::Arc;
 
@@ -52,10 +52,10 @@ impl ClientBuilder {
     pub fn build(self) -> Result<Client, ClientError> {
         let credentials = resolve_credentials(self.credentials)?;
         let addresses = endpoint::resolve_addresses(self.endpoints.as_deref(), &credentials)?;
-        let targets = Targets::new(addresses, credentials);
+        let targets = KnownNodes::new(addresses, credentials);
         let options = self.options;
         Ok(Client {
-            caller: Arc::new(Caller { targets, options }),
+            caller: Arc::new(RetryingCaller { targets, options }),
         })
     }
 }

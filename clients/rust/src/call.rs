@@ -2,7 +2,7 @@
 
 use crate::endpoint::Connection;
 use crate::error::{ClientError, NodeError};
-use crate::targets::{Target, Targets};
+use crate::targets::{KnownNode, KnownNodes};
 use rand::Rng as _;
 use sched_proto::convert::{failure_from_status, is_retryable};
 use sched_proto::metadata;
@@ -44,8 +44,8 @@ impl Default for Options {
 
 /// Makes calls.
 #[derive(Debug)]
-pub(crate) struct Caller {
-    pub(crate) targets: Targets,
+pub(crate) struct RetryingCaller {
+    pub(crate) targets: KnownNodes,
     pub(crate) options: Options,
 }
 
@@ -56,7 +56,7 @@ enum AttemptOutcome<T> {
     Refused(Failure),
     /// Try again: at once at `hint`, else at the next node.
     Again {
-        hint: Option<Arc<Target>>,
+        hint: Option<Arc<KnownNode>>,
         pause: Duration,
     },
     /// A server that is not a node answered.
@@ -75,7 +75,7 @@ struct AttemptHistory {
     last_refusal: Option<Failure>,
 }
 
-impl Caller {
+impl RetryingCaller {
     /// Makes a call. `send` is called once for each attempt, each time with the same request.
     pub(crate) async fn call<T, F, S>(&self, call: CallLimits, send: S) -> Result<T, ClientError>
     where
@@ -92,8 +92,8 @@ impl Caller {
         // An attempt that the deadline cuts short gets no answer, and would turn "not sent" into "outcome unknown".
         let attempt_min = call.attempt_timeout.min(call.deadline / 10);
         for round in 0_u32.. {
-            let mut queue: VecDeque<Arc<Target>> = self.targets.by_preference().into();
-            let mut asked: Vec<Arc<Target>> = Vec::with_capacity(queue.len());
+            let mut queue: VecDeque<Arc<KnownNode>> = self.targets.in_preferred_order().into();
+            let mut asked: Vec<Arc<KnownNode>> = Vec::with_capacity(queue.len());
             let mut foreign = 0;
             let mut untrusted = Vec::new();
             let mut pause = Duration::ZERO;
@@ -141,7 +141,7 @@ impl Caller {
 
     async fn attempt<T, F, S>(
         &self,
-        target: &Arc<Target>,
+        target: &Arc<KnownNode>,
         limit: Instant,
         send: &S,
         record: &mut AttemptHistory,
@@ -177,7 +177,7 @@ impl Caller {
     /// Classifies an error: an answer, a reason to try again, or a server that is not a node.
     fn classify_error<T>(
         &self,
-        target: &Arc<Target>,
+        target: &Arc<KnownNode>,
         connection: &Arc<Connection>,
         status: &Status,
         record: &mut AttemptHistory,
@@ -209,7 +209,7 @@ impl Caller {
     /// Classifies an error that does not come from a node, but from the transport, a proxy or another service.
     fn classify_transport_error<T>(
         &self,
-        target: &Arc<Target>,
+        target: &Arc<KnownNode>,
         status: &Status,
         record: &mut AttemptHistory,
     ) -> AttemptOutcome<T> {
@@ -234,7 +234,7 @@ impl Caller {
 
     /// Returns the error for an unusable answer of the preferred node.
     pub(crate) fn protocol_error(&self, problem: String) -> ClientError {
-        let targets = self.targets.by_preference();
+        let targets = self.targets.in_preferred_order();
         let endpoint = targets.first().map(|target| target.address.to_string());
         ClientError::Protocol {
             endpoint: endpoint.unwrap_or_default(),
@@ -266,7 +266,7 @@ pub(crate) struct CallLimits {
 
 impl CallLimits {
     /// Returns the limits of a call that may work for long at one node: it is not cut short to ask the next.
-    pub(crate) fn patient(self) -> Self {
+    pub(crate) fn for_long_call(self) -> Self {
         Self {
             attempt_timeout: self.deadline,
             ..self
@@ -275,7 +275,7 @@ impl CallLimits {
 }
 
 impl AttemptHistory {
-    fn record_error(&mut self, target: &Target, what: String) {
+    fn record_error(&mut self, target: &KnownNode, what: String) {
         let endpoint = target.address.to_string();
         match self.said.iter_mut().find(|said| said.endpoint == endpoint) {
             Some(said) => said.what = what,

@@ -1,12 +1,12 @@
 //! The typed calls.
 
 use crate::builder::ClientBuilder;
-use crate::call::{CallLimits, Caller, Options};
+use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
 use crate::logs::{LogStream, LogsQuery};
 use crate::pipeline::Pipeline;
-use crate::request::{Page, Submission, WaitOutcome, WaitSubject, caller_key, generate_request_key};
+use crate::request::{Page, Submission, WaitOutcome, WaitSubject, generate_request_key, validate_caller_request_key};
 use sched_core::call::{Call, ExpectedCallDuration};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::{Timestamp, validate};
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 /// does.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pub(crate) caller: Arc<Caller>,
+    pub(crate) caller: Arc<RetryingCaller>,
 }
 
 mod access;
@@ -190,7 +190,7 @@ impl Client {
     ) -> Result<v1::RunReply, ClientError> {
         validate::validate_trigger_params(params)?;
         let key = match key {
-            Some(key) => caller_key("default", key)?,
+            Some(key) => validate_caller_request_key("default", key)?,
             None => generate_request_key(),
         };
         let request = v1::TriggerRequest {

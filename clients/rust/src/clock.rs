@@ -69,6 +69,6 @@ fn time_since_boot() -> Duration {
 /// continue, for up to one lease, runs that another worker has got meanwhile.
 #[cfg(not(target_os = "linux"))]
 fn time_since_boot() -> Duration {
-    static FIRST: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
+    static FIRST_CALL_INSTANT: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
     FIRST.get_or_init(std::time::Instant::now).elapsed()
 }

@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection with calls in flight whose peer answers no ping within this time is given up.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Receive window: a page of tasks and a log chunk never wait for a window update.
-const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+const RECEIVE_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
 /// The address of a node, `host:port`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -115,8 +115,8 @@ impl Connection {
         let channel = endpoint
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES)
+            .initial_stream_window_size(RECEIVE_WINDOW_BYTES)
+            .initial_connection_window_size(RECEIVE_WINDOW_BYTES)
             .connect_lazy();
         let bearer = BearerInterceptor::new(&token);
         Ok(Self {
@@ -131,7 +131,7 @@ impl Connection {
     }
 
     /// Returns a client of the service `Scheduler`.
-    pub(crate) fn scheduler(&self) -> SchedulerClient<Service> {
+    pub(crate) fn scheduler_client(&self) -> SchedulerClient<Service> {
         SchedulerClient::new(self.service.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)

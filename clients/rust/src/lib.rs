@@ -53,4 +53,4 @@ pub use request::{Page, Submission, Update, WaitOutcome, task};
 pub use sched_proto::v1;
 pub use sched_trust::Credentials;
 pub use trace::with_trace;
-pub use worker::{HandlerResult, IntoAnswer, Job, Worker};
+pub use worker::{HandlerResult, IntoHandlerResult, Job, Worker};

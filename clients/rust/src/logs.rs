@@ -1,6 +1,6 @@
 //! The output of a run as a stream that continues where it was when a connection breaks.
 
-use crate::call::{CallLimits, Caller};
+use crate::call::{CallLimits, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
 use futures::Stream;
@@ -33,7 +33,7 @@ pub struct LogsQuery {
 
 impl LogsQuery {
     /// Selects all current output of a run's newest attempt.
-    pub fn run(run: RunId) -> Self {
+    pub fn for_run(run: RunId) -> Self {
         Self {
             run,
             attempt: None,
@@ -65,7 +65,7 @@ impl Stream for LogStream {
 
 /// Position of a reader.
 struct Reader {
-    caller: Arc<Caller>,
+    caller: Arc<RetryingCaller>,
     request: v1::LogsRequest,
     open: Option<Streaming<v1::LogsChunk>>,
     /// In a row, without a byte between them.
@@ -74,7 +74,7 @@ struct Reader {
 }
 
 impl LogStream {
-    pub(crate) fn new(caller: Arc<Caller>, of: LogsQuery) -> Self {
+    pub(crate) fn new(caller: Arc<RetryingCaller>, of: LogsQuery) -> Self {
         let request = v1::LogsRequest {
             run: Some(to_wire::run_id(of.run)),
             attempt: of.attempt.unwrap_or(0),
@@ -90,7 +90,7 @@ impl LogStream {
             done: false,
         };
         let chunks = futures::stream::unfold(reader, |mut reader| async move {
-            let chunk = reader.next().await?;
+            let chunk = reader.next_chunk().await?;
             reader.done |= chunk.is_err();
             Some((chunk, reader))
         });
@@ -99,7 +99,7 @@ impl LogStream {
 }
 
 impl Reader {
-    async fn next(&mut self) -> Option<Result<v1::LogsChunk, ClientError>> {
+    async fn next_chunk(&mut self) -> Option<Result<v1::LogsChunk, ClientError>> {
         while !self.done {
             let stream = match self.open.take() {
                 Some(stream) => stream,
@@ -130,7 +130,7 @@ impl Reader {
         }
         let request = self.request;
         let send = |node: &Connection| {
-            let mut node = node.scheduler();
+            let mut node = node.scheduler_client();
             async move { node.logs(request).await }
         };
         self.caller.call(limits, send).await

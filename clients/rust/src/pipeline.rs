@@ -3,11 +3,11 @@
 //! A task owns the stream and all unanswered submissions. When the stream breaks, or a node reports another leader, it opens the next
 //! stream and sends them again under their keys. The cluster repeats its answer for those that it has already carried out.
 
-use crate::call::{Caller, describe_status, is_credentials_error, was_never_sent};
+use crate::call::{RetryingCaller, describe_status, is_credentials_error, was_never_sent};
 use crate::endpoint::Connection;
 use crate::error::{ClientError, NodeError};
 use crate::request::Submission;
-use crate::targets::Target;
+use crate::targets::KnownNode;
 use sched_proto::convert::{failure_from_status, is_retryable};
 use sched_proto::{metadata, v1};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,12 +27,12 @@ type SubmitOutcome = Result<v1::SubmitReply, ClientError>;
 /// answered.
 #[derive(Clone, Debug)]
 pub struct Pipeline {
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<SubmitJob>,
     deadline: Duration,
 }
 
 #[derive(Debug)]
-struct Job {
+struct SubmitJob {
     item: v1::SubmitRequest,
     deadline: Instant,
     answer: oneshot::Sender<SubmitOutcome>,
@@ -41,7 +41,7 @@ struct Job {
 /// A job that was sent, or is to be sent again.
 #[derive(Debug)]
 struct PendingJob {
-    job: Job,
+    job: SubmitJob,
     sent: bool,
 }
 
@@ -54,11 +54,11 @@ enum StreamEnd {
 }
 
 impl Pipeline {
-    pub(crate) fn start(caller: Arc<Caller>) -> Self {
+    pub(crate) fn start(caller: Arc<RetryingCaller>) -> Self {
         // One: jobs wait at their submitters, not here, so that a deadline counts from where it is seen.
         let (jobs, queue) = mpsc::channel(1);
         let deadline = caller.options.deadline;
-        let driver = Driver {
+        let driver = PipelineDriver {
             caller,
             queue,
             closed: false,
@@ -90,7 +90,7 @@ impl Pipeline {
             said: Vec::new(),
             outcome_unknown: false,
         };
-        let job = Job { item, deadline, answer };
+        let job = SubmitJob { item, deadline, answer };
         // The driver ends only with its runtime, or after the last pipeline is dropped.
         tokio::time::timeout_at(deadline, self.jobs.send(job))
             .await
@@ -101,9 +101,9 @@ impl Pipeline {
 }
 
 /// The task behind a pipeline.
-struct Driver {
-    caller: Arc<Caller>,
-    queue: mpsc::Receiver<Job>,
+struct PipelineDriver {
+    caller: Arc<RetryingCaller>,
+    queue: mpsc::Receiver<SubmitJob>,
     /// No more jobs will come.
     closed: bool,
     /// By sequence number, and so by deadline.
@@ -117,17 +117,17 @@ struct Driver {
 
 type RequestSender = mpsc::Sender<v1::SubmitStreamRequest>;
 
-impl Driver {
+impl PipelineDriver {
     async fn run(mut self) {
         let mut round = 0;
         while self.wait_for_work().await {
             let mut reached = false;
-            for target in self.caller.targets.by_preference() {
+            for target in self.caller.targets.in_preferred_order() {
                 let Some((outgoing, replies)) = self.open(&target).await else {
                     continue;
                 };
                 reached = true;
-                match self.serve(&target, outgoing, replies).await {
+                match self.drive_stream(&target, outgoing, replies).await {
                     StreamEnd::Done => return,
                     // A node that is better known to lead comes before the rest of the round.
                     StreamEnd::Broken if !self.is_preferred_target(&target) => break,
@@ -140,10 +140,10 @@ impl Driver {
         }
     }
 
-    fn is_preferred_target(&self, target: &Arc<Target>) -> bool {
+    fn is_preferred_target(&self, target: &Arc<KnownNode>) -> bool {
         self.caller
             .targets
-            .by_preference()
+            .in_preferred_order()
             .first()
             .is_some_and(|first| Arc::ptr_eq(first, target))
     }
@@ -155,14 +155,14 @@ impl Driver {
         }
         match self.queue.recv().await {
             Some(job) => {
-                self.accept(job);
+                self.add_pending_job(job);
                 true
             }
             None => false,
         }
     }
 
-    fn accept(&mut self, job: Job) -> u64 {
+    fn add_pending_job(&mut self, job: SubmitJob) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
         self.pending.insert(seq, PendingJob { job, sent: false });
@@ -170,7 +170,7 @@ impl Driver {
     }
 
     /// Opens a stream with everything unanswered already in it: a node may not answer before it has something to read.
-    async fn open(&mut self, target: &Arc<Target>) -> Option<(RequestSender, Streaming<v1::SubmitStreamReply>)> {
+    async fn open(&mut self, target: &Arc<KnownNode>) -> Option<(RequestSender, Streaming<v1::SubmitStreamReply>)> {
         let (outgoing, requests) = mpsc::channel(IN_FLIGHT_MAX + 1);
         self.delayed.clear();
         let unanswered: Vec<u64> = self.pending.keys().copied().collect();
@@ -184,7 +184,7 @@ impl Driver {
                 return None;
             }
         };
-        let mut node = connection.scheduler();
+        let mut node = connection.scheduler_client();
         let opened = node.submit_stream(ReceiverStream::new(requests));
         match tokio::time::timeout(self.caller.options.attempt_timeout, opened).await {
             Ok(Ok(response)) => {
@@ -215,9 +215,9 @@ impl Driver {
         }
     }
 
-    async fn serve(
+    async fn drive_stream(
         &mut self,
-        target: &Arc<Target>,
+        target: &Arc<KnownNode>,
         outgoing: RequestSender,
         mut replies: Streaming<v1::SubmitStreamReply>,
     ) -> StreamEnd {
@@ -234,7 +234,7 @@ impl Driver {
                         if self.pending.len() == self.delayed.len() {
                             progress = Instant::now();
                         }
-                        let seq = self.accept(job);
+                        let seq = self.add_pending_job(job);
                         self.send(&outgoing, seq);
                     }
                     None => self.closed = true,
@@ -282,7 +282,7 @@ impl Driver {
     }
 
     /// Handles an answer. False when the stream leads to the wrong node.
-    fn handle_reply(&mut self, target: &Arc<Target>, reply: v1::SubmitStreamReply) -> bool {
+    fn handle_reply(&mut self, target: &Arc<KnownNode>, reply: v1::SubmitStreamReply) -> bool {
         let answer = match reply.result.and_then(|result| result.result) {
             Some(v1::submit_result::Result::Accepted(accepted)) => Ok(accepted),
             Some(v1::submit_result::Result::Refused(failure)) => Err(failure),
@@ -343,7 +343,7 @@ impl Driver {
     }
 
     /// Notes a stream that could not be opened. If another stream would be refused too, this is the answer to all submitters.
-    fn handle_open_error(&mut self, target: &Arc<Target>, connection: &Arc<Connection>, status: &tonic::Status) {
+    fn handle_open_error(&mut self, target: &Arc<KnownNode>, connection: &Arc<Connection>, status: &tonic::Status) {
         let has_new_token = is_credentials_error(status) && target.reload_token(connection);
         let refusal = failure_from_status(status).filter(|failure| !has_new_token && !is_retryable(failure.kind()));
         self.handle_stream_error(target, status);
@@ -356,7 +356,7 @@ impl Driver {
     }
 
     /// Notes a stream that could not be opened or broke.
-    fn handle_stream_error(&mut self, target: &Arc<Target>, status: &tonic::Status) {
+    fn handle_stream_error(&mut self, target: &Arc<KnownNode>, status: &tonic::Status) {
         match failure_from_status(status) {
             Some(failure) => {
                 if metadata::is_address(&failure.leader) {
@@ -371,7 +371,7 @@ impl Driver {
         }
     }
 
-    fn record_error(&mut self, target: &Target, what: String) {
+    fn record_error(&mut self, target: &KnownNode, what: String) {
         tracing::debug!(endpoint = %target.address, what, "stream left");
         let endpoint = target.address.to_string();
         match self.said.iter_mut().find(|said| said.endpoint == endpoint) {

@@ -50,7 +50,7 @@ impl Submission {
     pub(crate) fn to_wire(&self) -> Result<v1::SubmitRequest, ClientError> {
         validate::validate_task_spec(&self.spec, &Policy::default())?;
         let request = match &self.key {
-            Some(key) => caller_key(&self.spec.namespace, key)?,
+            Some(key) => validate_caller_request_key(&self.spec.namespace, key)?,
             None => generate_request_key(),
         };
         Ok(v1::SubmitRequest {
@@ -146,7 +146,7 @@ pub(crate) fn generate_request_key() -> RequestKey {
 }
 
 /// Returns the key that a caller gave, checked.
-pub(crate) fn caller_key(namespace: &str, key: &str) -> Result<RequestKey, ClientError> {
+pub(crate) fn validate_caller_request_key(namespace: &str, key: &str) -> Result<RequestKey, ClientError> {
     validate::validate_name("request id", key)?;
     Ok(RequestKey::Caller {
         namespace: namespace.to_owned(),

@@ -10,20 +10,20 @@ use tokio::time::Instant;
 
 /// A node that could not be reached is asked last for this long. A leader's address that only the cluster can reach (a container's
 /// name, say) is left alone for as long, although every answer repeats it.
-const SUSPECT_DURATION: Duration = Duration::from_secs(10);
+const UNREACHABLE_NODE_PENALTY_DURATION: Duration = Duration::from_secs(10);
 /// Leaders' addresses remembered beside those that were given; a cluster has few nodes.
 const LEARNED_LEADERS_MAX: usize = 16;
 
 /// One node.
 #[derive(Debug)]
-pub(crate) struct Target {
+pub(crate) struct KnownNode {
     pub(crate) address: Address,
     credentials: Arc<Credentials>,
     connection: Mutex<Option<Arc<Connection>>>,
     suspect_until: Mutex<Option<Instant>>,
 }
 
-impl Target {
+impl KnownNode {
     fn new(address: Address, credentials: Arc<Credentials>) -> Self {
         Self {
             address,
@@ -61,43 +61,43 @@ impl Target {
     }
 
     /// Notes that it could not be reached.
-    pub(crate) fn mark_suspect(&self) {
-        *self.suspect_until.lock() = Some(Instant::now() + SUSPECT_DURATION);
+    pub(crate) fn mark_unreachable(&self) {
+        *self.suspect_until.lock() = Some(Instant::now() + UNREACHABLE_NODE_PENALTY_DURATION);
     }
 
-    fn clear_suspect(&self) {
+    fn mark_reachable(&self) {
         *self.suspect_until.lock() = None;
     }
 
-    fn is_suspect(&self) -> bool {
+    fn was_recently_unreachable(&self) -> bool {
         self.suspect_until.lock().is_some_and(|until| Instant::now() < until)
     }
 }
 
 /// Every node that is known.
 #[derive(Debug)]
-pub(crate) struct Targets {
+pub(crate) struct KnownNodes {
     credentials: Arc<Credentials>,
-    given: Vec<Arc<Target>>,
+    given: Vec<Arc<KnownNode>>,
     known: Mutex<RoutingState>,
 }
 
 #[derive(Debug, Default)]
 struct RoutingState {
     /// Leaders' addresses that were not given.
-    learned: Vec<Arc<Target>>,
-    leader: Option<Arc<Target>>,
+    learned: Vec<Arc<KnownNode>>,
+    leader: Option<Arc<KnownNode>>,
     /// Where in the given list to begin: the last that answered.
     first: usize,
 }
 
-impl Targets {
+impl KnownNodes {
     pub(crate) fn new(addresses: Vec<Address>, credentials: Credentials) -> Self {
         let credentials = Arc::new(credentials);
-        let mut given: Vec<Arc<Target>> = Vec::new();
+        let mut given: Vec<Arc<KnownNode>> = Vec::new();
         for address in addresses {
             if !given.iter().any(|target| target.address == address) {
-                given.push(Arc::new(Target::new(address, credentials.clone())));
+                given.push(Arc::new(KnownNode::new(address, credentials.clone())));
             }
         }
         Self {
@@ -113,10 +113,16 @@ impl Targets {
     }
 
     /// Returns the nodes in the order in which to ask them.
-    pub(crate) fn by_preference(&self) -> Vec<Arc<Target>> {
+    pub(crate) fn in_preferred_order(&self) -> Vec<Arc<KnownNode>> {
         let known = self.known.lock();
-        let mut order: Vec<Arc<Target>> = Vec::with_capacity(self.given.len() + 1);
-        order.extend(known.leader.iter().filter(|leader| !leader.is_suspect()).cloned());
+        let mut order: Vec<Arc<KnownNode>> = Vec::with_capacity(self.given.len() + 1);
+        order.extend(
+            known
+                .leader
+                .iter()
+                .filter(|leader| !leader.was_recently_unreachable())
+                .cloned(),
+        );
         for step in 0..self.given.len() {
             let target = &self.given[(known.first + step) % self.given.len()];
             if !order.iter().any(|other| other.address == target.address) {
@@ -124,21 +130,21 @@ impl Targets {
             }
         }
         // Stable: among equals the order above stays.
-        order.sort_by_key(|target| target.is_suspect());
+        order.sort_by_key(|target| target.was_recently_unreachable());
         order
     }
 
     /// Notes the leader, and returns that node unless it could not be reached lately.
-    pub(crate) fn learn_leader(&self, authority: &str) -> Option<Arc<Target>> {
+    pub(crate) fn learn_leader(&self, authority: &str) -> Option<Arc<KnownNode>> {
         let mut known = self.known.lock();
-        let same = |target: &&Arc<Target>| target.address.authority == authority;
+        let same = |target: &&Arc<KnownNode>| target.address.authority == authority;
         let target = match self.given.iter().chain(&known.learned).find(same) {
             Some(target) => target.clone(),
             None => {
                 let address = Address {
                     authority: authority.to_owned(),
                 };
-                let target = Arc::new(Target::new(address, self.credentials.clone()));
+                let target = Arc::new(KnownNode::new(address, self.credentials.clone()));
                 if known.learned.len() >= LEARNED_LEADERS_MAX {
                     known.learned.remove(0);
                 }
@@ -147,26 +153,26 @@ impl Targets {
             }
         };
         known.leader = Some(target.clone());
-        (!target.is_suspect()).then_some(target)
+        (!target.was_recently_unreachable()).then_some(target)
     }
 
     /// Notes that a node answered.
-    pub(crate) fn record_success(&self, target: &Target) {
-        target.clear_suspect();
+    pub(crate) fn record_success(&self, target: &KnownNode) {
+        target.mark_reachable();
         if let Some(at) = self.given.iter().position(|given| given.address == target.address) {
             self.known.lock().first = at;
         }
     }
 
     /// Notes that a node could not be reached or did not answer.
-    pub(crate) fn record_unreachable(&self, target: &Target) {
+    pub(crate) fn record_unreachable(&self, target: &KnownNode) {
         self.record_disconnect(target, true);
     }
 
     /// Notes that a connection broke. Only a node that cannot be reached is suspect: one that was restarted is back at once.
-    pub(crate) fn record_disconnect(&self, target: &Target, unreachable: bool) {
+    pub(crate) fn record_disconnect(&self, target: &KnownNode, unreachable: bool) {
         if unreachable {
-            target.mark_suspect();
+            target.mark_unreachable();
         }
         let mut known = self.known.lock();
         if known
@@ -184,21 +190,21 @@ mod tests {
     use super::*;
     use sched_trust::{Fingerprint, Secret};
 
-    fn targets(list: &[&str]) -> Targets {
+    fn targets(list: &[&str]) -> KnownNodes {
         let addresses = list.iter().map(|text| Address::parse(text).expect("address"));
-        Targets::new(addresses.collect(), sched_fake::credentials())
+        KnownNodes::new(addresses.collect(), sched_fake::credentials())
     }
 
-    fn order(targets: &Targets) -> Vec<String> {
+    fn order(targets: &KnownNodes) -> Vec<String> {
         targets
-            .by_preference()
+            .in_preferred_order()
             .iter()
             .map(|target| target.address.authority.clone())
             .collect()
     }
 
     #[test]
-    fn order_is_leader_then_last_responder_then_suspects() {
+    fn leader_is_tried_first_then_last_responder_and_unreachable_nodes_last() {
         let all = targets(&["a:1", "b:1", "c:1", "a:1"]);
         assert_eq!(order(&all), ["a:1", "b:1", "c:1"]);
         all.record_success(&all.given[1]);
@@ -240,7 +246,7 @@ mod tests {
         let variable = |name: &str| (name == "SCHED_TOKEN_FILE").then(|| file.clone().into_os_string());
         let credentials = Credentials::find(&variable, None).expect("a file");
         let address = Address::parse("a:1").expect("address");
-        let target = Target::new(address, Arc::new(credentials));
+        let target = KnownNode::new(address, Arc::new(credentials));
         let first = target.connection().expect("a token");
         assert!(!target.reload_token(&first), "the same token");
         write(2);

@@ -68,7 +68,7 @@ pub mod stop;
 pub use crate::clock::WorkerClock;
 #[doc(hidden)]
 pub use credentials::WorkerCredentials;
-pub use job::{HandlerResult, IntoAnswer, Job};
+pub use job::{HandlerResult, IntoHandlerResult, Job};
 
 use crate::error::ClientError;
 use crate::{builder, endpoint};
@@ -86,7 +86,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Default time between asking a handler to stop and dropping it.
-const GRACE_DEFAULT: Duration = Duration::from_secs(5);
+const STOP_GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(5);
 /// Default time for handlers to finish when the worker leaves.
 const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 
@@ -115,7 +115,7 @@ impl Worker {
             slots: 1,
             prefetch: 0,
             labels: BTreeMap::new(),
-            grace: GRACE_DEFAULT,
+            grace: STOP_GRACE_PERIOD_DEFAULT,
             patience: SHUTDOWN_TIMEOUT_DEFAULT,
         }
     }
@@ -178,7 +178,7 @@ impl Worker {
 
     /// Sets the time between asking a handler to stop and dropping it. The default is 5 s. Without contact it is at most 2 s.
     #[must_use]
-    pub fn grace(mut self, grace: Duration) -> Self {
+    pub fn stop_grace_period(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
     }
@@ -205,7 +205,7 @@ impl Worker {
     where
         H: Fn(Job) -> F + Send + Sync + 'static,
         F: Future + Send + 'static,
-        F::Output: IntoAnswer,
+        F::Output: IntoHandlerResult,
     {
         self.run_until(pending(), handler).await
     }
@@ -224,7 +224,7 @@ impl Worker {
     where
         H: Fn(Job) -> F + Send + Sync + 'static,
         F: Future + Send + 'static,
-        F::Output: IntoAnswer,
+        F::Output: IntoHandlerResult,
     {
         let (given, credentials) = (self.endpoints.clone(), self.credentials.clone());
         let times = (self.grace, self.patience);
@@ -232,7 +232,7 @@ impl Worker {
         let credentials = builder::resolve_credentials(credentials)?;
         let addresses = endpoint::resolve_addresses(given.as_deref(), &credentials)?;
         let endpoints = addresses.into_iter().map(|address| address.authority).collect();
-        let handler: Handler = Arc::new(move |job| handler(job).map(IntoAnswer::into_handler_result).boxed());
+        let handler: Handler = Arc::new(move |job| handler(job).map(IntoHandlerResult::into_handler_result).boxed());
         let mut handlers = HandlerHost::new(handler, identity.queues.clone(), times, leave.boxed());
         let clock = WorkerClock::system();
         let mut engine = Engine::new(

@@ -426,7 +426,7 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
     });
     let mut logs = client(&cluster).logs(LogsQuery {
         follow: true,
-        ..LogsQuery::run(RUN)
+        ..LogsQuery::for_run(RUN)
     });
     let mut read = Vec::new();
     while let Some(chunk) = logs.next().await {
@@ -442,7 +442,7 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
 async fn output_of_an_unknown_run_is_refused_once() {
     let cluster = accepting_cluster(1);
     cluster.inject_node_faults(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no run"))]);
-    let mut logs = client(&cluster).logs(LogsQuery::run(RUN));
+    let mut logs = client(&cluster).logs(LogsQuery::for_run(RUN));
     assert!(
         logs.next()
             .await

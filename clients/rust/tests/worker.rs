@@ -70,7 +70,7 @@ fn worker(leader: &FakeLeader) -> Worker {
         .credentials(credentials())
         .name("w")
         .slots(2)
-        .grace(Duration::from_millis(200))
+        .stop_grace_period(Duration::from_millis(200))
 }
 
 fn verdict(completed: &pb::Completed) -> Verdict {
@@ -91,7 +91,7 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
         .run(|job: Job| async move {
             let facts = (
                 job.queue(),
-                job.run(),
+                job.run_id(),
                 job.attempt(),
                 job.token(),
                 job.scheduled_at().as_millis(),
@@ -469,7 +469,7 @@ async fn next_verdict(stream: &mut WorkerStream) -> Verdict {
 async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
     let mut leader = FakeLeader::start().await;
     let (tx, mut told) = mpsc::channel(1);
-    let worker = tokio::spawn(worker(&leader).grace(LONG_LEASE).run(move |job: Job| {
+    let worker = tokio::spawn(worker(&leader).stop_grace_period(LONG_LEASE).run(move |job: Job| {
         let tx = tx.clone();
         async move {
             let why = job.wait_for_stop_request().await;
@@ -509,7 +509,7 @@ async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
 }
 
 #[tokio::test]
-async fn leaving_worker_refuses_new_runs_and_reports_results_before_exit() {
+async fn stopping_worker_refuses_new_runs_and_reports_results_before_exit() {
     let mut leader = FakeLeader::start().await;
     let (leave, left) = oneshot::channel::<()>();
     let (go_on, gone_on) = oneshot::channel::<()>();

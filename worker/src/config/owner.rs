@@ -18,13 +18,13 @@ const ACTIONS: [&str; 6] = ["command", "container", "http", "kubernetes", "mail"
 /// Extra rights that a container can have: the machine's network, and full privileges.
 const PRIVILEGES: [&str; 2] = ["host-network", "privileged"];
 /// Word for the engine that this machine has.
-const AUTO: &str = "auto";
+const AUTO_ENGINE_KEYWORD: &str = "auto";
 /// Suffix of paths that containers may only read.
-const READ_ONLY: &str = ":ro";
+const READ_ONLY_SUFFIX: &str = ":ro";
 /// Word for all names.
-const ANY: &str = "any";
+const ALLOW_ANY_KEYWORD: &str = "any";
 /// Word for an empty list.
-const NONE: &str = "none";
+const ALLOW_NONE_KEYWORD: &str = "none";
 
 /// Which container engine a worker uses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -42,8 +42,8 @@ impl EngineChoice {
     fn parse(text: &str) -> Result<Self, ConfigError> {
         let path = text.strip_prefix("unix://").unwrap_or(text);
         match text {
-            NONE => Ok(Self::None),
-            AUTO => Ok(Self::Auto),
+            ALLOW_NONE_KEYWORD => Ok(Self::None),
+            AUTO_ENGINE_KEYWORD => Ok(Self::Auto),
             _ if path.starts_with('/') => Ok(Self::Socket(path.into())),
             _ => {
                 let problem = "expected auto, none, or the path of a socket, for example /var/run/docker.sock";
@@ -56,8 +56,8 @@ impl EngineChoice {
 impl Serialize for EngineChoice {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::None => to.serialize_str(NONE),
-            Self::Auto => to.serialize_str(AUTO),
+            Self::None => to.serialize_str(ALLOW_NONE_KEYWORD),
+            Self::Auto => to.serialize_str(AUTO_ENGINE_KEYWORD),
             Self::Socket(path) => to.serialize_str(&path.to_string_lossy()),
         }
     }
@@ -71,23 +71,32 @@ pub struct OwnerRules {
     /// Whether commands have all rights of the worker's user. Does not apply to root.
     pub unconfined_commands: bool,
     /// Kinds of actions.
-    #[serde(serialize_with = "names")]
+    #[serde(serialize_with = "serialize_allow_list")]
     pub allow_actions: AllowList,
     /// Users that commands may name.
-    #[serde(serialize_with = "names")]
+    #[serde(serialize_with = "serialize_allow_list")]
     pub allow_users: AllowList,
     /// The engine that runs containers. This and the following fields are `None` where they depend on the cluster: see
     /// `OwnerRules::in_cluster`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub containers: Option<EngineChoice>,
     /// Folders and files of this machine that containers may have, exactly these.
-    #[serde(serialize_with = "some_names", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        serialize_with = "serialize_optional_allow_list",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub container_paths: Option<AllowList>,
     /// Rights that containers may ask for.
-    #[serde(serialize_with = "some_names", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        serialize_with = "serialize_optional_allow_list",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub container_privileges: Option<AllowList>,
     /// Namespaces of Kubernetes in which Jobs may run.
-    #[serde(serialize_with = "some_names", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        serialize_with = "serialize_optional_allow_list",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub kubernetes: Option<AllowList>,
 }
 
@@ -192,7 +201,7 @@ impl OwnerRules {
     }
 
     /// Returns the namespace of Kubernetes for Jobs that name none, if there is only one.
-    pub(crate) fn only_namespace(&self) -> Option<&str> {
+    pub(crate) fn sole_kubernetes_namespace(&self) -> Option<&str> {
         let names = self.kubernetes.as_ref()?.names()?;
         names.first().filter(|_| names.len() == 1).map(String::as_str)
     }
@@ -208,7 +217,7 @@ impl OwnerRules {
         let is_allowed = |volume: &&Volume| {
             !volume.is_path()
                 || paths.allows(&volume.source)
-                || (volume.read_only && paths.allows(&format!("{}{READ_ONLY}", volume.source)))
+                || (volume.read_only && paths.allows(&format!("{}{READ_ONLY_SUFFIX}", volume.source)))
         };
         if let Some(volume) = container.volumes.iter().find(|volume| !is_allowed(volume)) {
             return Err(format!(
@@ -256,7 +265,10 @@ fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known:
     match names.find(|name| !known.contains(&name.as_str())) {
         None => Ok(()),
         Some(unknown) => {
-            let problem = format!("is not {what}; expected {}, {ANY} or {NONE}", known.join(", "));
+            let problem = format!(
+                "is not {what}; expected {}, {ALLOW_ANY_KEYWORD} or {ALLOW_NONE_KEYWORD}",
+                known.join(", ")
+            );
             Err(invalid_setting(setting, unknown, problem))
         }
     }
@@ -269,25 +281,25 @@ fn parse_allow_list(names: Option<Vec<String>>) -> AllowList {
     let names: Vec<String> = names.into_iter().filter(|name| !name.is_empty()).collect();
     match names.as_slice() {
         [] => AllowList::ANY,
-        [only] if only == ANY => AllowList::ANY,
-        [only] if only == NONE => AllowList::from_names::<String>([]),
+        [only] if only == ALLOW_ANY_KEYWORD => AllowList::ANY,
+        [only] if only == ALLOW_NONE_KEYWORD => AllowList::from_names::<String>([]),
         _ => AllowList::from_names(names),
     }
 }
 
 /// Writes a list as [`parse_allow_list`] reads it.
-fn names<S: Serializer>(list: &AllowList, to: S) -> Result<S::Ok, S::Error> {
+fn serialize_allow_list<S: Serializer>(list: &AllowList, to: S) -> Result<S::Ok, S::Error> {
     match list.names() {
-        None => to.collect_seq([ANY]),
-        Some(names) if names.is_empty() => to.collect_seq([NONE]),
+        None => to.collect_seq([ALLOW_ANY_KEYWORD]),
+        Some(names) if names.is_empty() => to.collect_seq([ALLOW_NONE_KEYWORD]),
         Some(names) => to.collect_seq(names),
     }
 }
 
 /// Writes a list that is set, as [`parse_allow_list`] reads it.
-fn some_names<S: Serializer>(list: &Option<AllowList>, to: S) -> Result<S::Ok, S::Error> {
+fn serialize_optional_allow_list<S: Serializer>(list: &Option<AllowList>, to: S) -> Result<S::Ok, S::Error> {
     match list {
-        Some(list) => names(list, to),
+        Some(list) => serialize_allow_list(list, to),
         None => to.serialize_none(),
     }
 }
@@ -324,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_restricts_actions_and_users() {
+    fn owner_rules_restrict_actions_and_users() {
         let (http, sample) = (HttpAction::default(), SampleAction::default());
         for (rules, action, refusal) in [
             (rules("", ""), command(Some("www")), None),
@@ -397,7 +409,7 @@ mod tests {
             assert!(own.check(&action).is_ok(), "{action:?}");
         }
         assert!(!closed.allows_jobs_in("shop") && own.allows_jobs_in("shop"));
-        assert_eq!(own.only_namespace(), None);
+        assert_eq!(own.sole_kubernetes_namespace(), None);
         assert_eq!(
             (closed.containers, own.containers),
             (Some(EngineChoice::None), Some(EngineChoice::Auto))

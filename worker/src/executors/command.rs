@@ -8,8 +8,8 @@ use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor::{
-    NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, Supervision, cause_from_stop_reason,
-    order_from_stop_signal,
+    NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager,
+    cause_from_stop_reason, order_from_stop_signal,
 };
 use crate::wire::Job;
 use futures::FutureExt;
@@ -42,7 +42,7 @@ const SNOOZE_CODE: i32 = 75;
 /// For how long, as an exit code cannot say.
 const SNOOZE_MS: u64 = 60_000;
 /// Of interpreters that reject an argument, and of `env` and shells that cannot start a program.
-const NOT_RUN_CODES: [i32; 3] = [2, 126, 127];
+const NOT_EXECUTED_EXIT_CODES: [i32; 3] = [2, 126, 127];
 /// POSIX has schedulers set `SHELL` to what interprets their commands. The login shell of a service's user often refuses to run.
 const SHELL: &str = "/bin/sh";
 /// After the end of a process without a supervisor, others that hold its output have this long to write their last words.
@@ -77,7 +77,7 @@ pub struct CommandExecutor {
     surroundings: BaseEnvironment,
     confinement: Arc<Confinement>,
     /// Holds what runs, whatever becomes of the daemon.
-    supervision: Option<Supervision>,
+    supervision: Option<SupervisorManager>,
     outside: Arc<DetachedAttempts>,
     clock: WorkerClock,
 }
@@ -87,7 +87,7 @@ impl CommandExecutor {
     pub(crate) fn new(
         surroundings: BaseEnvironment,
         confinement: Confinement,
-        supervision: Option<Supervision>,
+        supervision: Option<SupervisorManager>,
         outside: Arc<DetachedAttempts>,
         clock: WorkerClock,
     ) -> Self {
@@ -113,14 +113,17 @@ impl CommandExecutor {
             Ok(prepared) => prepared,
             Err(reason) => return Outcome::failure(reason),
         };
-        let (dir, view) = (place.dirs.last().cloned().unwrap_or_default(), place.view().cloned());
+        let (dir, view) = (
+            place.dirs.last().cloned().unwrap_or_default(),
+            place.mount_view().cloned(),
+        );
         let birth = || self.build_launch(job, action, place.clone(), &input);
         let ended = match &self.supervision {
             Some(supervision) => self.run_supervised(supervision, job, birth, stop, output).await,
             None => run_unsupervised(birth, stop, output).await.map(Some),
         };
         match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
-            Some(ended) => self.outcome(job, action, ended, (&dir, view.as_ref())),
+            Some(ended) => self.outcome_from_process_end(job, action, ended, (&dir, view.as_ref())),
             None => Outcome::stopped_before_start(stop),
         }
     }
@@ -128,7 +131,7 @@ impl CommandExecutor {
     /// Continues a command that an earlier worker has started.
     async fn adopt(
         &self,
-        supervision: &Supervision,
+        supervision: &SupervisorManager,
         (record, file): (&AttemptRecord, Arc<AttemptFile>),
         action: &CommandAction,
         stop: &mut StopSignal,
@@ -140,14 +143,14 @@ impl CommandExecutor {
             ProcessEnd::Unknown if record.is_over => Outcome::lost("its machine was restarted while it ran"),
             ProcessEnd::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
             _ => Outcome {
-                ended_at: at.map(|at| record.started.wall_at(at)),
-                ..self.outcome(&record.job, action, ended, (dir, None))
+                ended_at: at.map(|at| record.started.to_wall_clock_time(at)),
+                ..self.outcome_from_process_end(&record.job, action, ended, (dir, None))
             },
         }
     }
 
     /// Judges the end of a process that was to start in this folder and view.
-    fn outcome(
+    fn outcome_from_process_end(
         &self,
         job: &Job,
         action: &CommandAction,
@@ -157,7 +160,7 @@ impl CommandExecutor {
         let (program, path) = (action.argv.first().map_or("", String::as_str), &self.surroundings.path);
         match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => Outcome::detached(),
-            (ProcessEnd::NotStarted(e), _) => not_started::outcome(program, dir, path, view, &e),
+            (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, dir, path, view, &e),
             (ProcessEnd::Unknown, _) => {
                 Outcome::failure("the exit code is not known: the supervisor of the process was killed, and it with it")
             }
@@ -168,7 +171,9 @@ impl CommandExecutor {
                 let mut outcome =
                     outcome_from_status(status, &action.success_codes, &action.limits.unwrap_or_default());
                 if let Some(Verdict::Failure { reason }) = &mut outcome.verdict
-                    && status.code().is_some_and(|code| NOT_RUN_CODES.contains(&code))
+                    && status
+                        .code()
+                        .is_some_and(|code| NOT_EXECUTED_EXIT_CODES.contains(&code))
                     && let Some(why) = not_started::crlf_shebang_hint(program, dir, path)
                 {
                     *reason = format!("{reason}: {why}");
@@ -184,13 +189,13 @@ impl CommandExecutor {
     /// The process was not started.
     async fn run_supervised(
         &self,
-        supervision: &Supervision,
+        supervision: &SupervisorManager,
         job: &Job,
         birth: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> io::Result<Option<ProcessOutcome>> {
-        let file = self.outside.reserve(job.token).await?;
+        let file = self.outside.reserve_command_file(job.token).await?;
         let mut requests = 1;
         loop {
             let leave = tokio::select! {
@@ -227,7 +232,7 @@ impl CommandExecutor {
     ) -> Result<(ProcessContext, Cow<'a, [u8]>), String> {
         let CommandAction { user, dir, .. } = action;
         let input = match &action.secret_input {
-            Some(secret) => Cow::Owned(secrets::value(secret, &job.secrets)?),
+            Some(secret) => Cow::Owned(secrets::resolve_secret_ref(secret, &job.secrets)?),
             None => Cow::Borrowed(&action.stdin[..]),
         };
         if user.is_none() && dir.is_none() && self.confinement.is_context_cached(&job.namespace) {
@@ -287,7 +292,7 @@ impl CommandExecutor {
         all.extend(trace_variable(job).map(owned));
         all.extend(env.clone().into_iter().map(owned));
         for (name, secret) in secret_env {
-            let value = secrets::value(secret, &job.secrets)?;
+            let value = secrets::resolve_secret_ref(secret, &job.secrets)?;
             if value.contains(&0) {
                 return Err(format!(
                     "secret {:?} has a zero byte, which no environment variable can contain; give it as input",
@@ -296,7 +301,7 @@ impl CommandExecutor {
             }
             all.push((name.into(), OsString::from_vec(value)));
         }
-        all.extend(identity_variables(job).into_iter().map(owned));
+        all.extend(run_identity_env_vars(job).into_iter().map(owned));
         Ok(all)
     }
 }
@@ -370,7 +375,7 @@ impl Executor for CommandExecutor {
 }
 
 /// What tells a process who it is. It stands above the task's own environment.
-pub(super) fn identity_variables(job: &Job) -> Vec<(String, String)> {
+pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
     let mut identity = vec![
         ("SCHED_TASK".to_owned(), job.run.task.to_string()),
         ("SCHED_RUN".to_owned(), job.run.to_string()),
@@ -393,7 +398,7 @@ pub(super) fn trace_variable(job: &Job) -> Option<(String, String)> {
 
 /// Passes on the output of a process and what it is told, until it has ended or is detached.
 async fn monitor_process(
-    supervision: &Supervision,
+    supervision: &SupervisorManager,
     mut process: SupervisedProcess,
     pipe: pipe::Receiver,
     stop: &mut StopSignal,
@@ -406,14 +411,14 @@ async fn monitor_process(
             biased;
             () = process.wait_for_exit() => break,
             next = supervision.next_action(stop, &mut told) => match next {
-                NextAction::Order(order) => process.order(order),
+                NextAction::Order(order) => process.give_order(order),
                 NextAction::Detach if process.detach().await => return ProcessEnd::Detached.into(),
                 NextAction::Detach => break,
             },
             () = &mut pump, if is_open => is_open = false,
         }
     }
-    let ended = process.reap().await;
+    let ended = process.collect_outcome().await;
     // Only the supervisor has the other end, and it closes that before it reports the end of a process.
     if is_open && !matches!(ended.end, ProcessEnd::NotStarted(_)) {
         pump.await;

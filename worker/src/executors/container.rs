@@ -9,20 +9,20 @@ mod log;
 mod registry;
 mod watch;
 
-use super::command::{identity_variables, outcome_from_exit_code, trace_variable};
+use super::command::{outcome_from_exit_code, run_identity_env_vars, trace_variable};
 use super::{Executor, Outcome, secrets, wait_for_cluster_id};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime, format_token};
 use crate::output::{OutputWriter, SecretRedactor};
 use crate::stop::{StopSignal, StopUrgency};
-use crate::supervisor::{NextAction, Supervision, cause_from_stop_reason, order_from_stop_signal};
+use crate::supervisor::{NextAction, SupervisorManager, cause_from_stop_reason, order_from_stop_signal};
 use crate::wire::Job;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
 use engine::{ContainerInfo, Engine, EngineError, State};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use log::Log;
+use log::ContainerLogCopier;
 pub(super) use log::write_parts;
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::action::{Action, ContainerAction, PullPolicy, Volume};
@@ -46,7 +46,7 @@ const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
 /// The log of a container, before the engine deletes its beginning. Each line takes some 75 bytes more there.
 const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
 /// When the engine or the disk fails before anything has started.
-const NO_ENGINE_DELAY_MS: u64 = 10_000;
+const ENGINE_FAILURE_RETRY_DELAY_MS: u64 = 10_000;
 /// How often a container is created whose start has had no answer.
 const START_TRIES_MAX: usize = 3;
 /// Time for an engine to create and start a container that an earlier worker has asked for.
@@ -56,13 +56,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for an engine to kill a container.
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Sockets where an engine usually listens, for root.
-const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
+const ROOT_ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
 
 /// Runs containers.
 pub struct ContainerExecutor {
     engine: EngineChoice,
     outside: Arc<DetachedAttempts>,
-    supervision: Option<Supervision>,
+    supervision: Option<SupervisorManager>,
     /// The cluster's id, once it is known.
     cluster: values::Receiver<String>,
     /// Time between asking a container to end and killing it.
@@ -74,7 +74,7 @@ impl ContainerExecutor {
     pub(crate) fn new(
         engine: EngineChoice,
         outside: Arc<DetachedAttempts>,
-        supervision: Option<Supervision>,
+        supervision: Option<SupervisorManager>,
         cluster: values::Receiver<String>,
         grace: Duration,
         clock: WorkerClock,
@@ -91,11 +91,11 @@ impl ContainerExecutor {
 
     /// Removes the container of an attempt whose end is recorded.
     pub(crate) async fn remove(&self, record: &AttemptRecord) -> Result<(), String> {
-        let engine = self.connect_engine().map_err(describe)?;
+        let engine = self.connect_engine().map_err(describe_engine_error)?;
         engine
             .remove(&container_name(&record.cluster, &record.job))
             .await
-            .map_err(describe)
+            .map_err(describe_engine_error)
     }
 
     /// Connects to the engine that the worker's owner has chosen.
@@ -134,7 +134,7 @@ impl ContainerExecutor {
                 return Err(Outcome::detached());
             }
             if is_stopped || matches!(self.engine, EngineChoice::None) {
-                return Err(kill_failed_outcome(&describe(problem)));
+                return Err(kill_failed_outcome(&describe_engine_error(problem)));
             }
         }
     }
@@ -206,7 +206,7 @@ impl ContainerExecutor {
             if was_asked.load(Ordering::Relaxed)
                 && let Err(problem) = engine.remove(&name).await
             {
-                return kill_failed_outcome(&describe(problem));
+                return kill_failed_outcome(&describe_engine_error(problem));
             }
             outcome
         };
@@ -237,7 +237,7 @@ impl ContainerExecutor {
         match spawn_blocking(note).await.unwrap_or_else(|e| Err(e.into())) {
             Ok(record) => Ok((record, body)),
             Err(e) => Err(Outcome::snooze(
-                NO_ENGINE_DELAY_MS,
+                ENGINE_FAILURE_RETRY_DELAY_MS,
                 format!("the record of the container cannot be written: {e}"),
             )),
         }
@@ -253,7 +253,7 @@ impl ContainerExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        let mut log = Log::default();
+        let mut log = ContainerLogCopier::default();
         let attended = if state == State::Running {
             if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
                 tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next heartbeat");
@@ -351,12 +351,12 @@ async fn start(
         }
         was_asked.store(true, Ordering::Relaxed);
         let has_started = engine.start(&id).await;
-        if has_started.map_err(|problem| Outcome::failure(describe(problem)))? {
+        if has_started.map_err(|problem| Outcome::failure(describe_engine_error(problem)))? {
             return Ok((id, State::Running));
         }
         // This also defeats a start that is still under way.
         let removed = engine.remove(&id).await;
-        removed.map_err(|problem| kill_failed_outcome(&describe(problem)))?;
+        removed.map_err(|problem| kill_failed_outcome(&describe_engine_error(problem)))?;
         if job.delivery == DeliveryGuarantee::AtMostOnce {
             return Err(Outcome::lost(
                 "the engine did not say whether the container has started",
@@ -364,7 +364,7 @@ async fn start(
         }
     }
     Err(Outcome::snooze(
-        NO_ENGINE_DELAY_MS,
+        ENGINE_FAILURE_RETRY_DELAY_MS,
         "the container engine does not answer when a container is to start",
     ))
 }
@@ -394,7 +394,7 @@ pub(crate) fn default_engine_sockets() -> Vec<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
     let named = variable("DOCKER_HOST").and_then(|host| host.strip_prefix("unix://").map(PathBuf::from));
     let of_user = variable("XDG_RUNTIME_DIR").map(|folder| PathBuf::from(folder).join("podman/podman.sock"));
-    let usual = SOCKETS.map(PathBuf::from);
+    let usual = ROOT_ENGINE_SOCKETS.map(PathBuf::from);
     named.into_iter().chain(of_user).chain(usual).collect()
 }
 
@@ -402,7 +402,7 @@ fn container_name(cluster: &str, job: &Job) -> String {
     format!("sched-{cluster}-{}", format_token(job.token))
 }
 
-fn describe(problem: EngineError) -> String {
+fn describe_engine_error(problem: EngineError) -> String {
     match problem {
         EngineError::Absent(reason) => reason.to_owned(),
         EngineError::Refused(reason) => format!("the container engine refuses: {reason}"),
@@ -413,8 +413,8 @@ fn describe(problem: EngineError) -> String {
 /// Returns the outcome when an engine has not created a container.
 fn not_started_outcome(problem: EngineError) -> Outcome {
     match &problem {
-        EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(describe(problem)),
-        EngineError::Silent(_) => Outcome::snooze(NO_ENGINE_DELAY_MS, describe(problem)),
+        EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(describe_engine_error(problem)),
+        EngineError::Silent(_) => Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, describe_engine_error(problem)),
     }
 }
 
@@ -436,7 +436,12 @@ async fn ensure_image(engine: &Engine, action: &ContainerAction) -> Result<(), O
         return Ok(());
     }
     let pulled = engine.pull(image).await;
-    pulled.map_err(|problem| Outcome::failure(format!("the image {image} cannot be pulled: {}", describe(problem))))
+    pulled.map_err(|problem| {
+        Outcome::failure(format!(
+            "the image {image} cannot be pulled: {}",
+            describe_engine_error(problem)
+        ))
+    })
 }
 
 /// Finds the container that was started before the worker was restarted.
@@ -470,7 +475,7 @@ async fn find_adopted_container(
                 action.secret_env.contains_key(name).then(|| value.as_bytes().to_vec())
             };
             let values: Vec<Vec<u8>> = found.env.iter().filter_map(value).collect();
-            output.set_mask(SecretRedactor::new(values.iter().map(Vec::as_slice)));
+            output.set_secret_mask(SecretRedactor::new(values.iter().map(Vec::as_slice)));
             // The log has it from the beginning.
             output.delete_previous_output().await;
             Ok((found.id, found.state))
@@ -528,7 +533,7 @@ fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, Strin
     let trace = trace_variable(job).filter(|(name, _)| !is_own(name));
     let mut all: Vec<(String, String)> = trace.into_iter().chain(action.env.clone()).collect();
     for (name, secret) in &action.secret_env {
-        let value = String::from_utf8(secrets::value(secret, &job.secrets)?);
+        let value = String::from_utf8(secrets::resolve_secret_ref(secret, &job.secrets)?);
         let value = value.ok().filter(|value| !value.contains('\0'));
         let value = value.ok_or_else(|| {
             format!(
@@ -538,7 +543,7 @@ fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, Strin
         })?;
         all.push((name.clone(), value));
     }
-    all.extend(identity_variables(job));
+    all.extend(run_identity_env_vars(job));
     Ok(all.iter().map(|(name, value)| format!("{name}={value}")).collect())
 }
 

@@ -19,7 +19,7 @@ const CLIENTS_MAX: usize = 32;
 /// A name that never exists. Connections to forbidden addresses are sent there.
 const BLOCKED_HOST: &str = "out-of-reach.invalid";
 
-type Failure = Box<dyn Error + Send + Sync>;
+type BoxedError = Box<dyn Error + Send + Sync>;
 
 /// The clients in use, the last used one last.
 static CLIENTS: Mutex<Vec<(EgressRule, Client)>> = Mutex::new(Vec::new());
@@ -36,7 +36,7 @@ pub fn egress_client(reach: &EgressRule) -> Result<Client, String> {
     let known = clients.iter().position(|(known, _)| known == reach);
     let entry = match known {
         Some(at) => clients.remove(at),
-        None => (reach.clone(), create(reach)?),
+        None => (reach.clone(), build_egress_client(reach)?),
     };
     if clients.len() >= CLIENTS_MAX {
         clients.remove(0);
@@ -46,7 +46,7 @@ pub fn egress_client(reach: &EgressRule) -> Result<Client, String> {
     Ok(client)
 }
 
-fn create(reach: &EgressRule) -> Result<Client, String> {
+fn build_egress_client(reach: &EgressRule) -> Result<Client, String> {
     // Building a client without a provider would panic; the daemon installs one first thing.
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         return Err("no HTTP client: no TLS provider is installed in this process".to_owned());
@@ -79,7 +79,7 @@ impl Resolve for EgressResolver {
     }
 }
 
-async fn resolve(reach: EgressRule, name: Name) -> Result<Addrs, Failure> {
+async fn resolve(reach: EgressRule, name: Name) -> Result<Addrs, BoxedError> {
     if name.as_str() == BLOCKED_HOST {
         return Err(format!("the namespace does not allow requests to this address; its rule is http {reach}").into());
     }
@@ -88,7 +88,7 @@ async fn resolve(reach: EgressRule, name: Name) -> Result<Addrs, Failure> {
 }
 
 /// Returns the allowed ones of several addresses, or says why there are none.
-fn filter_allowed(reach: &EgressRule, found: impl Iterator<Item = SocketAddr>) -> Result<Vec<SocketAddr>, Failure> {
+fn filter_allowed(reach: &EgressRule, found: impl Iterator<Item = SocketAddr>) -> Result<Vec<SocketAddr>, BoxedError> {
     let mut refusal = None;
     let check = |address: &SocketAddr| match reach.check(address.ip()) {
         Ok(()) => true,

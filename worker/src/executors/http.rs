@@ -63,7 +63,7 @@ impl HttpExecutor {
         }
     }
 
-    async fn exchange(&self, job: &Job, output: &mut OutputWriter) -> Outcome {
+    async fn send_request_and_read_response(&self, job: &Job, output: &mut OutputWriter) -> Outcome {
         let Action::Http(action) = &job.action else {
             return Outcome::failure(format!("not http: {}", job.action.name()));
         };
@@ -79,11 +79,11 @@ impl HttpExecutor {
             Ok(client) => client,
             Err(reason) => return Outcome::failure(reason),
         };
-        let request = match request(&client, job, action, &self.idempotency_key(job)) {
+        let request = match build_request(&client, job, action, &self.idempotency_key(job)) {
             Ok(request) => request,
             Err(reason) => return Outcome::failure(reason),
         };
-        let host = host(request.url());
+        let host = format_host_and_port(request.url());
         let mut response = match client.execute(request).await {
             Ok(response) => response,
             Err(e) => return Outcome::failure(format!("{host}: {}", format_error_chain(&e.without_url()))),
@@ -125,7 +125,7 @@ impl Executor for HttpExecutor {
         async move {
             let limit = request_timeout(&job.action);
             tokio::select! {
-                done = tokio::time::timeout(limit, self.exchange(job, output)) => done.unwrap_or_else(|_| {
+                done = tokio::time::timeout(limit, self.send_request_and_read_response(job, output)) => done.unwrap_or_else(|_| {
                     Outcome::failure(format!("no full answer within {}", format_timeout(limit)))
                 }),
                 () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
@@ -145,13 +145,13 @@ fn request_timeout(action: &Action) -> Duration {
 }
 
 /// Returns what a reason may say of an address.
-fn host(url: &Url) -> String {
+fn format_host_and_port(url: &Url) -> String {
     let name = url.host_str().unwrap_or_default();
     url.port()
         .map_or_else(|| name.to_owned(), |port| format!("{name}:{port}"))
 }
 
-fn request(client: &Client, job: &Job, action: &HttpAction, identity: &str) -> Result<Request, String> {
+fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str) -> Result<Request, String> {
     let HttpAction { method, url, .. } = action;
     let method = Method::from_bytes(method.as_bytes()).map_err(|_| format!("{method:?} is not an HTTP method"))?;
     let url = Url::parse(url).map_err(|e| format!("the task's URL is not an address: {e}"))?;
@@ -182,7 +182,7 @@ fn request(client: &Client, job: &Job, action: &HttpAction, identity: &str) -> R
         .map(|header| (&header.name, header.value.clone().into_bytes()));
     let mut headers: Vec<(&String, Vec<u8>)> = plain.collect();
     for (name, secret) in &action.secret_headers {
-        headers.push((name, secrets::value(secret, &job.secrets)?));
+        headers.push((name, secrets::resolve_secret_ref(secret, &job.secrets)?));
     }
     let mut own = Vec::new();
     for (name, value) in headers {
@@ -201,7 +201,7 @@ fn request(client: &Client, job: &Job, action: &HttpAction, identity: &str) -> R
         request.headers_mut().append(name, value);
     }
     if let Some(secret) = &action.secret_input {
-        *request.body_mut() = Some(secrets::value(secret, &job.secrets)?.into());
+        *request.body_mut() = Some(secrets::resolve_secret_ref(secret, &job.secrets)?.into());
     } else if !action.body.is_empty() {
         *request.body_mut() = Some(action.body.clone().into());
     }
@@ -227,7 +227,7 @@ fn outcome_from_response(status: StatusCode, headers: &HeaderMap, success: &[u32
         Some(target) => {
             let target = target.to_str().ok().and_then(|target| Url::parse(target).ok());
             let place = target.map_or("another path".to_owned(), |target| {
-                format!("{}://{}", target.scheme(), host(&target))
+                format!("{}://{}", target.scheme(), format_host_and_port(&target))
             });
             Outcome::failure(format!(
                 "answered {status}, to {place}; redirects are not followed: `curl -I` shows the address to use instead"

@@ -17,7 +17,7 @@ use crate::wire::Job;
 use api::{Api, ApiError, Connection};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use log::Log;
+use log::PodLogCopier;
 use pod::WaitReason;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, RunId};
@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 /// Pause between two looks at a Job.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// When the API does not answer before the Job is known to exist. The next try follows the same Job.
-const NO_ANSWER_DELAY_MS: u64 = 10_000;
+const API_TIMEOUT_RETRY_DELAY_MS: u64 = 10_000;
 /// How long the API is asked for a Job. Less than ended Jobs are kept, so that a late request cannot start one again.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often the API is asked for the pod of a Job that has ended. Without it, exit code and end of the output are not known.
@@ -88,7 +88,7 @@ impl KubernetesExecutor {
             Ok(begun) => begun,
             Err(outcome) => return outcome,
         };
-        let mut log = Log::default();
+        let mut log = PodLogCopier::default();
         let end = async {
             tokio::select! {
                 ended = self.wait_for_job_end(&api, &name, job) => Some(ended),
@@ -112,10 +112,10 @@ impl KubernetesExecutor {
     }
 
     /// Returns the namespace of the Job, if the worker's owner allows it.
-    async fn api(&self, template: &Value) -> Result<Api, String> {
+    async fn api_for_job_namespace(&self, template: &Value) -> Result<Api, String> {
         let named = template["metadata"]["namespace"]
             .as_str()
-            .or(self.rules.only_namespace());
+            .or(self.rules.sole_kubernetes_namespace());
         // Without a permission, nothing is looked up.
         if self
             .rules
@@ -137,9 +137,9 @@ impl KubernetesExecutor {
 
     /// Finds the Job of this try, or creates it.
     async fn find_or_create_job(&self, job: &Job, template: &Value) -> Result<(Api, String), Outcome> {
-        let api = self.api(template).await.map_err(Outcome::failure)?;
+        let api = self.api_for_job_namespace(template).await.map_err(Outcome::failure)?;
         let cluster = wait_for_cluster_id(&self.cluster).await?;
-        let name = template::name(&cluster, job);
+        let name = template::job_name(&cluster, job);
         let wanted = template::build_job(&cluster, job, template);
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
@@ -157,13 +157,13 @@ impl KubernetesExecutor {
                 Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {}
                 Ok(found) => break found,
                 Err(ApiError::Missing) if job.only_follows => {
-                    return Err(Outcome::unknown(format!(
+                    return Err(Outcome::permanently_unknown(format!(
                         "the Job {name} of an earlier attempt is not there"
                     )));
                 }
                 Err(ApiError::Refused(reason)) => return Err(Outcome::failure(ApiError::Refused(reason).describe())),
                 Err(problem) if Instant::now() >= give_up => {
-                    return Err(Outcome::snooze(NO_ANSWER_DELAY_MS, problem.describe()));
+                    return Err(Outcome::snooze(API_TIMEOUT_RETRY_DELAY_MS, problem.describe()));
                 }
                 Err(_) => {}
             }
@@ -188,10 +188,13 @@ impl KubernetesExecutor {
         if matches!(stop.cause(), Some(StopCause::ContactLost | StopCause::Leaving)) {
             return Outcome::stopped();
         }
-        let (Ok(api), Ok(cluster)) = (self.api(template).await, wait_for_cluster_id(&self.cluster).await) else {
+        let (Ok(api), Ok(cluster)) = (
+            self.api_for_job_namespace(template).await,
+            wait_for_cluster_id(&self.cluster).await,
+        ) else {
             return Outcome::stopped();
         };
-        delete(&api, &template::name(&cluster, job), Outcome::stopped()).await
+        delete(&api, &template::job_name(&cluster, job), Outcome::stopped()).await
     }
 
     /// Waits until a Job has ended, or has waited for its pod too long.
@@ -264,7 +267,7 @@ async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
             Err(problem) => problem.describe(),
         };
         if Instant::now() >= give_up {
-            return Outcome::unknown(format!("the Job {name} may still run: {problem}"));
+            return Outcome::permanently_unknown(format!("the Job {name} may still run: {problem}"));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -285,7 +288,7 @@ async fn last_pod(api: &Api, name: &str) -> Value {
 fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
     let status = &pod["status"];
     let failed = pod::first_failed_container(pod);
-    let of_main = pod::state(pod, pod::main_container(pod))["terminated"]["exitCode"].as_i64();
+    let of_main = pod::container_state(pod, pod::main_container(pod))["terminated"]["exitCode"].as_i64();
     let code = failed.as_ref().map(|failed| failed.code);
     let code = code.or(of_main.and_then(|code| i32::try_from(code).ok()));
     let with_code = |outcome: Outcome| match code {

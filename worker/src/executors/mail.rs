@@ -157,7 +157,7 @@ impl MailExecutor {
                 "no mail relay is set up on this worker's node; --smtp-relay HOST:PORT names one",
             ));
         };
-        let message = self.message(mail, id).map_err(Outcome::failure)?;
+        let message = self.build_message(mail, id).map_err(Outcome::failure)?;
         let has_it = |to: &Address| delivered.iter().any(|address| address == AsRef::<str>::as_ref(to));
         if message.envelope().to().iter().all(has_it) {
             return Ok((None, "was taken for every recipient before".to_owned()));
@@ -177,7 +177,7 @@ impl MailExecutor {
         }
     }
 
-    fn message(&self, mail: &Action, id: &str) -> Result<Message, String> {
+    fn build_message(&self, mail: &Action, id: &str) -> Result<Message, String> {
         let Action::Mail(MailAction {
             from,
             to,

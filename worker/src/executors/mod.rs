@@ -90,7 +90,7 @@ impl Outcome {
     }
 
     /// The same, and no other worker can find it out.
-    pub fn unknown(reason: impl Into<String>) -> Self {
+    pub fn permanently_unknown(reason: impl Into<String>) -> Self {
         Self::new(Some(Verdict::Unknown { reason: reason.into() }))
     }
 

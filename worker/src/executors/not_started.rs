@@ -14,12 +14,18 @@ use std::path::{Path, PathBuf};
 /// When this machine has no process, memory, file handle or disk space left for a start.
 const NO_RESOURCES_DELAY_MS: u64 = 5_000;
 /// When nothing was tried, because the lease was too old by then, or one request after the other was lost.
-const NOT_TRIED_DELAY_MS: u64 = 1_000;
+const NOT_TRIED_RETRY_DELAY_MS: u64 = 1_000;
 /// The first line of a script is read so far, as the kernel does.
 const FIRST_LINE_BYTES_MAX: u64 = 255;
 
 /// Returns the outcome of a run whose program was not started in `dir` with this `PATH` and view of the file system.
-pub(super) fn outcome(program: &str, dir: &Path, path: &OsStr, view: Option<&MountView>, error: &io::Error) -> Outcome {
+pub(super) fn outcome_from_start_error(
+    program: &str,
+    dir: &Path,
+    path: &OsStr,
+    view: Option<&MountView>,
+    error: &io::Error,
+) -> Outcome {
     let passing = [
         Errno::AGAIN,
         Errno::NOMEM,
@@ -33,23 +39,29 @@ pub(super) fn outcome(program: &str, dir: &Path, path: &OsStr, view: Option<&Mou
         // Its supervisor's word. Nothing was tried that could have failed.
         Some(Errno::TIME) => {
             let reason = format!("{program:?} was not started: the last heartbeat was acknowledged too long before");
-            Outcome::snooze(NOT_TRIED_DELAY_MS, reason)
+            Outcome::snooze(NOT_TRIED_RETRY_DELAY_MS, reason)
         }
         Some(Errno::CONNRESET | Errno::PIPE) => {
             let reason = format!("{program:?} was not started: the process that starts commands was killed");
-            Outcome::snooze(NOT_TRIED_DELAY_MS, reason)
+            Outcome::snooze(NOT_TRIED_RETRY_DELAY_MS, reason)
         }
         Some(errno) if passing.contains(&errno) => {
             Outcome::snooze(NO_RESOURCES_DELAY_MS, format!("{program:?} cannot be started: {error}"))
         }
         errno => {
-            let reason = errno.and_then(|errno| reason(program, dir, path, view, errno));
+            let reason = errno.and_then(|errno| explain_start_error(program, dir, path, view, errno));
             Outcome::failure(reason.unwrap_or_else(|| format!("{program:?} cannot be started: {error}")))
         }
     }
 }
 
-fn reason(program: &str, dir: &Path, path: &OsStr, view: Option<&MountView>, errno: Errno) -> Option<String> {
+fn explain_start_error(
+    program: &str,
+    dir: &Path,
+    path: &OsStr,
+    view: Option<&MountView>,
+    errno: Errno,
+) -> Option<String> {
     let file = find_program(program, dir, path);
     // The worker sees the file, but the command did not.
     if let (Errno::NOENT, Some(file), Some(view)) = (errno, &file, view)
@@ -70,7 +82,7 @@ fn reason(program: &str, dir: &Path, path: &OsStr, view: Option<&MountView>, err
             "there is no program {program:?}; give the program and each argument as a word of its own, or a shell line as /bin/sh -c '…'"
         )),
         (Errno::NOENT, None) => Some(format!("there is no program {program:?} on this worker")),
-        (Errno::NOENT, Some(file)) => Some(missing_interpreter(program, &file)),
+        (Errno::NOENT, Some(file)) => Some(describe_missing_interpreter(program, &file)),
         (Errno::ACCESS, Some(file)) if file.is_dir() => Some(format!("{program:?} cannot be started: it is a folder")),
         (Errno::ACCESS, Some(file)) if !is_executable(&file) => Some(format!(
             "{program:?} cannot be started: chmod +x makes a file a program"
@@ -123,7 +135,7 @@ pub(super) fn crlf_shebang_hint(program: &str, dir: &Path, path: &OsStr) -> Opti
 }
 
 /// The file is there, so what is missing is what runs it.
-fn missing_interpreter(program: &str, file: &Path) -> String {
+fn describe_missing_interpreter(program: &str, file: &Path) -> String {
     let Some(named) = read_shebang(file) else {
         return format!(
             "{program:?} cannot be started: the loader or a library that it needs is missing on this worker"

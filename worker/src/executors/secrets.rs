@@ -4,7 +4,7 @@ use crate::wire::Secrets;
 use sched_proto::action::SecretRef;
 
 /// Returns what takes the place of a reference: its prefix and the value.
-pub(super) fn value(secret: &SecretRef, values: &Secrets) -> Result<Vec<u8>, String> {
+pub(super) fn resolve_secret_ref(secret: &SecretRef, values: &Secrets) -> Result<Vec<u8>, String> {
     let name = &secret.name;
     let value = values.get(name).ok_or_else(|| {
         format!("secret {name:?} does not exist in the namespace of the task; create it with `schedcli secret set`")

@@ -93,14 +93,14 @@ fn look_up(name: &str) -> Result<User, String> {
     }
     let failed = |e: nix::Error| format!("user {name:?} cannot be looked up on this worker: {e}");
     if let Some(user) = unistd::User::from_name(name).map_err(failed)? {
-        return with_groups(user);
+        return look_up_user_groups(user);
     }
     // The highest number stands for no user in system calls.
     let Some(uid) = name.parse::<u32>().ok().filter(|uid| *uid != u32::MAX) else {
         return Err(format!("there is no user {name:?} on this worker"));
     };
     match unistd::User::from_uid(Uid::from_raw(uid)).map_err(failed)? {
-        Some(user) => with_groups(user),
+        Some(user) => look_up_user_groups(user),
         None => Ok(User {
             name: name.to_owned(),
             credentials: Credentials {
@@ -120,7 +120,7 @@ pub(crate) fn current_user_name() -> String {
     known.map_or_else(|| uid.to_string(), |user| user.name)
 }
 
-fn with_groups(user: unistd::User) -> Result<User, String> {
+fn look_up_user_groups(user: unistd::User) -> Result<User, String> {
     let failed = |e: &dyn std::fmt::Display| format!("the groups of user {:?} cannot be looked up: {e}", user.name);
     let name = CString::new(user.name.as_bytes()).map_err(|e| failed(&e))?;
     let groups = getgrouplist(&name, user.gid).map_err(|e| failed(&e))?;

@@ -1,16 +1,21 @@
 //! Logs that are read again from their beginning: what is written already is skipped.
 
 /// Standard output and errors.
-pub(super) const STREAMS: usize = 2;
+pub(super) const OUTPUT_STREAM_COUNT: usize = 2;
 
 /// How much of each stream of a log is written.
 #[derive(Default)]
-pub(super) struct WrittenOffsets([u64; STREAMS]);
+pub(super) struct WrittenOffsets([u64; OUTPUT_STREAM_COUNT]);
 
 impl WrittenOffsets {
     /// Returns the part that was not written before. `seen` is how much of each stream this reading had so far. If the beginning of the log was
     /// deleted meanwhile, that can be less than there is.
-    pub(super) fn skip_written<'a>(&mut self, stream: usize, seen: &mut [u64; STREAMS], part: &'a [u8]) -> &'a [u8] {
+    pub(super) fn skip_written<'a>(
+        &mut self,
+        stream: usize,
+        seen: &mut [u64; OUTPUT_STREAM_COUNT],
+        part: &'a [u8],
+    ) -> &'a [u8] {
         let known = self.0[stream].saturating_sub(seen[stream]);
         let known = usize::try_from(known).unwrap_or(usize::MAX).min(part.len());
         let new = &part[known..];
@@ -28,7 +33,7 @@ mod tests {
     fn each_byte_of_each_stream_is_written_once() {
         let mut written = WrittenOffsets::default();
         let mut read = |parts: &[(usize, &str)]| {
-            let mut seen = [0; STREAMS];
+            let mut seen = [0; OUTPUT_STREAM_COUNT];
             let new = parts
                 .iter()
                 .map(|(stream, part)| written.skip_written(*stream, &mut seen, part.as_bytes()).to_vec());

@@ -1,6 +1,6 @@
 //! The journal's file: made, read, added to, written anew.
 
-use super::record::{BLOCK_BYTES, Block, Head, extend_chain, read, size};
+use super::record::{BLOCK_BYTES, Block, FileHeader, estimate_record_bytes, extend_chain, read};
 use super::state::JournalState;
 use super::{JournalError, SyncFn};
 use sched_core::session::JournalPosition;
@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// A file is written anew when it is larger than this and more than half of it is no longer needed.
-const REWRITE_BYTES: u64 = 8 * 1024 * 1024;
+const REWRITE_THRESHOLD_BYTES: u64 = 8 * 1024 * 1024;
 const FILE_NAME: &str = "journal";
 const TEMP_FILE_NAME: &str = "journal.new";
 
@@ -71,7 +71,7 @@ impl JournalFile {
             sync,
             file,
             bytes: contents.end,
-            rewrite_at: REWRITE_BYTES.max(2 * contents.end),
+            rewrite_at: REWRITE_THRESHOLD_BYTES.max(2 * contents.end),
             journal: contents.head.journal,
             position: contents.position,
             book,
@@ -91,7 +91,7 @@ impl JournalFile {
             sync,
             file,
             bytes,
-            rewrite_at: REWRITE_BYTES,
+            rewrite_at: REWRITE_THRESHOLD_BYTES,
             journal,
             position,
             book,
@@ -108,7 +108,7 @@ impl JournalFile {
     }
 
     /// Begins a journal of another worker in place of this one, which is kept under another name.
-    pub(super) fn renew(&mut self) -> io::Result<()> {
+    pub(super) fn replace_with_new_journal(&mut self) -> io::Result<()> {
         archive_refused_journal(&self.dir)?;
         *self = Self::create(&self.dir, self.sync.clone())?;
         Ok(())
@@ -141,7 +141,7 @@ impl JournalFile {
     pub(super) fn rewrite(&mut self) -> io::Result<()> {
         let (file, bytes) = write_new(&self.dir, &self.sync, self.journal, self.position, &self.book)?;
         (self.file, self.bytes) = (file, bytes);
-        self.rewrite_at = REWRITE_BYTES.max(2 * bytes);
+        self.rewrite_at = REWRITE_THRESHOLD_BYTES.max(2 * bytes);
         Ok(())
     }
 }
@@ -163,7 +163,7 @@ fn write_new(
     let carried: Vec<Vec<u8>> = split_into_blocks(book.records_to_carry_over())
         .map(|records| Block::Carried(records).encode())
         .collect();
-    let head = Block::Head(Head {
+    let head = Block::Head(FileHeader {
         journal,
         inode: file.metadata()?.ino(),
         length: position.length,
@@ -197,7 +197,7 @@ fn split_into_blocks(records: impl Iterator<Item = Record>) -> impl Iterator<Ite
         while bytes < BLOCK_BYTES
             && let Some(record) = records.next()
         {
-            bytes += size(&record);
+            bytes += estimate_record_bytes(&record);
             block.push(record);
         }
         Some(block)

@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use writer::{Order, Writer};
+use writer::{Writer, WriterCommand};
 
 /// Makes what was written to a file durable. Tests let it fail.
 pub(crate) type SyncFn = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
@@ -146,14 +146,14 @@ impl Journal {
 
     /// Hands a record to the thread that writes.
     pub(crate) fn write(&self, record: Record) {
-        let order = Order::Write(record);
+        let order = WriterCommand::Write(record);
         let patience = order.max_delay();
         self.writer.submit(order, patience);
     }
 
     /// Like [`write`](Self::write), but the record waits for the next sync, or for `patience`.
     pub(crate) fn write_within(&self, record: Record, patience: Duration) {
-        self.writer.submit(Order::Write(record), patience);
+        self.writer.submit(WriterCommand::Write(record), patience);
     }
 
     /// A session was opened under the newest number. The next opening gets another one.
@@ -166,12 +166,12 @@ impl Journal {
     }
 
     /// Begins the journal of a new worker in place of this one.
-    pub(crate) fn renew(&self) {
-        self.writer.submit(Order::Renew, Duration::ZERO);
+    pub(crate) fn replace_with_new_journal(&self) {
+        self.writer.submit(WriterCommand::Renew, Duration::ZERO);
     }
 
     /// Waits for the next event. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Event {
+    pub(crate) async fn next_event(&mut self) -> Event {
         let Some(event) = self.events.recv().await else {
             // The thread has ended. It said why before.
             return std::future::pending().await;

@@ -24,7 +24,7 @@ pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
 const BLOCK_BYTES_MAX: usize = 2 * BLOCK_BYTES;
 
 /// Returns the approximate size of a record in bytes.
-pub(super) fn size(record: &Record) -> usize {
+pub(super) fn estimate_record_bytes(record: &Record) -> usize {
     64 + match record {
         Record::Ended { result, .. } => result.output_tail.len() + result.result.len() + 1024,
         Record::Refused { reason, .. } => reason.len(),
@@ -36,7 +36,7 @@ pub(super) fn size(record: &Record) -> usize {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Block {
     /// The first of a file.
-    Head(Head),
+    Head(FileHeader),
     /// What a file takes over from the one before it; not counted again.
     Carried(Vec<Record>),
     /// New records, after those that the chain had then.
@@ -49,7 +49,7 @@ pub(super) enum Block {
 
 /// The beginning of a file.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct FileHeader {
     pub(super) journal: u128,
     /// Of the file itself: a copy has another one.
     pub(super) inode: u64,
@@ -118,7 +118,7 @@ pub fn extend_chain(mut position: JournalPosition, records: &[Record]) -> Journa
 
 /// A file as it was read.
 pub(super) struct Contents {
-    pub(super) head: Head,
+    pub(super) head: FileHeader,
     pub(super) carried: Vec<Record>,
     pub(super) records: Vec<Record>,
     pub(super) position: JournalPosition,
@@ -213,7 +213,7 @@ mod tests {
                 .collect::<String>()
         };
         let token = |index| AttemptToken { index, position: 0 };
-        let head = Head {
+        let head = FileHeader {
             journal: 7,
             inode: 9,
             length: 5,

@@ -1,6 +1,6 @@
 //! What the records of a journal amount to.
 
-use super::record::size;
+use super::record::estimate_record_bytes;
 use sched_core::limits::SESSION_OPENINGS_MAX;
 use sched_core::{AttemptToken, Timestamp};
 use sched_engine::{Record, RecoveredState};
@@ -29,13 +29,13 @@ impl JournalState {
     pub fn apply(&mut self, record: &Record) {
         match record {
             Record::Started { token, .. } | Record::Ended { token, .. } | Record::Refused { token, .. } => {
-                self.bytes += size(record);
+                self.bytes += estimate_record_bytes(record);
                 let old = self.open.insert(*token, record.clone());
-                self.bytes -= old.as_ref().map_or(0, size);
+                self.bytes -= old.as_ref().map_or(0, estimate_record_bytes);
             }
             Record::Recorded { token } => {
                 let old = self.open.remove(token);
-                self.bytes -= old.as_ref().map_or(0, size);
+                self.bytes -= old.as_ref().map_or(0, estimate_record_bytes);
                 self.settled.insert(*token);
                 if self.settled.len() > COMPLETED_TOKENS_MAX {
                     self.forgotten = self.forgotten.max(self.settled.pop_first());

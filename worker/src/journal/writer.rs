@@ -10,23 +10,25 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// How long records without a waiting caller may wait for others to share a sync with.
-const LINGER: Duration = Duration::from_secs(1);
+const SYNC_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// What the thread is to do.
-pub(super) enum Order {
+pub(super) enum WriterCommand {
     Write(Record),
     Renew,
 }
 
-impl Order {
+impl WriterCommand {
     /// Returns how long it may wait for others to share a sync with.
     pub(super) fn max_delay(&self) -> Duration {
         match self {
             // The next Hello needs the opening.
-            Order::Write(record) if record.awaited_record().is_none() && !matches!(record, Record::Opening { .. }) => {
-                LINGER
+            WriterCommand::Write(record)
+                if record.awaited_record().is_none() && !matches!(record, Record::Opening { .. }) =>
+            {
+                SYNC_BATCH_DELAY
             }
-            Order::Write(_) | Order::Renew => Duration::ZERO,
+            WriterCommand::Write(_) | WriterCommand::Renew => Duration::ZERO,
         }
     }
 }
@@ -34,7 +36,7 @@ impl Order {
 #[derive(Default)]
 struct State {
     /// Bounded by what the worker may hold: each attempt has at most a few records here.
-    orders: Vec<Order>,
+    orders: Vec<WriterCommand>,
     /// When the orders are carried out, if there are any.
     due: Option<Instant>,
     closed: bool,
@@ -80,7 +82,7 @@ impl Writer {
         let queue = Arc::new(Queue::default());
         let orders = queue.clone();
         let thread = std::thread::Builder::new().name("journal".to_owned()).spawn(move || {
-            while let Some(orders) = wait_for_orders(&orders) {
+            while let Some(orders) = wait_for_commands(&orders) {
                 scribe.execute(orders);
             }
         })?;
@@ -91,7 +93,7 @@ impl Writer {
     }
 
     /// Has an order carried out after `patience` at the latest.
-    pub(super) fn submit(&self, order: Order, patience: Duration) {
+    pub(super) fn submit(&self, order: WriterCommand, patience: Duration) {
         match self {
             Writer::Thread { queue, .. } => {
                 let mut state = queue.lock();
@@ -136,7 +138,7 @@ impl Drop for Writer {
 }
 
 /// Waits for orders; `None` when there are no more.
-fn wait_for_orders(queue: &Queue) -> Option<Vec<Order>> {
+fn wait_for_commands(queue: &Queue) -> Option<Vec<WriterCommand>> {
     let mut state = queue.lock();
     loop {
         let left = state.due.map(|due| due.saturating_duration_since(Instant::now()));
@@ -155,14 +157,14 @@ fn wait_for_orders(queue: &Queue) -> Option<Vec<Order>> {
 }
 
 impl FileWriter {
-    fn execute(&mut self, orders: Vec<Order>) {
+    fn execute(&mut self, orders: Vec<WriterCommand>) {
         let mut records = Vec::with_capacity(orders.len());
         for order in orders {
             match order {
-                Order::Write(record) => records.push(record),
-                Order::Renew => {
+                WriterCommand::Write(record) => records.push(record),
+                WriterCommand::Renew => {
                     self.append(std::mem::take(&mut records));
-                    self.renew();
+                    self.replace_with_new_journal();
                 }
             }
         }
@@ -182,9 +184,9 @@ impl FileWriter {
         }
     }
 
-    fn renew(&mut self) {
+    fn replace_with_new_journal(&mut self) {
         let Some(file) = &mut self.file else { return };
-        match file.renew() {
+        match file.replace_with_new_journal() {
             Ok(()) => {
                 // The worker opens its session under this number.
                 self.append(vec![Record::Opening { number: rand::random() }]);

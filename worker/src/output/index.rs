@@ -52,7 +52,12 @@ impl Index {
     }
 
     /// Takes out what is over the limits, oldest first, at most `max` of them. The caller deletes the files.
-    pub(super) fn take_excess(&mut self, limits: &OutputLimits, now: Timestamp, max: usize) -> Vec<OutputId> {
+    pub(super) fn remove_entries_over_limits(
+        &mut self,
+        limits: &OutputLimits,
+        now: Timestamp,
+        max: usize,
+    ) -> Vec<OutputId> {
         let mut excess = Vec::new();
         while let Some(&(ended, id)) = self.by_age.first() {
             let too_old = age(ended, now) > limits.age_max;
@@ -92,13 +97,13 @@ pub(super) fn scan(root: &Path) -> io::Result<Vec<(OutputId, u64, Timestamp)>> {
         };
         for entry in entries(&task_dir.path()).unwrap_or_default() {
             let name = entry.file_name();
-            let Some(id) = name.to_str().and_then(|name| parse(task, name)) else {
+            let Some(id) = name.to_str().and_then(|name| parse_output_file_name(task, name)) else {
                 continue;
             };
             let Ok(meta) = entry.metadata() else { continue };
             let mut bytes = meta.len();
             let mut ended = modified_at(&meta);
-            for piece in entries(&id.pieces_dir(root)).unwrap_or_default() {
+            for piece in entries(&id.rotated_files_dir(root)).unwrap_or_default() {
                 if let Ok(meta) = piece.metadata() {
                     bytes += meta.len();
                     ended = ended.max(modified_at(&meta));
@@ -129,7 +134,7 @@ fn age(ended: Timestamp, now: Timestamp) -> Duration {
 }
 
 /// Reads `<run>.<attempt>.log`.
-fn parse(task: TaskId, name: &str) -> Option<OutputId> {
+fn parse_output_file_name(task: TaskId, name: &str) -> Option<OutputId> {
     let (run, attempt) = name.strip_suffix(".log")?.split_once('.')?;
     Some(OutputId {
         run: RunId::new(task, run.parse().ok()?),
@@ -164,12 +169,16 @@ mod tests {
         for n in 1..=3 {
             index.insert(id(n, 1), 30, at(n as i64));
         }
-        assert!(index.take_excess(&limits, at(10), 9).is_empty());
+        assert!(index.remove_entries_over_limits(&limits, at(10), 9).is_empty());
         index.insert(id(4, 1), 1, at(4));
-        assert_eq!(index.take_excess(&limits, at(10), 9), [id(1, 1)], "one too many");
+        assert_eq!(
+            index.remove_entries_over_limits(&limits, at(10), 9),
+            [id(1, 1)],
+            "one too many"
+        );
         index.insert(id(2, 1), 95, at(5));
         assert_eq!(
-            index.take_excess(&limits, at(10), 9),
+            index.remove_entries_over_limits(&limits, at(10), 9),
             [id(3, 1)],
             "replaced, and too many bytes"
         );
@@ -178,11 +187,11 @@ mod tests {
             Some(Duration::from_secs(994))
         );
         assert_eq!(
-            index.take_excess(&limits, at(2000), 1),
+            index.remove_entries_over_limits(&limits, at(2000), 1),
             [id(4, 1)],
             "too old, one at a time"
         );
-        assert_eq!(index.take_excess(&limits, at(2000), 1), [id(2, 1)]);
+        assert_eq!(index.remove_entries_over_limits(&limits, at(2000), 1), [id(2, 1)]);
         assert_eq!((index.bytes(), index.time_to_next_expiry(&limits, at(0))), (0, None));
     }
 
@@ -198,9 +207,9 @@ mod tests {
 
     #[test]
     fn unrelated_file_names_are_ignored() {
-        assert_eq!(parse(TaskId(1), "2.3.log"), Some(id(2, 3)));
+        assert_eq!(parse_output_file_name(TaskId(1), "2.3.log"), Some(id(2, 3)));
         for name in ["2.log", "2.3", "2.3.more", ".3.log", "a.b.log", "-1.2.log"] {
-            assert_eq!(parse(TaskId(1), name), None, "{name}");
+            assert_eq!(parse_output_file_name(TaskId(1), name), None, "{name}");
         }
     }
 }

@@ -15,7 +15,7 @@ mod read;
 mod store;
 mod writer;
 
-pub use read::{Piece, ReadError};
+pub use read::{OutputChunk, ReadError};
 pub(crate) use sched_supervisor::SecretRedactor;
 pub use store::OutputStore;
 pub use writer::OutputWriter;
@@ -51,12 +51,12 @@ impl Default for OutputLimits {
 
 impl OutputLimits {
     /// The first part, kept whole.
-    fn head_bytes(&self) -> u64 {
+    fn first_file_bytes(&self) -> u64 {
         (self.attempt_bytes_max / 2).max(1)
     }
 
     /// A later piece; two are kept.
-    fn piece_bytes(&self) -> u64 {
+    fn rotated_file_bytes(&self) -> u64 {
         (self.attempt_bytes_max / 4).max(1)
     }
 }
@@ -78,12 +78,12 @@ impl OutputId {
             .join(format!("{}.{}.log", self.run.number, self.attempt))
     }
 
-    fn pieces_dir(self, root: &Path) -> PathBuf {
+    fn rotated_files_dir(self, root: &Path) -> PathBuf {
         self.task_dir(root)
             .join(format!("{}.{}.more", self.run.number, self.attempt))
     }
 
-    fn piece_path(self, root: &Path, start: u64) -> PathBuf {
-        self.pieces_dir(root).join(format!("{start:020}"))
+    fn rotated_file_path(self, root: &Path, start: u64) -> PathBuf {
+        self.rotated_files_dir(root).join(format!("{start:020}"))
     }
 }

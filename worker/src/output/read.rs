@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// A piece of output.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Piece {
+pub struct OutputChunk {
     /// Of which attempt.
     pub attempt: u32,
     /// Where it begins; later than asked when the bytes between were dropped.
@@ -33,9 +33,9 @@ pub enum ReadError {
 }
 
 /// The files of an attempt, by the offset they begin at, ascending.
-fn files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)>> {
+fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = vec![(0, id.head_path(root))];
-    match std::fs::read_dir(id.pieces_dir(root)) {
+    match std::fs::read_dir(id.rotated_files_dir(root)) {
         Ok(entries) => {
             for entry in entries {
                 let entry = entry?;
@@ -70,7 +70,7 @@ pub(super) fn read(
     limit: usize,
     len: Option<u64>,
 ) -> io::Result<Option<FileChunk>> {
-    let mut files = files(root, id)?.into_iter().peekable();
+    let mut files = list_output_files(root, id)?.into_iter().peekable();
     while let Some((start, path)) = files.next() {
         let mut file = match File::open(&path) {
             Ok(file) => file,
@@ -100,7 +100,7 @@ pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
         other => other,
     };
     // The head last: what has no head is not found again by the next start.
-    absent_is_fine(std::fs::remove_dir_all(id.pieces_dir(root)))?;
+    absent_is_fine(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
     absent_is_fine(std::fs::remove_file(id.head_path(root)))?;
     // Fails while others are in it, as it should.
     let _ = std::fs::remove_dir(id.task_dir(root));

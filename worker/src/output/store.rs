@@ -1,7 +1,7 @@
 //! All output of a worker: what is being written, what is kept, what has to go.
 
 use super::index::{Index, scan};
-use super::read::{self, Piece, ReadError};
+use super::read::{self, OutputChunk, ReadError};
 use super::writer::Progress;
 use super::{OutputId, OutputLimits};
 use crate::WorkerClock;
@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Most bytes of one piece.
-const PIECE_BYTES_MAX: usize = 256 * 1024;
+const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// Longest wait for more output.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Files deleted in one round, between which the lock is free.
@@ -109,7 +109,7 @@ impl OutputStore {
         offset: u64,
         limit: usize,
         wait: Duration,
-    ) -> Result<Piece, ReadError> {
+    ) -> Result<OutputChunk, ReadError> {
         let _ = self.scanned.subscribe().wait_for(|done| *done).await;
         let (id, live) = self.find(run, attempt).ok_or(ReadError::NotFound)?;
         let is_kept = live.is_none();
@@ -119,9 +119,9 @@ impl OutputStore {
         };
         let len = progress.filter(|progress| !progress.ended).map(|progress| progress.len);
         let limit = if limit == 0 {
-            PIECE_BYTES_MAX
+            CHUNK_BYTES_MAX
         } else {
-            limit.min(PIECE_BYTES_MAX)
+            limit.min(CHUNK_BYTES_MAX)
         };
         let root = self.root.clone();
         let read = spawn_blocking(move || read::read(&root, id, offset, limit, len)).await;
@@ -136,7 +136,7 @@ impl OutputStore {
             data: Vec::new(),
             last: true,
         });
-        Ok(Piece {
+        Ok(OutputChunk {
             attempt: id.attempt,
             offset: found.from,
             next_offset: found.from + found.data.len() as u64,
@@ -172,7 +172,7 @@ impl OutputStore {
     }
 
     /// Adds what an earlier life left. What has begun anew meanwhile is newer.
-    fn adopt(&self, found: Vec<(OutputId, u64, Timestamp)>) {
+    fn index_existing_output(&self, found: Vec<(OutputId, u64, Timestamp)>) {
         let mut state = self.lock();
         for (id, bytes, ended) in found {
             if !state.live.contains_key(&id) && !state.kept.contains(id) {
@@ -184,10 +184,11 @@ impl OutputStore {
     /// Deletes what is over the limits.
     async fn prune(&self) {
         loop {
-            let excess = self
-                .lock()
-                .kept
-                .take_excess(&self.limits, self.clock.wall_clock_time(), PRUNE_BATCH_FILES);
+            let excess = self.lock().kept.remove_entries_over_limits(
+                &self.limits,
+                self.clock.wall_clock_time(),
+                PRUNE_BATCH_FILES,
+            );
             if excess.is_empty() {
                 return;
             }
@@ -255,7 +256,7 @@ async fn run_pruner(weak: Weak<OutputStore>) {
     if let Some(store) = weak.upgrade() {
         let root = store.root.clone();
         match spawn_blocking(move || scan(&root)).await {
-            Ok(Ok(found)) => store.adopt(found),
+            Ok(Ok(found)) => store.index_existing_output(found),
             Ok(Err(e)) => tracing::warn!(dir = %store.root.display(), error = %e, "old output cannot be listed"),
             // The runtime is shutting down.
             Err(_) => return,

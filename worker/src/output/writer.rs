@@ -35,7 +35,7 @@ pub struct OutputWriter {
     kept: u64,
     /// Starts of the pieces after the head that are still there, with their sizes.
     pieces: VecDeque<(u64, u64)>,
-    tail: Tail,
+    tail: ReportedOutput,
     failed: bool,
     /// Replaces secrets.
     mask: Option<SecretRedactor>,
@@ -57,7 +57,7 @@ impl OutputWriter {
             len: 0,
             kept: 0,
             pieces: VecDeque::new(),
-            tail: Tail::default(),
+            tail: ReportedOutput::default(),
             failed: false,
             mask: None,
             is_detached: false,
@@ -65,7 +65,7 @@ impl OutputWriter {
     }
 
     /// Replaces secrets in everything that is written from now on.
-    pub(crate) fn set_mask(&mut self, secrets: SecretRedactor) {
+    pub(crate) fn set_secret_mask(&mut self, secrets: SecretRedactor) {
         self.mask = Some(secrets);
     }
 
@@ -167,17 +167,17 @@ impl OutputWriter {
         let root = self.store.root();
         let limits: &OutputLimits = self.store.limits();
         if self.len == 0 {
-            return Ok((create(self.id.head_path(root)).await?, limits.head_bytes()));
+            return Ok((create(self.id.head_path(root)).await?, limits.first_file_bytes()));
         }
         if self.pieces.len() == 2
             && let Some((start, size)) = self.pieces.pop_front()
         {
-            tokio::fs::remove_file(self.id.piece_path(root, start)).await?;
+            tokio::fs::remove_file(self.id.rotated_file_path(root, start)).await?;
             self.kept -= size;
         }
-        let file = create(self.id.piece_path(root, self.len)).await?;
+        let file = create(self.id.rotated_file_path(root, self.len)).await?;
         self.pieces.push_back((self.len, 0));
-        Ok((file, self.len + limits.piece_bytes()))
+        Ok((file, self.len + limits.rotated_file_bytes()))
     }
 }
 
@@ -206,13 +206,13 @@ async fn create(path: PathBuf) -> std::io::Result<File> {
 
 /// The part of the output that travels with the result.
 #[derive(Default)]
-struct Tail {
+struct ReportedOutput {
     bytes: VecDeque<u8>,
     /// Keep the start, not the end.
     start: bool,
 }
 
-impl Tail {
+impl ReportedOutput {
     fn push(&mut self, new: &[u8]) {
         if self.start {
             let room = OUTPUT_TAIL_BYTES_MAX - self.bytes.len();
@@ -239,10 +239,10 @@ mod tests {
         let max = OUTPUT_TAIL_BYTES_MAX;
         let all: Vec<u8> = (0..max * 2 + 77).map(|i| (i % 251) as u8).collect();
         for step in [1, 7, 4096, max, max + 1, all.len()] {
-            let mut end = Tail::default();
-            let mut start = Tail {
+            let mut end = ReportedOutput::default();
+            let mut start = ReportedOutput {
                 start: true,
-                ..Tail::default()
+                ..ReportedOutput::default()
             };
             for part in all.chunks(step) {
                 end.push(part);

@@ -1,6 +1,6 @@
 //! A command that an earlier worker has started. Its attempt file is the only connection to its supervisor.
 
-use super::{NextAction, ProcessEnd, ProcessOutcome, Supervision};
+use super::{NextAction, ProcessEnd, ProcessOutcome, SupervisorManager};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
@@ -29,7 +29,7 @@ impl SupervisorUpdate {
     }
 }
 
-impl Supervision {
+impl SupervisorManager {
     /// Copies the output from its beginning, and passes on orders and contact until the supervisor has ended. Returns the end with its time
     /// since boot.
     pub(crate) async fn adopt(

@@ -35,7 +35,10 @@ impl Cgroups {
     ///
     /// # Errors
     /// What is asked for cannot be used; says why.
-    pub(super) fn find(containment: ProcessContainment, worker_dir: &Path) -> Result<Option<Self>, String> {
+    pub(super) fn create_for_worker(
+        containment: ProcessContainment,
+        worker_dir: &Path,
+    ) -> Result<Option<Self>, String> {
         let versions: &[CgroupVersion] = match containment {
             ProcessContainment::Auto => &[CgroupVersion::V2, CgroupVersion::V1],
             ProcessContainment::Cgroup2 => &[CgroupVersion::V2],

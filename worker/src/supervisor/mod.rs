@@ -56,7 +56,7 @@ pub struct ContainmentError(String);
 
 /// Starts supervisors. Clones are the same.
 #[derive(Clone, Debug)]
-pub struct Supervision(Arc<Inner>);
+pub struct SupervisorManager(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -98,7 +98,7 @@ pub(crate) enum NextAction {
     Detach,
 }
 
-impl Supervision {
+impl SupervisorManager {
     /// Uses `program` for supervisors, and keeps what they need in the worker's folder, an absolute path that exists.
     ///
     /// # Errors
@@ -109,7 +109,7 @@ impl Supervision {
         grace: Duration,
         containment: ProcessContainment,
     ) -> Result<Self, ContainmentError> {
-        let cgroups = Cgroups::find(containment, dir).map_err(ContainmentError)?;
+        let cgroups = Cgroups::create_for_worker(containment, dir).map_err(ContainmentError)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         match &cgroups {
             Some(cgroups) => tracing::info!(cgroup = %cgroups.dir().display(), "processes of runs are held by cgroups"),
@@ -213,7 +213,7 @@ impl Supervision {
     }
 
     /// Starts the supervisor of a container, with its locked attempt file.
-    pub(super) fn start_container(&self, spec: &ContainerSpec, file: File) -> io::Result<()> {
+    pub(super) fn start_container_supervisor(&self, spec: &ContainerSpec, file: File) -> io::Result<()> {
         let mut command = Command::new(&self.0.program);
         command
             .arg0(PROGRAM)
@@ -295,7 +295,7 @@ impl Supervision {
             input: birth.stdin.as_ref().map(AsFd::as_fd),
             rules: birth.rules.as_deref().map(AsFd::as_fd),
         };
-        let idle = (!is_repeated).then(|| inner.send_to_idle_supervisor(spec.view(), &description, &files));
+        let idle = (!is_repeated).then(|| inner.send_to_idle_supervisor(spec.mount_view(), &description, &files));
         let (supervisor, taken) = match idle.flatten() {
             Some(asked) => asked,
             None => {
@@ -303,7 +303,7 @@ impl Supervision {
                 let supervisor = Supervisor {
                     socket: Arc::new(socket),
                     pid: None,
-                    view: spec.view().cloned().map(Arc::new),
+                    view: spec.mount_view().cloned().map(Arc::new),
                 };
                 (supervisor, taken)
             }
@@ -322,7 +322,7 @@ impl Supervision {
     /// of them. The supervisor's socket must be open: until it closes, the process id is its own.
     fn resume_if_stopped(&self, supervisor: &Supervisor) {
         // The server may not have forked the supervisor yet, or may still have its end of the socket.
-        let server = self.0.server().as_ref().and_then(ForkServer::pid);
+        let server = self.0.lock_fork_server().as_ref().and_then(ForkServer::pid);
         for pid in supervisor.pid.into_iter().chain(server) {
             let _ = kill_process(pid, Signal::CONT);
         }
@@ -330,12 +330,12 @@ impl Supervision {
 }
 
 impl Inner {
-    fn server(&self) -> MutexGuard<'_, Option<ForkServer>> {
+    fn lock_fork_server(&self) -> MutexGuard<'_, Option<ForkServer>> {
         // Each change is a single step.
         self.server.lock()
     }
 
-    fn idle(&self) -> MutexGuard<'_, IdleSupervisors> {
+    fn lock_idle_supervisors(&self) -> MutexGuard<'_, IdleSupervisors> {
         // Each change is a single step.
         self.idle.lock()
     }
@@ -348,7 +348,7 @@ impl Inner {
         files: &Files<BorrowedFd<'_>>,
     ) -> Option<(Supervisor, usize)> {
         loop {
-            let supervisor = self.idle().take(view)?;
+            let supervisor = self.lock_idle_supervisors().take(view)?;
             if let Ok(taken) = send_request(&*supervisor.socket, description, files) {
                 return Some((supervisor, taken));
             }
@@ -357,7 +357,7 @@ impl Inner {
 
     /// Has a supervisor forked. See [`ForkServer::supervise`]. Replaces a server that has died; its supervisors do not need it.
     fn fork_supervisor(&self, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<(UnixStream, usize)> {
-        let mut server = self.server();
+        let mut server = self.lock_fork_server();
         if let Some(running) = &*server {
             match running.supervise(description, files, UnixStream::from_std) {
                 Err(e) if is_connection_lost(&e) => {

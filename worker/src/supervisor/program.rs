@@ -12,8 +12,8 @@ const CURRENT_EXE: &str = "/proc/self/exe";
 /// Returns the program of supervisors: the small one, when it lies beside this one, else this one. It is looked for once and held open, so that
 /// an upgrade of the files does not change the program of a daemon that runs.
 pub fn supervisor_program_path() -> PathBuf {
-    static SIBLING_PROGRAM: OnceLock<Option<File>> = OnceLock::new();
-    match SIBLING_PROGRAM.get_or_init(open_sibling_program) {
+    static SUPERVISOR_PROGRAM_NEXT_TO_EXE: OnceLock<Option<File>> = OnceLock::new();
+    match SUPERVISOR_PROGRAM_NEXT_TO_EXE.get_or_init(open_sibling_program) {
         Some(file) => PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())),
         None => CURRENT_EXE.into(),
     }

@@ -1,6 +1,6 @@
 //! The worker's end: a process with its supervisor.
 
-use super::{Lease, StartPermit, Supervision, Supervisor, is_connection_lost};
+use super::{Lease, StartPermit, Supervisor, SupervisorManager, is_connection_lost};
 use rustix::net::{SendFlags, send};
 use rustix::process::{Pid, Signal, kill_process_group};
 use sched_supervisor::{RunCgroup, StopReason, SupervisorCommand};
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// Longer than any message of a supervisor.
-const INBOX_BYTES_MAX: usize = 4096;
+const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
 /// What cannot be killed is waited for, with a line in the log this often: a process in the middle of a broken disk or mount.
 const UNKILLABLE_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Until the process has started, its supervisor and the fork server are continued this often: they can be stopped at any moment.
@@ -55,7 +55,7 @@ impl ProcessOutcome {
 /// See the module. Dropping it leaves the process to its supervisor.
 #[derive(Debug)]
 pub(crate) struct SupervisedProcess {
-    supervision: Supervision,
+    supervision: SupervisorManager,
     supervisor: Supervisor,
     inbox: Vec<u8>,
     /// Newer leases; absent for a process that goes on without contact.
@@ -77,7 +77,7 @@ pub(crate) struct SupervisedProcess {
 impl SupervisedProcess {
     /// Returns a process whose supervisor reads the description from its socket, or will.
     pub(super) fn new(
-        supervision: Supervision,
+        supervision: SupervisorManager,
         supervisor: Supervisor,
         renewals: Option<watch::Receiver<Option<Lease>>>,
         leaf: Option<RunCgroup>,
@@ -102,19 +102,19 @@ impl SupervisedProcess {
     /// Waits until the process and those that must not outlive it have ended, or it could not be started. Cancel-safe.
     pub(crate) async fn wait_for_exit(&mut self) {
         while self.end.is_none() && !self.closed {
-            self.step().await;
+            self.handle_next_event().await;
         }
     }
 
     /// Waits until the process can be left to its supervisor. Returns `false` if it has ended instead.
     pub(crate) async fn detach(&mut self) -> bool {
         while self.end.is_none() && !self.closed && self.main.is_none() {
-            self.step().await;
+            self.handle_next_event().await;
         }
         self.end.is_none() && !self.closed
     }
 
-    async fn step(&mut self) {
+    async fn handle_next_event(&mut self) {
         let has_started = self.main.is_some();
         let renewed = async {
             if has_started
@@ -129,7 +129,7 @@ impl SupervisedProcess {
         tokio::select! {
             since = renewed => self.send(&format!("contact {}", since.as_millis())),
             // An error shows in the reading.
-            _ = self.supervisor.socket.readable() => self.read(),
+            _ = self.supervisor.socket.readable() => self.read_supervisor_messages(),
             () = sleep(SIGCONT_INTERVAL), if !has_started => self.supervision.resume_if_stopped(&self.supervisor),
             () = sleep(UNKILLABLE_WARN_INTERVAL), if self.is_killed => {
                 tracing::warn!(process = ?self.main, "processes of a run do not die; waiting for them");
@@ -138,7 +138,7 @@ impl SupervisedProcess {
     }
 
     /// Gives an order.
-    pub(crate) fn order(&mut self, order: SupervisorCommand) {
+    pub(crate) fn give_order(&mut self, order: SupervisorCommand) {
         self.send(&format!("order {}", order.code()));
         self.is_killed = matches!(order, SupervisorCommand::Kill(_));
         // One that was stopped hears nothing.
@@ -167,7 +167,7 @@ impl SupervisedProcess {
         self.orders.clear();
     }
 
-    fn read(&mut self) {
+    fn read_supervisor_messages(&mut self) {
         // The messages would be those of the supervisor's next run.
         if self.closed {
             return;
@@ -189,7 +189,7 @@ impl SupervisedProcess {
             let line: Vec<u8> = self.inbox.drain(..=at).collect();
             self.handle_message(String::from_utf8_lossy(&line).trim());
         }
-        if self.inbox.len() > INBOX_BYTES_MAX {
+        if self.inbox.len() > MESSAGE_BUFFER_BYTES_MAX {
             tracing::warn!("a supervisor talks nonsense and is not listened to any more");
             self.closed = true;
         }
@@ -217,7 +217,7 @@ impl SupervisedProcess {
             }
             "idle" => {
                 self.closed = true;
-                self.supervision.0.idle().add(self.supervisor.clone());
+                self.supervision.0.lock_idle_supervisors().add(self.supervisor.clone());
             }
             "failed" => {
                 let error = number().map_or_else(|| io::Error::other(rest.to_owned()), io::Error::from_raw_os_error);
@@ -229,7 +229,7 @@ impl SupervisedProcess {
     }
 
     /// Returns the end, after [`wait_for_exit`](Self::wait_for_exit).
-    pub(crate) async fn reap(mut self) -> ProcessOutcome {
+    pub(crate) async fn collect_outcome(mut self) -> ProcessOutcome {
         if self.end.is_none() {
             // Its process died with it, others perhaps not.
             tracing::warn!(process = ?self.main, "the supervisor of a process was killed; killing what it held");
@@ -258,7 +258,8 @@ mod tests {
         ours.write_all(b"description").unwrap();
         ours.set_nonblocking(true).unwrap();
         let program = "/no/such/program".into();
-        let supervision = Supervision::new(program, dir.path(), Duration::ZERO, ProcessContainment::Subreaper).unwrap();
+        let supervision =
+            SupervisorManager::new(program, dir.path(), Duration::ZERO, ProcessContainment::Subreaper).unwrap();
         let leave = supervision.acquire_start_permit().await;
         let supervisor = Supervisor {
             socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
@@ -274,7 +275,7 @@ mod tests {
     async fn reap_after_hang_up(mut process: SupervisedProcess, supervisor: Socket) -> ProcessOutcome {
         drop(supervisor);
         process.wait_for_exit().await;
-        process.reap().await
+        process.collect_outcome().await
     }
 
     #[tokio::test]
@@ -286,7 +287,7 @@ mod tests {
 
         // The same for a process that was told to end before its start.
         let (mut process, supervisor) = supervised(&dir).await;
-        process.order(SupervisorCommand::Terminate(StopReason::Cancelled));
+        process.give_order(SupervisorCommand::Terminate(StopReason::Cancelled));
         let ended = reap_after_hang_up(process, supervisor).await;
         assert!(ended.is_request_lost(), "{ended:?}");
 
@@ -298,7 +299,7 @@ mod tests {
         // The supervisor has read the description, but not the order.
         let (mut process, mut supervisor) = supervised(&dir).await;
         supervisor.read_exact(&mut [0; 11]).unwrap();
-        process.order(SupervisorCommand::Terminate(StopReason::Cancelled));
+        process.give_order(SupervisorCommand::Terminate(StopReason::Cancelled));
         let ended = reap_after_hang_up(process, supervisor).await;
         assert!(matches!(ended.end, ProcessEnd::Unknown), "{ended:?}");
     }
@@ -307,7 +308,7 @@ mod tests {
     async fn orders_are_sent_after_start_and_detach_sends_none() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
-        process.order(SupervisorCommand::Terminate(StopReason::Cancelled));
+        process.give_order(SupervisorCommand::Terminate(StopReason::Cancelled));
         let started = format!("started {0} {0}\n", std::process::id());
         supervisor.write_all(started.as_bytes()).unwrap();
         assert!(process.detach().await);
@@ -327,12 +328,12 @@ mod tests {
             .write_all(format!("{started}ended 0\nidle\n").as_bytes())
             .unwrap();
         process.wait_for_exit().await;
-        let next = supervision.0.idle().take(None).expect("idle");
+        let next = supervision.0.lock_idle_supervisors().take(None).expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();
         next.socket.readable().await.unwrap();
-        process.order(SupervisorCommand::Terminate(StopReason::Cancelled));
-        process.order(SupervisorCommand::Kill(StopReason::Cancelled));
-        let ended = process.reap().await;
+        process.give_order(SupervisorCommand::Terminate(StopReason::Cancelled));
+        process.give_order(SupervisorCommand::Kill(StopReason::Cancelled));
+        let ended = process.collect_outcome().await;
         assert!(matches!(ended.end, ProcessEnd::Exited(_)), "{ended:?}");
         assert_eq!(next.socket.try_read(&mut [0; 512]).unwrap(), started.len());
         drop(next);
@@ -349,7 +350,7 @@ mod tests {
         supervisor.write_all(b"ended 0\n").unwrap();
         process.wait_for_exit().await;
         drop(process);
-        assert!(supervision.0.idle().take(None).is_none());
+        assert!(supervision.0.lock_idle_supervisors().take(None).is_none());
     }
 
     #[tokio::test]

@@ -2,7 +2,7 @@ use super::{BaseEnvironment, CommandExecutor};
 use crate::confinement::Confinement;
 use crate::output::{OutputLimits, OutputWriter};
 use crate::stop::{StopCause, StopRequester, StopUrgency};
-use crate::supervisor::{ProcessContainment, Supervision};
+use crate::supervisor::{ProcessContainment, SupervisorManager};
 use crate::tests::{RunnerHarness, command, failure, job, secret, secrets, shell_job};
 use crate::wire::Job;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -165,7 +165,7 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         // A shell takes the first argument of a fork server for a script.
         std::fs::write(dir.join(SUPERVISOR_ARG), format!("echo >> servers; {server}\n")).unwrap();
         let grace = Duration::from_secs(5);
-        let supervision = Supervision::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper).unwrap();
+        let supervision = SupervisorManager::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper).unwrap();
         let confinement = Confinement::unconfined(dir, "/nowhere/x", "me");
         let executor = CommandExecutor::new(
             BaseEnvironment::from_environment(),
@@ -534,7 +534,7 @@ async fn broken_program_fails_with_specific_hint() {
 fn missing_program_is_reported_despite_inaccessible_path_entries() {
     let error = std::io::Error::from(rustix::io::Errno::ACCESS);
     let (dir, path) = (Path::new("/"), OsStr::new("/usr/bin"));
-    let outcome = super::not_started::outcome("no-such-program", dir, path, None, &error);
+    let outcome = super::not_started::outcome_from_start_error("no-such-program", dir, path, None, &error);
     let expected = failure("there is no program \"no-such-program\" on this worker");
     assert_eq!(outcome.verdict, Some(expected));
 }

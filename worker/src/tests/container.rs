@@ -130,7 +130,7 @@ async fn container_starts_once_despite_lost_engine_responses() {
         // It goes once its end is recorded.
         assert!(engine.has_container() && bench.runner.outside.file(token(1)).is_some());
         bench.runner.clean_up_attempt(token(1)).await;
-        assert!(!engine.has_container() && bench.runner.outside.tokens().is_empty());
+        assert!(!engine.has_container() && bench.runner.outside.attempt_tokens().is_empty());
     }
 }
 

@@ -10,7 +10,7 @@ fn client(rule: &str) -> Client {
 }
 
 #[tokio::test]
-async fn no_spelling_of_a_forbidden_address_is_dialled() {
+async fn forbidden_address_is_not_dialled_in_any_notation() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let port = listener.local_addr().unwrap().port();

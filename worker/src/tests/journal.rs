@@ -67,10 +67,10 @@ async fn delayed_record_is_synced_with_next_write_or_at_its_deadline() {
     let (mut journal, _) = Journal::open(dir.path(), JournalOptions::default(), Timestamp::EPOCH).unwrap();
     journal.write_within(started_record(1), Duration::from_secs(3600));
     journal.write(started_record(2));
-    assert!(matches!(journal.next().await, Event::Written(marks, _) if marks.len() == 2));
+    assert!(matches!(journal.next_event().await, Event::Written(marks, _) if marks.len() == 2));
     journal.write_within(ended_record(1, 0), Duration::from_secs(3600));
     journal.write_within(ended_record(2, 0), Duration::from_millis(1));
-    assert!(matches!(journal.next().await, Event::Written(marks, _) if marks.len() == 2));
+    assert!(matches!(journal.next_event().await, Event::Written(marks, _) if marks.len() == 2));
 }
 
 #[test]
@@ -297,7 +297,7 @@ async fn runs_that_start_together_share_a_sync() {
     drop(closed);
     let mut durable = 0;
     while durable < 1000 {
-        match journal.next().await {
+        match journal.next_event().await {
             Event::Written(marks, _) => durable += marks.len(),
             other => panic!("{other:?}"),
         }
@@ -473,7 +473,7 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
 /// hit; what is left of it follows as it is.
 #[test]
 fn fuzz_journal() {
-    use super::record::{Block, Head};
+    use super::record::{Block, FileHeader};
     use super::state::JournalState;
 
     let body = |block: &Block| {
@@ -483,7 +483,7 @@ fn fuzz_journal() {
         [&length.to_le_bytes()[..], body].concat()
     };
     let head = |length, carried| {
-        Block::Head(Head {
+        Block::Head(FileHeader {
             journal: 7,
             inode: 8,
             length,

@@ -1,7 +1,7 @@
 //! Output files: bounded, readable while they grow, found again after a restart, pruned oldest first.
 
 use super::support::{clock, store};
-use crate::output::{OutputLimits, OutputStore, OutputWriter, Piece, ReadError};
+use crate::output::{OutputChunk, OutputLimits, OutputStore, OutputWriter, ReadError};
 use sched_core::{RunId, TaskId};
 use std::path::Path;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ fn small_store() -> (tempfile::TempDir, Arc<OutputStore>) {
     (dir, store)
 }
 
-async fn read(store: &Arc<OutputStore>, run: RunId, attempt: u32, offset: u64) -> Piece {
+async fn read(store: &Arc<OutputStore>, run: RunId, attempt: u32, offset: u64) -> OutputChunk {
     store.read(run, attempt, offset, 0, Duration::ZERO).await.unwrap()
 }
 
@@ -75,7 +75,7 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn too_much_output_keeps_its_beginning_and_its_end() {
+async fn oversized_output_keeps_its_beginning_and_its_end() {
     let (dir, store) = small_store();
     let all: Vec<u8> = (0..100_500u32).flat_map(|i| i.to_le_bytes()).take(100_500).collect();
     let tail = write(&store, run(1, 1), 1, &all).await;

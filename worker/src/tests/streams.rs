@@ -195,7 +195,7 @@ async fn an_at_most_once_attempt_starts_only_when_granted_and_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempts_that_the_leader_kills_at_the_welcome_are_still_reported() {
+async fn attempts_killed_by_leader_on_reconnect_are_still_reported() {
     let (mut play, stream) = WorkerHarness::connect(4).await;
     stream.send_runs(&[1, 2, 3].map(|n| sample(n, 1000 * SECOND))).await;
     play.wait_for_status(|s| s.engine.running == 3).await;
@@ -217,7 +217,7 @@ async fn attempts_that_the_leader_kills_at_the_welcome_are_still_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_result_that_is_recorded_already_is_forgotten_at_the_welcome() {
+async fn already_recorded_result_is_dropped_on_reconnect() {
     let (mut play, mut stream) = WorkerHarness::connect(4).await;
     stream.send_run(&sample(1, SHORT_DURATION)).await;
     assert_eq!(stream.next_report().await, succeeded(1));

@@ -1,6 +1,6 @@
 //! What the worker's tests share: jobs, a place to run one, and a leader played by the test.
 
-use crate::attempt::Runner;
+use crate::attempt::AttemptRunner;
 use crate::config::{EngineChoice, OwnerRules};
 use crate::confinement::{Confinement, TaskOptions};
 use crate::detached::DetachedAttempts;
@@ -145,7 +145,7 @@ pub(crate) fn store(dir: &Path, limits: OutputLimits) -> Arc<OutputStore> {
 /// A place to run single attempts.
 pub(crate) struct RunnerHarness {
     pub(crate) dir: TempDir,
-    pub(crate) runner: Arc<Runner>,
+    pub(crate) runner: Arc<AttemptRunner>,
 }
 
 impl RunnerHarness {
@@ -187,7 +187,7 @@ impl RunnerHarness {
             kubernetes: KubernetesExecutor::new(OwnerRules::default(), cluster),
             node: None,
         };
-        let runner = Runner {
+        let runner = AttemptRunner {
             executors,
             output: store(dir.path(), limits),
             clock: clock(),

@@ -22,24 +22,24 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
-const MAGIC: &[u8; CELL_BYTES] = b"sched-attempt-1\n";
-const CELL_BYTES: usize = 16;
+const MAGIC: &[u8; HEADER_FIELD_BYTES] = b"sched-attempt-1\n";
+const HEADER_FIELD_BYTES: usize = 16;
 /// All cells are in the first sector, which a power failure cannot tear.
 const RECORD_OFFSET: usize = 256;
 /// Leaves room for the largest record. The gap takes no disk space.
 const OUTPUT_OFFSET: u64 = 16 * 1024 * 1024;
 /// Beginning of the output that is kept: as much as a worker keeps.
-const HEAD_BYTES: u64 = 8 * 1024 * 1024;
+const OUTPUT_HEAD_BYTES: u64 = 8 * 1024 * 1024;
 /// Largest single write or read of output.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 /// Holds as much of the end as a worker keeps, and the chunk that is being overwritten.
-const RING_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
+const OUTPUT_RING_BUFFER_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
 /// Reads of a cell that meet a write, before it counts as absent.
-const CELL_READ_TRIES_MAX: usize = 8;
+const HEADER_FIELD_READ_TRIES_MAX: usize = 8;
 
 /// Positions of the cells. The worker writes `Contact` and `Order`; the supervisor writes those after them.
 #[derive(Clone, Copy)]
-enum Cell {
+enum HeaderField {
     /// Length and checksum of the record.
     Record = 1,
     Contact = 2,
@@ -96,7 +96,7 @@ impl AttemptFile {
             return Err(ErrorKind::FileTooLarge.into());
         }
         let description = (record.len() as u64) << 32 | u64::from(crc32c::crc32c(record));
-        let mut bytes = [*MAGIC, encode(description)].concat();
+        let mut bytes = [*MAGIC, encode_header_field(description)].concat();
         bytes.resize(RECORD_OFFSET, 0);
         bytes.extend_from_slice(record);
         self.0.write_all_at(&bytes, 0)
@@ -107,11 +107,14 @@ impl AttemptFile {
     /// # Errors
     /// The disk cannot be read.
     pub fn record(&self) -> io::Result<Option<Vec<u8>>> {
-        let mut magic = [0; CELL_BYTES];
-        if self.0.read_at(&mut magic, 0)? < CELL_BYTES || magic != *MAGIC {
+        let mut magic = [0; HEADER_FIELD_BYTES];
+        if self.0.read_at(&mut magic, 0)? < HEADER_FIELD_BYTES || magic != *MAGIC {
             return Ok(None);
         }
-        let Some(description) = self.get(Cell::Record).filter(|cell| cell >> 32 < OUTPUT_OFFSET) else {
+        let Some(description) = self
+            .read_header_field(HeaderField::Record)
+            .filter(|cell| cell >> 32 < OUTPUT_OFFSET)
+        else {
             return Ok(None);
         };
         let mut record = vec![0; (description >> 32) as usize];
@@ -147,11 +150,11 @@ impl AttemptFile {
     /// # Errors
     /// The disk refuses the write.
     pub fn set_last_leader_contact(&self, since: Duration) -> io::Result<()> {
-        self.set(Cell::Contact, millis(since))
+        self.write_header_field(HeaderField::Contact, millis(since))
     }
 
     pub(crate) fn last_contact(&self) -> Option<Duration> {
-        self.get(Cell::Contact).map(Duration::from_millis)
+        self.read_header_field(HeaderField::Contact).map(Duration::from_millis)
     }
 
     /// Gives the supervisor an order, in place of the one before.
@@ -159,11 +162,11 @@ impl AttemptFile {
     /// # Errors
     /// The disk refuses the write.
     pub fn set_order(&self, order: SupervisorCommand) -> io::Result<()> {
-        self.set(Cell::Order, order.code())
+        self.write_header_field(HeaderField::Order, order.code())
     }
 
     pub(crate) fn order(&self) -> Option<SupervisorCommand> {
-        SupervisorCommand::from_code(self.get(Cell::Order)?)
+        SupervisorCommand::from_code(self.read_header_field(HeaderField::Order)?)
     }
 
     /// Notes why the attempt is ended, before that happens. The worker does so only for a container that it stops itself.
@@ -171,42 +174,46 @@ impl AttemptFile {
     /// # Errors
     /// The disk refuses the write.
     pub fn set_stop_reason(&self, why: StopReason) -> io::Result<()> {
-        self.set(Cell::Why, why as u64)
+        self.write_header_field(HeaderField::Why, why as u64)
     }
 
     /// Returns why the supervisor has ended the attempt, if it has.
     pub fn stop_reason(&self) -> Option<StopReason> {
-        StopReason::from_code(self.get(Cell::Why)?)
+        StopReason::from_code(self.read_header_field(HeaderField::Why)?)
     }
 
-    pub(crate) fn set_process(&self, process: Pid) -> io::Result<()> {
-        self.set(Cell::Process, process.as_raw_pid().cast_unsigned().into())
+    pub(crate) fn set_process_id(&self, process: Pid) -> io::Result<()> {
+        self.write_header_field(HeaderField::Process, process.as_raw_pid().cast_unsigned().into())
     }
 
     /// Returns the id of the process, which leads a group. It is valid only while the file is supervised, and a moment longer.
     pub fn process_id(&self) -> Option<Pid> {
-        Pid::from_raw(self.get(Cell::Process)?.try_into().ok()?)
+        Pid::from_raw(self.read_header_field(HeaderField::Process)?.try_into().ok()?)
     }
 
     /// Records the end, at a time since boot.
-    pub(crate) fn set_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
+    pub(crate) fn set_process_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
         let end = match end {
             ProcessEnd::Exited(status) => u64::from(status.cast_unsigned()),
             ProcessEnd::NotStarted(error) => 1 << 32 | u64::from(error.cast_unsigned()),
         };
-        let cells = [encode(millis(at)), encode(end)];
-        self.0.write_all_at(cells.as_flattened(), position(Cell::EndedAt))
+        let cells = [encode_header_field(millis(at)), encode_header_field(end)];
+        self.0
+            .write_all_at(cells.as_flattened(), header_field_offset(HeaderField::EndedAt))
     }
 
     /// Returns how the process has ended, and when, as time since boot.
     pub fn process_end(&self) -> Option<(ProcessEnd, Duration)> {
-        let cell = self.get(Cell::End)?;
+        let cell = self.read_header_field(HeaderField::End)?;
         let number = (cell as u32).cast_signed();
         let end = match cell >> 32 {
             0 => ProcessEnd::Exited(number),
             _ => ProcessEnd::NotStarted(number),
         };
-        Some((end, Duration::from_millis(self.get(Cell::EndedAt)?)))
+        Some((
+            end,
+            Duration::from_millis(self.read_header_field(HeaderField::EndedAt)?),
+        ))
     }
 
     /// Returns the next part of the output with its offset, or `None` if there is no more yet. The offset is later than `from` if the bytes
@@ -215,12 +222,12 @@ impl AttemptFile {
     /// # Errors
     /// The disk cannot be read.
     pub fn read_output_chunk(&self, mut from: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let first_kept = |from: u64, length: u64| match from < HEAD_BYTES {
+        let first_kept = |from: u64, length: u64| match from < OUTPUT_HEAD_BYTES {
             true => from,
-            false => from.max((length + CHUNK_BYTES as u64).saturating_sub(RING_BYTES)),
+            false => from.max((length + CHUNK_BYTES as u64).saturating_sub(OUTPUT_RING_BUFFER_BYTES)),
         };
         loop {
-            let length = self.get(Cell::Output).unwrap_or(0);
+            let length = self.read_header_field(HeaderField::Output).unwrap_or(0);
             from = first_kept(from, length);
             if from >= length {
                 return Ok(None);
@@ -229,29 +236,32 @@ impl AttemptFile {
             let mut part = vec![0; (length - from).min(room) as usize];
             self.0.read_exact_at(&mut part, at)?;
             if self
-                .get(Cell::Output)
+                .read_header_field(HeaderField::Output)
                 .is_some_and(|length| first_kept(from, length) == from)
             {
                 return Ok(Some((from, part)));
             }
             // The supervisor has overtaken this read. The margin keeps it from doing so again.
-            from += u64::from(from >= HEAD_BYTES) * CHUNK_BYTES as u64;
+            from += u64::from(from >= OUTPUT_HEAD_BYTES) * CHUNK_BYTES as u64;
         }
     }
 
     /// Returns how many bytes of output the disk has refused.
     pub fn dropped_bytes(&self) -> u64 {
-        self.get(Cell::Dropped).unwrap_or(0)
+        self.read_header_field(HeaderField::Dropped).unwrap_or(0)
     }
 
-    fn set(&self, cell: Cell, value: u64) -> io::Result<()> {
-        self.0.write_all_at(&encode(value), position(cell))
+    fn write_header_field(&self, cell: HeaderField, value: u64) -> io::Result<()> {
+        self.0
+            .write_all_at(&encode_header_field(value), header_field_offset(cell))
     }
 
-    fn get(&self, cell: Cell) -> Option<u64> {
-        for _ in 0..CELL_READ_TRIES_MAX {
+    fn read_header_field(&self, cell: HeaderField) -> Option<u64> {
+        for _ in 0..HEADER_FIELD_READ_TRIES_MAX {
             let mut halves = [[0; 8]; 2];
-            self.0.read_exact_at(halves.as_flattened_mut(), position(cell)).ok()?;
+            self.0
+                .read_exact_at(halves.as_flattened_mut(), header_field_offset(cell))
+                .ok()?;
             match halves.map(u64::from_le_bytes) {
                 [0, 0] => return None,
                 [value, check] if value == !check => return Some(value),
@@ -279,10 +289,10 @@ impl Appender {
             // Both cells are in a block that exists, so a full disk takes them.
             let _ = if file.0.write_all_at(part, at).is_ok() {
                 self.length += part.len() as u64;
-                file.set(Cell::Output, self.length)
+                file.write_header_field(HeaderField::Output, self.length)
             } else {
                 self.dropped += part.len() as u64;
-                file.set(Cell::Dropped, self.dropped)
+                file.write_header_field(HeaderField::Dropped, self.dropped)
             };
         }
     }
@@ -290,18 +300,21 @@ impl Appender {
 
 /// Returns the position of an offset of the output in the file, and how many bytes one call may take there.
 fn locate_output(offset: u64) -> (u64, u64) {
-    let (at, end) = match offset.checked_sub(HEAD_BYTES) {
-        None => (offset, HEAD_BYTES),
-        Some(later) => (HEAD_BYTES + later % RING_BYTES, HEAD_BYTES + RING_BYTES),
+    let (at, end) = match offset.checked_sub(OUTPUT_HEAD_BYTES) {
+        None => (offset, OUTPUT_HEAD_BYTES),
+        Some(later) => (
+            OUTPUT_HEAD_BYTES + later % OUTPUT_RING_BUFFER_BYTES,
+            OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES,
+        ),
     };
     (OUTPUT_OFFSET + at, (end - at).min(CHUNK_BYTES as u64))
 }
 
-fn position(cell: Cell) -> u64 {
-    cell as u64 * CELL_BYTES as u64
+fn header_field_offset(cell: HeaderField) -> u64 {
+    cell as u64 * HEADER_FIELD_BYTES as u64
 }
 
-fn encode(value: u64) -> [u8; CELL_BYTES] {
+fn encode_header_field(value: u64) -> [u8; HEADER_FIELD_BYTES] {
     (u128::from(!value) << 64 | u128::from(value)).to_le_bytes()
 }
 
@@ -334,15 +347,15 @@ mod tests {
 
     /// Supervisors of this release outlive its worker. If this test fails, the next release cannot adopt them.
     #[test]
-    fn the_layout_is_that_of_version_1() {
+    fn attempt_file_layout_matches_version_1() {
         let file = file();
         file.set_last_leader_contact(Duration::from_millis(2)).unwrap();
         file.set_order(SupervisorCommand::Kill(StopReason::Leaving)).unwrap();
         Appender::default().append(&file, b"four");
         file.set_stop_reason(StopReason::Limit).unwrap();
-        file.set_end(ProcessEnd::NotStarted(8), Duration::from_millis(7))
+        file.set_process_end(ProcessEnd::NotStarted(8), Duration::from_millis(7))
             .unwrap();
-        file.set_process(Pid::from_raw(9).unwrap()).unwrap();
+        file.set_process_id(Pid::from_raw(9).unwrap()).unwrap();
         let mut bytes = vec![0; (16 << 20) + 4];
         file.0.read_exact_at(&mut bytes, 0).unwrap();
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
@@ -358,7 +371,8 @@ mod tests {
     #[test]
     fn reused_attempt_file_has_no_state_of_previous_attempt() {
         let file = file();
-        file.set_end(ProcessEnd::Exited(-3), Duration::from_secs(1)).unwrap();
+        file.set_process_end(ProcessEnd::Exited(-3), Duration::from_secs(1))
+            .unwrap();
         file.set_stop_reason(StopReason::Contact).unwrap();
         assert_eq!(
             file.process_end(),
@@ -399,7 +413,7 @@ mod tests {
         assert!(all_output(&file) == [(0, text[..8 * MIB].to_vec()), (end as u64, text[end..].to_vec())]);
         assert_eq!(
             file.0.metadata().unwrap().len(),
-            OUTPUT_OFFSET + HEAD_BYTES + RING_BYTES
+            OUTPUT_OFFSET + OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES
         );
     }
 

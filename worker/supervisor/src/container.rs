@@ -87,7 +87,7 @@ impl ContainerSpec {
     }
 
     /// Returns the reason to end the container now, and the time that it has left.
-    fn due_stop(&self, now: Duration) -> Option<(StopReason, Duration)> {
+    fn due_stop_reason_and_grace(&self, now: Duration) -> Option<(StopReason, Duration)> {
         let lease = self.lease.filter(|lease| lease.terminate_at() <= now);
         let lease = lease.map(|lease| (StopReason::Contact, lease.kill_at().saturating_sub(now)));
         let limit = self.until.filter(|until| *until <= now);
@@ -120,7 +120,7 @@ fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
         }
         // The container is removed before its file. If it is there, the worker's folder was deleted.
         let abandoned = file.is_deleted().then_some((StopReason::Cancelled, spec.grace));
-        if let Some((why, left)) = spec.due_stop(now).or(abandoned) {
+        if let Some((why, left)) = spec.due_stop_reason_and_grace(now).or(abandoned) {
             return stop_container(&spec, file, why, left);
         }
         thread::sleep(ATTEMPT_FILE_POLL_INTERVAL);
@@ -140,7 +140,7 @@ enum State {
 fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut left: Duration) {
     let path = format!("/containers/{}", spec.container);
     loop {
-        match state(&spec.engine, &path) {
+        match fetch_container_state(&spec.engine, &path) {
             Ok(State::Over) => return,
             Ok(State::Running) => {
                 // Before the end, so that it is not taken for that of the job.
@@ -165,7 +165,7 @@ fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut
     }
 }
 
-fn state(engine: &Path, path: &str) -> io::Result<State> {
+fn fetch_container_state(engine: &Path, path: &str) -> io::Result<State> {
     let (status, answer) = call_engine(engine, "GET", &format!("{path}/json"), ANSWER_TIMEOUT)?;
     match status {
         404 => Ok(State::Over),
@@ -246,17 +246,27 @@ mod tests {
     #[test]
     fn earliest_deadline_applies_and_lease_renewal_postpones_it() {
         let mut spec = spec();
-        assert_eq!(spec.due_stop(secs(105)), None);
-        assert_eq!(spec.due_stop(secs(107)), Some((StopReason::Contact, secs(1))));
+        assert_eq!(spec.due_stop_reason_and_grace(secs(105)), None);
+        assert_eq!(
+            spec.due_stop_reason_and_grace(secs(107)),
+            Some((StopReason::Contact, secs(1)))
+        );
         for since in [196, 100] {
             spec.lease.as_mut().unwrap().renew(secs(since));
         }
-        assert_eq!(spec.due_stop(secs(199)), None, "an earlier contact changes nothing");
-        assert_eq!(spec.due_stop(secs(200)), Some((StopReason::Limit, secs(5))));
+        assert_eq!(
+            spec.due_stop_reason_and_grace(secs(199)),
+            None,
+            "an earlier contact changes nothing"
+        );
+        assert_eq!(
+            spec.due_stop_reason_and_grace(secs(200)),
+            Some((StopReason::Limit, secs(5)))
+        );
     }
 
     #[test]
-    fn states_are_read_from_both_engines() {
+    fn container_state_is_parsed_from_docker_and_podman() {
         for (description, state) in [
             (
                 r#"{"Args":["\"State\":{\"Status\":\"exited\""],"State":{"Status":"running","Pid":1}}"#,

@@ -11,7 +11,7 @@ use std::io;
 use std::mem::{ManuallyDrop, MaybeUninit};
 use std::os::fd::{FromRawFd, OwnedFd};
 
-const OOM_SCORE: &str = "/proc/self/oom_score_adj";
+const OOM_SCORE_ADJ_PATH: &str = "/proc/self/oom_score_adj";
 /// From `ioprio_set(2)`. Larger priorities are lower.
 const IOPRIO_WHO_PROCESS: c_int = 1;
 const IOPRIO_LOWEST_BEST_EFFORT: c_int = 2 << 13 | 7;
@@ -37,15 +37,15 @@ pub(crate) fn fork() -> io::Result<bool> {
 /// Blocks the signal of ended children, and the signals that stop a daemon. Those also reach supervisors when they are sent to a whole service
 /// or by name, and the death of a supervisor would kill its process without warning.
 pub(crate) fn block_signals() -> io::Result<()> {
-    set_blocked(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
+    set_blocked_signals(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
 }
 
 /// Undoes [`block_signals`], which a new program would inherit. Allocates nothing and takes no lock.
 pub(crate) fn unblock_signals() -> io::Result<()> {
-    set_blocked(&[])
+    set_blocked_signals(&[])
 }
 
-fn set_blocked(signals: &[c_int]) -> io::Result<()> {
+fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
     let set = signal_set(signals);
     // SAFETY: the call only reads the set.
     if unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) } < 0 {
@@ -84,8 +84,8 @@ pub(crate) fn lower_priorities() {
     if getpriority_process(None).is_ok_and(|nice| nice < 0) {
         let _ = setpriority_process(None, 0);
     }
-    if fs::read_to_string(OOM_SCORE).is_ok_and(|score| score.starts_with('-')) {
-        let _ = fs::write(OOM_SCORE, "0");
+    if fs::read_to_string(OOM_SCORE_ADJ_PATH).is_ok_and(|score| score.starts_with('-')) {
+        let _ = fs::write(OOM_SCORE_ADJ_PATH, "0");
     }
     // SAFETY: both calls take only numbers.
     unsafe {

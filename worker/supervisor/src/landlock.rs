@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 const VERSION_MIN: libc::c_long = 2;
 /// The first version that knows [`TRUNCATE`].
 const VERSION_TRUNCATE: libc::c_long = 3;
-/// The first version that knows [`SCOPES`].
+/// The first version that knows [`SIGNAL_AND_SOCKET_SCOPES`].
 const VERSION_SCOPES: libc::c_long = 6;
 /// Makes the first call return the kernel's version of Landlock.
 const GET_VERSION: u32 = 1;
@@ -37,14 +37,14 @@ const TRUNCATE: u64 = 1 << 14;
 /// Rights that exist for files: execute, write, read, truncate.
 const FILE_RIGHTS: u64 = 0b111 | TRUNCATE;
 /// No signals to processes without these rules, and no connections to their abstract sockets.
-const SCOPES: u64 = 0b11;
+const SIGNAL_AND_SOCKET_SCOPES: u64 = 0b11;
 
 /// Maximum number of rules. More take too long to build, and only a folder with very many entries needs them.
 const RULES_MAX: usize = 20_000;
 
 /// `struct landlock_ruleset_attr`.
 #[repr(C)]
-struct Attributes {
+struct RulesetAttributes {
     files: u64,
     network: u64,
     scopes: u64,
@@ -68,7 +68,7 @@ impl Ruleset {
     /// The kernel has no Landlock, or one before version 2.
     pub fn for_process_isolation() -> io::Result<Self> {
         if version()? >= VERSION_SCOPES {
-            return Self::new(0, SCOPES);
+            return Self::new(0, SIGNAL_AND_SOCKET_SCOPES);
         }
         // At least one right must be governed.
         let rules = Self::new(RENAME_TO_OTHER_FOLDERS, 0)?;
@@ -88,7 +88,14 @@ impl Ruleset {
         } else {
             ALL_RIGHTS
         };
-        let rules = Self::new(all, if version >= VERSION_SCOPES { SCOPES } else { 0 })?;
+        let rules = Self::new(
+            all,
+            if version >= VERSION_SCOPES {
+                SIGNAL_AND_SOCKET_SCOPES
+            } else {
+                0
+            },
+        )?;
         let mut count = 0;
         let mut folders = vec![PathBuf::from("/")];
         while let Some(folder) = folders.pop() {
@@ -119,7 +126,7 @@ impl Ruleset {
     }
 
     fn new(files: u64, scopes: u64) -> io::Result<Self> {
-        let attributes = Attributes {
+        let attributes = RulesetAttributes {
             files,
             network: 0,
             scopes,
@@ -129,7 +136,7 @@ impl Ruleset {
             libc::syscall(
                 libc::SYS_landlock_create_ruleset,
                 &raw const attributes,
-                size_of::<Attributes>(),
+                size_of::<RulesetAttributes>(),
                 0_u32,
             )
         })?;
@@ -192,7 +199,7 @@ fn version() -> io::Result<libc::c_long> {
     let version = check_syscall(unsafe {
         libc::syscall(
             libc::SYS_landlock_create_ruleset,
-            std::ptr::null::<Attributes>(),
+            std::ptr::null::<RulesetAttributes>(),
             0_usize,
             GET_VERSION,
         )

@@ -22,12 +22,12 @@ impl Lease {
 
     /// Returns when running processes are asked to end.
     pub fn terminate_at(self) -> Duration {
-        self.kill_at() - self.margin()
+        self.kill_at() - self.stop_margin()
     }
 
     /// Returns when running processes are killed.
     pub fn kill_at(self) -> Duration {
-        self.since + self.length - self.margin()
+        self.since + self.length - self.stop_margin()
     }
 
     /// Counts from a later contact. An earlier one changes nothing.
@@ -35,7 +35,7 @@ impl Lease {
         self.since = self.since.max(since);
     }
 
-    fn margin(self) -> Duration {
+    fn stop_margin(self) -> Duration {
         (self.length / 5).min(STOP_MARGIN_MAX)
     }
 }

@@ -53,7 +53,7 @@ impl<'a> Output<'a> {
         self.source.is_none()
     }
 
-    /// Returns the event that [`advance`](Self::advance) needs.
+    /// Returns the event that [`advance`](Self::transfer_next_chunk) needs.
     pub(crate) fn poll_fd(&self) -> Option<PollFd<'_>> {
         match &self.worker {
             Some(worker) if !self.pending.is_empty() => Some(PollFd::new(worker, PollFlags::OUT)),
@@ -62,7 +62,7 @@ impl<'a> Output<'a> {
     }
 
     /// Moves one chunk. Call it only after its event.
-    pub(crate) fn advance(&mut self) {
+    pub(crate) fn transfer_next_chunk(&mut self) {
         if self.pending.is_empty() {
             self.read();
         }
@@ -84,11 +84,11 @@ impl<'a> Output<'a> {
         match read(source, spare_capacity(&mut part)) {
             Err(Errno::INTR) => {}
             Ok(0) | Err(_) => self.source = None,
-            Ok(_) => self.add(&part),
+            Ok(_) => self.append_redacted(&part),
         }
     }
 
-    fn add(&mut self, bytes: &[u8]) {
+    fn append_redacted(&mut self, bytes: &[u8]) {
         match &mut self.mask {
             Some(mask) => self.appender.append(self.file, &mask.redact_chunk(bytes)),
             None => self.appender.append(self.file, bytes),
@@ -105,7 +105,7 @@ impl<'a> Output<'a> {
             }
             self.read();
         }
-        self.add(note.as_bytes());
+        self.append_redacted(note.as_bytes());
         if let Some(mut mask) = self.mask.take() {
             self.appender.append(self.file, &mask.finish());
         }

@@ -117,7 +117,7 @@ impl<'a> PreExec<'a> {
 
     /// Ends the process when everything is set up, with the error [`PROBE_SUCCESS_ERRNO`].
     #[must_use]
-    pub(crate) fn with_probe(self, is_trial: bool) -> Self {
+    pub(crate) fn with_exit_after_setup(self, is_trial: bool) -> Self {
         Self { is_trial, ..self }
     }
 

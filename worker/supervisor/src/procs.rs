@@ -54,7 +54,7 @@ impl ProcessStat {
             Err(e) => Err(io::Error::from(e)),
         };
         match pidfd_open(pid, PidfdFlags::empty()) {
-            Ok(process) => match read(Path::new("/proc"), self.pid) {
+            Ok(process) => match read_process_stat(Path::new("/proc"), self.pid) {
                 Some(now) if now.started == self.started => ignore_missing(pidfd_send_signal(&process, signal)),
                 _ => Ok(()),
             },
@@ -74,10 +74,10 @@ pub fn processes(proc: &Path) -> io::Result<impl Iterator<Item = ProcessStat> + 
     }
     pids.sort_unstable_by(|a, b| b.cmp(a));
     // A process may have ended since it was listed.
-    Ok(pids.into_iter().filter_map(move |pid| read(proc, pid)))
+    Ok(pids.into_iter().filter_map(move |pid| read_process_stat(proc, pid)))
 }
 
-fn read(proc: &Path, pid: i32) -> Option<ProcessStat> {
+fn read_process_stat(proc: &Path, pid: i32) -> Option<ProcessStat> {
     let text = fs::read(proc.join(pid.to_string()).join("stat")).ok()?;
     ProcessStat::parse(&text)
 }

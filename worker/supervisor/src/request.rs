@@ -22,7 +22,7 @@ const FILES_MAX: usize = 4;
 /// Flag in the first byte of a request: an input comes with it, in addition to the output.
 const HAS_INPUT: u8 = 1;
 /// Flag for rules, like [`HAS_INPUT`].
-const HAS_RULES: u8 = 2;
+const HAS_LANDLOCK_RULES: u8 = 2;
 
 /// Open files for a process.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +49,7 @@ impl Files<OwnedFd> {
                 files.next().map(Some)
             }
         };
-        let (input, rules) = (optional(HAS_INPUT)?, optional(HAS_RULES)?);
+        let (input, rules) = (optional(HAS_INPUT)?, optional(HAS_LANDLOCK_RULES)?);
         files.next().is_none().then_some(Self {
             attempt,
             output,
@@ -61,7 +61,7 @@ impl Files<OwnedFd> {
 
 /// Whether a byte belongs to an order, and does not begin a request.
 pub(crate) fn is_order(byte: u8) -> bool {
-    byte > HAS_INPUT | HAS_RULES
+    byte > HAS_INPUT | HAS_LANDLOCK_RULES
 }
 
 /// Asks an idle supervisor to start the process of a [`Spec`](crate::Spec), given in its encoded form. Does not block. Returns how much of
@@ -70,7 +70,7 @@ pub(crate) fn is_order(byte: u8) -> bool {
 /// # Errors
 /// [`BrokenPipe`](io::ErrorKind::BrokenPipe): the supervisor has ended. After any error, nothing is started.
 pub fn send_request(supervisor: impl AsFd, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<usize> {
-    let what = u8::from(files.input.is_some()) * HAS_INPUT + u8::from(files.rules.is_some()) * HAS_RULES;
+    let what = u8::from(files.input.is_some()) * HAS_INPUT + u8::from(files.rules.is_some()) * HAS_LANDLOCK_RULES;
     let mut all = vec![files.attempt, files.output];
     all.extend(files.input);
     all.extend(files.rules);
@@ -119,17 +119,17 @@ mod tests {
         for (what, count, is_valid) in [
             (0, 2, true),
             (HAS_INPUT, 3, true),
-            (HAS_RULES, 3, true),
-            (HAS_INPUT | HAS_RULES, 4, true),
+            (HAS_LANDLOCK_RULES, 3, true),
+            (HAS_INPUT | HAS_LANDLOCK_RULES, 4, true),
             (0, 1, false),
             (0, 3, false),
             (HAS_INPUT, 2, false),
-            (HAS_INPUT | HAS_RULES, 3, false),
+            (HAS_INPUT | HAS_LANDLOCK_RULES, 3, false),
         ] {
             let unpacked = Files::unpack(what, files(count));
             assert_eq!(unpacked.is_some(), is_valid, "{what} with {count} files");
         }
-        let unpacked = Files::unpack(HAS_RULES, files(3)).unwrap();
+        let unpacked = Files::unpack(HAS_LANDLOCK_RULES, files(3)).unwrap();
         assert!(unpacked.input.is_none() && unpacked.rules.is_some());
     }
 }

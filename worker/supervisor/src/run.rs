@@ -63,13 +63,13 @@ pub(crate) fn supervise(
         .and_then(|(output, sink)| Ok((output, start(spec, files.input, sink, rules, worker, &tree)?)));
     let (output, main) = begun.inspect_err(|e| {
         let error = e.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
-        let _ = file.set_end(ProcessEnd::NotStarted(error), started);
+        let _ = file.set_process_end(ProcessEnd::NotStarted(error), started);
         if let Some(leaf) = tree.cgroup() {
             leaf.remove();
         }
     })?;
     // Only needed if this process is killed.
-    let _ = file.set_process(main);
+    let _ = file.set_process_id(main);
     send(
         worker,
         &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()),
@@ -128,7 +128,9 @@ fn start(
     if let Some(confinement) = &spec.confinement {
         birth = birth.with_confinement(confinement, rules)?;
     }
-    let birth = birth.with_supervisor(cgroup.map(Into::into)).with_probe(spec.is_trial);
+    let birth = birth
+        .with_supervisor(cgroup.map(Into::into))
+        .with_exit_after_setup(spec.is_trial);
     let input = match input {
         Some(input) => input,
         None => File::open("/dev/null")?.into(),
@@ -214,7 +216,7 @@ impl TreeMonitor<'_> {
                 }
             }
             if self.is_orphan {
-                self.read_file();
+                self.read_attempt_file_updates();
             }
             self.enforce_deadlines(now);
             self.wait(now);
@@ -251,7 +253,7 @@ impl TreeMonitor<'_> {
         });
         // If these fail, a later worker reports an unknown outcome.
         let noted = self.why.map_or(Ok(()), |why| self.file.set_stop_reason(why));
-        let _ = noted.and_then(|()| self.file.set_end(ProcessEnd::Exited(status), at));
+        let _ = noted.and_then(|()| self.file.set_process_end(ProcessEnd::Exited(status), at));
         if self.is_orphan {
             // No journal has the result yet, and the machine may be about to go down.
             let _ = self.file.sync();
@@ -312,7 +314,7 @@ impl TreeMonitor<'_> {
             let _ = rustix::io::read(self.ends, &mut [0_u8; SIGNAL_BYTES]);
         }
         if has_output {
-            self.output.advance();
+            self.output.transfer_next_chunk();
         }
         if has_order {
             self.read_socket();
@@ -340,7 +342,7 @@ impl TreeMonitor<'_> {
         }
     }
 
-    fn read_file(&mut self) {
+    fn read_attempt_file_updates(&mut self) {
         let abandoned = self
             .file
             .is_deleted()

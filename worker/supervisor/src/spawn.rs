@@ -51,8 +51,8 @@ pub(crate) fn spawn(
     }
     let args = spec.argv.iter().map(|arg| CString::new(arg.as_bytes()));
     let args = args.collect::<Result<Vec<_>, _>>()?;
-    let variables = variables(spec)?;
-    let (argv, env) = (pointers(&args), pointers(&variables));
+    let variables = build_env_strings(spec)?;
+    let (argv, env) = (null_terminated_pointers(&args), null_terminated_pointers(&variables));
     let mut start = SpawnContext {
         argv: &argv,
         input,
@@ -82,7 +82,7 @@ pub(crate) fn spawn(
 }
 
 /// Returns the environment as `name=value`. The last value of a name counts.
-fn variables(spec: &ProcessSpec) -> io::Result<Vec<CString>> {
+fn build_env_strings(spec: &ProcessSpec) -> io::Result<Vec<CString>> {
     let by_name: BTreeMap<_, _> = spec.env.iter().map(|(name, value)| (name, value)).collect();
     let texts = by_name
         .iter()
@@ -90,7 +90,7 @@ fn variables(spec: &ProcessSpec) -> io::Result<Vec<CString>> {
     Ok(texts.collect::<Result<_, _>>()?)
 }
 
-fn pointers(texts: &[CString]) -> Vec<*const c_char> {
+fn null_terminated_pointers(texts: &[CString]) -> Vec<*const c_char> {
     texts.iter().map(|text| text.as_ptr()).chain([ptr::null()]).collect()
 }
 

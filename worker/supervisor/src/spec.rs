@@ -93,7 +93,7 @@ pub struct ProcessSpec {
 
 impl ProcessSpec {
     /// Returns the process's view of the file system, if it is not the worker's.
-    pub fn view(&self) -> Option<&MountView> {
+    pub fn mount_view(&self) -> Option<&MountView> {
         self.confinement.as_ref()?.view.as_ref()
     }
 
@@ -155,8 +155,8 @@ impl ProcessSpec {
         number("starts_by_ms", self.starts_by.map(millis));
         number("lease_since_ms", self.lease.map(|lease| millis(lease.since)));
         number("lease_ms", self.lease.map(|lease| millis(lease.length)));
-        number("shown_device", self.view().map(|view| view.shown_id.0));
-        number("shown_inode", self.view().map(|view| view.shown_id.1));
+        number("shown_device", self.mount_view().map(|view| view.shown_id.0));
+        number("shown_inode", self.mount_view().map(|view| view.shown_id.1));
         let mut path = |name: &str, path: &std::path::Path| {
             let mut arg = OsString::from(name);
             arg.push("=");

@@ -46,7 +46,7 @@ fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
     let mut kept = ConfinementCache::default();
     while let Some(mut files) = next_request(worker) {
         let spec = ProcessSpec::read(worker)?;
-        if !kept.is_reusable_for(spec.view()) {
+        if !kept.is_reusable_for(spec.mount_view()) {
             return Err(DECLINED_ERRNO.into());
         }
         let sent = files.rules.take().map(Ruleset::from);
@@ -101,7 +101,7 @@ impl ConfinementCache {
     /// process cannot trace it.
     fn confine<'a>(&'a mut self, spec: &ProcessSpec, sent: Option<&'a Ruleset>) -> io::Result<Option<&'a Ruleset>> {
         if !std::mem::replace(&mut self.has_served, true) {
-            self.view = spec.view().map(MountView::enter).transpose()?;
+            self.view = spec.mount_view().map(MountView::enter).transpose()?;
         }
         let rules = spec.confinement.as_ref().map_or(LandlockMode::None, |kept| kept.rules);
         Ok(match rules {

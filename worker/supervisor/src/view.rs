@@ -22,7 +22,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The covering folder contains only the way to the visible one.
-const COVER_OPTIONS: &std::ffi::CStr = c"mode=755,size=64k,nr_inodes=64";
+const HIDING_MOUNT_OPTIONS: &std::ffi::CStr = c"mode=755,size=64k,nr_inodes=64";
 /// Major and minor number of `/dev/null`.
 const NULL_DEVICE: (u32, u32) = (1, 3);
 
@@ -65,10 +65,10 @@ impl MountView {
         }
         // Later mounts of the system appear in this namespace, but not the other way round.
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
-        self.mount_cover()?;
+        self.mount_over_hidden_folder()?;
         for file in &self.emptied {
             let emptied = match file.is_dir() {
-                true => mount("tmpfs", file, "tmpfs", MountFlags::RDONLY, COVER_OPTIONS),
+                true => mount("tmpfs", file, "tmpfs", MountFlags::RDONLY, HIDING_MOUNT_OPTIONS),
                 false => mount_bind("/dev/null", file),
             };
             match emptied {
@@ -88,11 +88,11 @@ impl MountView {
         })
     }
 
-    fn mount_cover(&self) -> io::Result<()> {
+    fn mount_over_hidden_folder(&self) -> io::Result<()> {
         let flags = (OFlags::PATH | OFlags::DIRECTORY).bits().cast_signed();
         let shown = File::options().read(true).custom_flags(flags).open(&self.shown)?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
-        mount("tmpfs", &self.covered, "tmpfs", flags, COVER_OPTIONS)?;
+        mount("tmpfs", &self.covered, "tmpfs", flags, HIDING_MOUNT_OPTIONS)?;
         // Another user must be able to enter the folders on the way.
         let inherited = umask(Mode::WGRP | Mode::WOTH);
         fs::create_dir_all(&self.shown)?;

@@ -190,7 +190,7 @@ fn large_environment_reaches_the_process() {
 }
 
 #[test]
-fn fork_server_death_starts_nothing_and_differs_from_supervisor_death() {
+fn dead_fork_server_starts_nothing_and_is_distinguished_from_dead_supervisor() {
     let dir = tempfile::tempdir().unwrap();
     let server = server();
     let pid = server.pid().unwrap();

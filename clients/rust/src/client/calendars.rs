@@ -10,7 +10,7 @@ use sched_proto::v1;
 use std::time::Duration;
 
 /// Time for a call that reads the source of a calendar: longer than the leader waits for it.
-const SOURCE_DEADLINE: Duration = Duration::from_secs(30);
+const CALENDAR_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
     /// Creates or replaces a calendar. With `generation`, the calendar must be at that generation; 0 means that it must not exist. The
@@ -37,8 +37,8 @@ impl Client {
         };
         let mut limits = self.limits(Call::SetCalendar);
         if calendar.source.is_some() {
-            limits.deadline = limits.deadline.max(SOURCE_DEADLINE);
-            limits = limits.patient();
+            limits.deadline = limits.deadline.max(CALENDAR_FETCH_TIMEOUT);
+            limits = limits.for_long_call();
         }
         self.call_within(limits, request).await
     }

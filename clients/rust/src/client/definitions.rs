@@ -2,7 +2,7 @@
 
 use super::Client;
 use crate::error::ClientError;
-use crate::request::{Update, caller_key, generate_request_key};
+use crate::request::{Update, generate_request_key, validate_caller_request_key};
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 
@@ -15,7 +15,7 @@ impl Client {
     /// no node responds.
     pub async fn update(&self, update: Update, key: Option<&str>) -> Result<v1::TaskReply, ClientError> {
         let key = match key {
-            Some(key) => caller_key(&update.spec.namespace, key)?,
+            Some(key) => validate_caller_request_key(&update.spec.namespace, key)?,
             None => generate_request_key(),
         };
         let request = v1::UpdateRequest {

@@ -24,7 +24,7 @@ const ANSWER_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The machine-readable fields of a problem document.
 #[derive(Deserialize)]
-struct Problem {
+struct HttpProblemDetails {
     code: String,
     detail: String,
     #[serde(default)]
@@ -108,7 +108,7 @@ async fn send_request(mut service: Service, request: Request<Body>) -> Result<Re
 
 /// Returns the refusal in a problem document; `None` if no node of this release has written it.
 fn parse_problem_document(body: &[u8]) -> Option<Status> {
-    let problem: Problem = serde_json::from_slice(body).ok()?;
+    let problem: HttpProblemDetails = serde_json::from_slice(body).ok()?;
     let kind = FailureKind::from_str_name(&format!("FAILURE_KIND_{}", problem.code.to_uppercase()))?;
     Some(status_from_failure(&Failure {
         field: problem.field,

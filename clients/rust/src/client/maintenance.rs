@@ -23,7 +23,10 @@ impl Client {
         request: v1::BackupRequest,
     ) -> Result<BoxStream<'static, Result<v1::BackupChunk, ClientError>>, ClientError> {
         let send = |node: &Connection| node.stub().stream(tonic::Request::new(request.clone()));
-        let pieces = self.caller.call(self.limits(Call::Backup).patient(), send).await?;
+        let pieces = self
+            .caller
+            .call(self.limits(Call::Backup).for_long_call(), send)
+            .await?;
         let (client, began) = (self.clone(), Instant::now());
         let pieces = pieces.map_err(move |status| client.broken_stream_error(&status, began));
         Ok(pieces.boxed())
@@ -33,7 +36,7 @@ impl Client {
         if let Some(failure) = failure_from_status(status) {
             return ClientError::Refused(failure);
         }
-        let asked = self.caller.targets.by_preference();
+        let asked = self.caller.targets.in_preferred_order();
         let said = asked.first().map(|target| NodeError {
             endpoint: target.address.to_string(),
             what: describe_status(status),

@@ -32,7 +32,7 @@ impl Client {
         };
         let mut said = Vec::new();
         loop {
-            for target in self.caller.targets.by_preference() {
+            for target in self.caller.targets.in_preferred_order() {
                 let service = target.connection()?.service();
                 let sent = service.oneshot(to_node_request(request));
                 let what = match timeout(patience, sent).await {
@@ -41,7 +41,7 @@ impl Client {
                     Ok(Err(error)) => error.source().map_or_else(|| error.to_string(), ToString::to_string),
                     Err(_) => "no answer".to_owned(),
                 };
-                target.mark_suspect();
+                target.mark_unreachable();
                 let endpoint = target.address.to_string();
                 said.retain(|other: &NodeError| other.endpoint != endpoint);
                 said.push(NodeError { endpoint, what });

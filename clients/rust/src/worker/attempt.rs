@@ -21,7 +21,7 @@ pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, HandlerResult> +
 
 /// How long a handler may take.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Limits {
+pub(super) struct HandlerTimeLimits {
     /// In all.
     pub(super) time: Option<Duration>,
     /// Time without a progress report.
@@ -31,10 +31,10 @@ pub(super) struct Limits {
 }
 
 /// Runs an attempt to its end. Dropping the future drops the handler's.
-pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limits: Limits) -> RunResult {
+pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limits: HandlerTimeLimits) -> RunResult {
     let started_at = clock::wall_time();
     let said = job.said.clone();
-    let (run, token) = (job.run(), job.token());
+    let (run, token) = (job.run_id(), job.token());
     // A task of its own: one that blocks its thread does not hide that its time is over.
     let mut work = JoinSet::new();
     work.spawn(async move { handler(job).await });
@@ -57,7 +57,7 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
             }
         }
     }
-    let answer = ended.and_then(|ended| join_result_to_answer(ended, run, token));
+    let answer = ended.and_then(|ended| join_result_to_handler_result(ended, run, token));
     let (verdict, result) = decide_verdict(answer, stopper.cause(), left_behind);
     let output_tail = said.finish();
     RunResult {
@@ -68,7 +68,7 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
 }
 
 /// Returns the result of a handler's task; `None` if it was dropped.
-fn join_result_to_answer(
+fn join_result_to_handler_result(
     ended: Result<HandlerResult, JoinError>,
     run: RunId,
     token: AttemptToken,
@@ -88,7 +88,7 @@ fn join_result_to_answer(
 }
 
 /// Completes when the handler's time is over: it was asked to stop, by a user or because of a limit, and the grace period has passed too.
-async fn wait_until_overdue(stopper: &StopRequester, said: &AttemptOutput, limits: Limits) {
+async fn wait_until_overdue(stopper: &StopRequester, said: &AttemptOutput, limits: HandlerTimeLimits) {
     let mut signal = stopper.signal();
     tokio::select! {
         () = signal.wait_for_urgency(StopUrgency::Terminate) => {}
@@ -99,7 +99,7 @@ async fn wait_until_overdue(stopper: &StopRequester, said: &AttemptOutput, limit
 }
 
 /// Waits until a limit is reached. A limit beyond the clock's range is never reached.
-async fn wait_for_limit(said: &AttemptOutput, limits: Limits) -> StopCause {
+async fn wait_for_limit(said: &AttemptOutput, limits: HandlerTimeLimits) -> StopCause {
     let after = |start: Instant, limit: Option<Duration>| limit.and_then(|limit| start.checked_add(limit));
     let over_at = after(Instant::now(), limits.time);
     loop {
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdict_follows_from_answer_and_stop_cause() {
+    fn verdict_depends_on_handler_result_and_stop_cause() {
         let failure = |reason: &str| Verdict::Failure { reason: reason.into() };
         let limit = StopCause::TimeLimit(Duration::from_millis(5));
         // answer, cause -> verdict

@@ -60,22 +60,22 @@ pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn
             _ => Vec::new(),
         };
         engine.handle(event, clock.time_since_boot());
-        execute_orders(&mut engine, dial, host, &mut stream, &mut output);
+        execute_commands(&mut engine, dial, host, &mut stream, &mut output);
         // Events that follow at once belong together, and reports share a message.
         let mut gathered = 0;
         while gathered < BATCHED_EVENTS_MAX
             && let Some(event) = host.next_event().now_or_never()
         {
             engine.handle(event, clock.time_since_boot());
-            execute_orders(&mut engine, dial, host, &mut stream, &mut output);
+            execute_commands(&mut engine, dial, host, &mut stream, &mut output);
             gathered += 1;
         }
         // Unless the stream has ended meanwhile.
-        for request in requests.into_iter().filter(|_| stream.tx().is_some()) {
+        for request in requests.into_iter().filter(|_| stream.sender().is_some()) {
             output.read(host, request);
         }
         let is_blocked = send_pending_messages(&stream, &mut engine, clock, host, &mut output);
-        let blocked = stream.tx().filter(|_| is_blocked).cloned();
+        let blocked = stream.sender().filter(|_| is_blocked).cloned();
         host.observe_engine(&engine);
         if engine.is_shutdown_complete() {
             break;
@@ -98,7 +98,7 @@ pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn
     }
 }
 
-fn execute_orders(
+fn execute_commands(
     engine: &mut Engine,
     dial: &dyn Dialer,
     host: &mut impl WorkerHost,
@@ -130,7 +130,7 @@ fn send_pending_messages(
     host: &mut impl WorkerHost,
     output: &mut PendingOutput,
 ) -> bool {
-    let Some(tx) = stream.tx() else { return false };
+    let Some(tx) = stream.sender() else { return false };
     while engine.is_stream_open() {
         let permit = match tx.try_reserve() {
             Ok(permit) => permit,
@@ -249,7 +249,7 @@ impl Stream {
         Event::Disconnected(reason)
     }
 
-    fn tx(&self) -> Option<&mpsc::Sender<pb::FromWorker>> {
+    fn sender(&self) -> Option<&mpsc::Sender<pb::FromWorker>> {
         match self {
             Stream::Open(link) => Some(&link.tx),
             _ => None,

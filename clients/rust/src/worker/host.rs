@@ -1,6 +1,6 @@
 //! The host of a remote worker: runs handlers, and has no files.
 
-use super::attempt::{self, Handler, Limits};
+use super::attempt::{self, Handler, HandlerTimeLimits};
 use super::driver::{WorkerHost, output_error_chunk};
 use super::job::{AttemptOutput, Job, JobInfo, PendingProgress};
 use super::memory::MemoryJournal;
@@ -110,7 +110,7 @@ impl HandlerHost {
             said: said.clone(),
         };
         self.running.insert(job.token, running);
-        let limits = Limits {
+        let limits = HandlerTimeLimits {
             time: job.time_limit,
             progress: action.progress_timeout_ms.map(Duration::from_millis),
             grace: self.grace,

@@ -72,7 +72,7 @@ impl Job {
     }
 
     /// Returns the run: the same for all attempts, so that it serves as a key against doing the same work twice.
-    pub fn run(&self) -> RunId {
+    pub fn run_id(&self) -> RunId {
         self.facts.run
     }
 
@@ -107,7 +107,7 @@ impl Job {
         self.facts.deadline
     }
 
-    /// Returns the longest time without [`progress`](Self::progress), if the task sets one. After it, the handler is asked to stop, and
+    /// Returns the longest time without [`progress`](Self::report_progress), if the task sets one. After it, the handler is asked to stop, and
     /// dropped after the worker's grace. Log lines do not count as progress.
     pub fn progress_timeout(&self) -> Option<Duration> {
         self.facts.progress_timeout
@@ -192,24 +192,24 @@ impl HandlerResult {
 }
 
 /// Return types of a handler: nothing, an [`HandlerResult`], or a `Result` of either, whose error fails the attempt.
-pub trait IntoAnswer {
+pub trait IntoHandlerResult {
     /// Returns the answer.
     fn into_handler_result(self) -> HandlerResult;
 }
 
-impl IntoAnswer for HandlerResult {
+impl IntoHandlerResult for HandlerResult {
     fn into_handler_result(self) -> HandlerResult {
         self
     }
 }
 
-impl IntoAnswer for () {
+impl IntoHandlerResult for () {
     fn into_handler_result(self) -> HandlerResult {
         HandlerResult::done()
     }
 }
 
-impl<T: IntoAnswer, E: fmt::Display> IntoAnswer for Result<T, E> {
+impl<T: IntoHandlerResult, E: fmt::Display> IntoHandlerResult for Result<T, E> {
     fn into_handler_result(self) -> HandlerResult {
         match self {
             Ok(answer) => answer.into_handler_result(),
@@ -255,13 +255,13 @@ impl PendingProgress {
 pub(super) struct AttemptOutput {
     token: AttemptToken,
     heard: Arc<PendingProgress>,
-    inner: Mutex<Inner>,
+    inner: Mutex<AttemptOutputState>,
     /// The output has grown or ended.
     written: Notify,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct AttemptOutputState {
     progress: Option<(Option<u32>, String)>,
     /// Time of the last progress report; before the first one, the start of the attempt.
     progressed_at: Instant,
@@ -273,7 +273,7 @@ impl AttemptOutput {
         Self {
             token,
             heard,
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(AttemptOutputState {
                 progress: None,
                 progressed_at: Instant::now(),
                 output: OutputBuffer::default(),
@@ -282,7 +282,7 @@ impl AttemptOutput {
         }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn lock_state(&self) -> MutexGuard<'_, AttemptOutputState> {
         // The data stays consistent if a handler panics: each change is one assignment.
         self.inner.lock()
     }
@@ -290,7 +290,7 @@ impl AttemptOutput {
     fn report_progress(&self, percent: Option<u32>, message: String) {
         let percent = percent.map(|percent| percent.min(100));
         {
-            let mut inner = self.inner();
+            let mut inner = self.lock_state();
             let line = match (percent, message.as_str()) {
                 (None, message) => message.to_owned(),
                 (Some(percent), "") => format!("{percent} %"),
@@ -305,24 +305,24 @@ impl AttemptOutput {
     }
 
     fn log(&self, line: &str) {
-        self.inner().output.push_line(line);
+        self.lock_state().output.push_line(line);
         self.written.notify_waiters();
     }
 
     /// Returns the newest progress.
     pub(super) fn latest_progress(&self) -> Option<(Option<u32>, String)> {
-        self.inner().progress.clone()
+        self.lock_state().progress.clone()
     }
 
     /// Returns the time of the last progress report; before the first one, the start of the attempt.
     pub(super) fn last_progress_at(&self) -> Instant {
-        self.inner().progressed_at
+        self.lock_state().progressed_at
     }
 
     /// Ends the output, and returns the part that is kept with the run.
     pub(super) fn finish(&self) -> Vec<u8> {
         let tail = {
-            let output = &mut self.inner().output;
+            let output = &mut self.lock_state().output;
             output.end();
             output.tail(OUTPUT_TAIL_BYTES_MAX).to_vec()
         };
@@ -341,7 +341,7 @@ impl AttemptOutput {
         loop {
             // Before looking, so that nothing is missed.
             written.as_mut().enable();
-            let piece = self.inner().output.read(request.offset, limit);
+            let piece = self.lock_state().output.read(request.offset, limit);
             if !piece.data.is_empty() || piece.end || timeout_at(until, written.as_mut()).await.is_err() {
                 return pb::OutputChunk {
                     request: request.request,
@@ -364,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handler_return_values_convert_to_answers() {
+    fn return_values_convert_to_handler_results() {
         let fine: Result<(), std::io::Error> = Ok(());
         assert_eq!(fine.into_handler_result(), HandlerResult::Done(Vec::new()));
         let bad: Result<HandlerResult, &str> = Err("no disk");
@@ -372,7 +372,9 @@ mod tests {
         let later = HandlerResult::snooze(Duration::from_secs(1), "busy");
         assert_eq!(Ok::<_, String>(later.clone()).into_handler_result(), later);
         assert_eq!(
-            HandlerResult::json(&[1, 2]).map(IntoAnswer::into_handler_result).ok(),
+            HandlerResult::json(&[1, 2])
+                .map(IntoHandlerResult::into_handler_result)
+                .ok(),
             Some(HandlerResult::Done(b"[1,2]".to_vec()))
         );
     }

@@ -39,7 +39,7 @@ const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_
 /// Largest batch from a leader: many runs of 64 KiB each.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// HTTP/2 windows: a burst of runs must not wait for round trips.
-const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+const HTTP2_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Batches that wait for the connection. Few, so that further messages are gathered into larger batches.
 const SEND_QUEUE_CAPACITY: usize = 2;
 
@@ -153,8 +153,8 @@ impl GrpcDialer {
             .http2_keep_alive_interval(KEEPALIVE.0)
             .keep_alive_timeout(KEEPALIVE.1)
             .keep_alive_while_idle(true)
-            .initial_connection_window_size(WINDOW_BYTES)
-            .initial_stream_window_size(WINDOW_BYTES);
+            .initial_connection_window_size(HTTP2_WINDOW_BYTES)
+            .initial_stream_window_size(HTTP2_WINDOW_BYTES);
         match timeout(limit, endpoint.connect()).await {
             Ok(Ok(channel)) => Ok(GrpcConnection {
                 service: InterceptedService::new(channel, BearerInterceptor::new(&token)),

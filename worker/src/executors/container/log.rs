@@ -3,7 +3,7 @@
 //! Both engines sometimes drop the end of a log that is followed. So it is read again after the end of the container, and what is new is
 //! appended. `attach` would not need that, but stops the container while its output is not read.
 
-use crate::executors::written::{STREAMS, WrittenOffsets};
+use crate::executors::written::{OUTPUT_STREAM_COUNT, WrittenOffsets};
 use crate::output::OutputWriter;
 use bollard::Docker;
 use bollard::container::LogOutput;
@@ -19,11 +19,11 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much of a container's output is written: its standard output, and its errors.
 #[derive(Default)]
-pub(super) struct Log {
+pub(super) struct ContainerLogCopier {
     written: WrittenOffsets,
 }
 
-impl Log {
+impl ContainerLogCopier {
     /// Writes the log as it grows, until `end`, and returns what that returns.
     pub(super) async fn follow<T>(
         &mut self,
@@ -62,7 +62,7 @@ impl Log {
             .stdout(true)
             .stderr(true)
             .build();
-        let mut seen = [0; STREAMS];
+        let mut seen = [0; OUTPUT_STREAM_COUNT];
         let mut log = pin!(docker.logs(id, Some(options)));
         while let Some(Ok(part)) = log.next().await {
             // Before it counts as written: reading may be given up here.

@@ -1,7 +1,7 @@
 //! The supervisor of a container, which ends it if the worker cannot.
 
 use crate::detached::{AttemptRecord, DetachedAttempts};
-use crate::supervisor::{Lease, Supervision};
+use crate::supervisor::{Lease, SupervisorManager};
 use crate::wire::Job;
 use sched_core::task::DeliveryGuarantee;
 use sched_supervisor::container::ContainerSpec;
@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 /// Keeps a supervisor for a container, until it is [released](Self::release).
 pub(super) struct ContainerSupervision<'a> {
     outside: &'a DetachedAttempts,
-    supervision: &'a Supervision,
+    supervision: &'a SupervisorManager,
     job: &'a Job,
     file: Arc<AttemptFile>,
     spec: ContainerSpec,
@@ -27,7 +27,7 @@ impl<'a> ContainerSupervision<'a> {
     /// Returns the supervision of a container, or `None` if neither a lease nor a time limit ends it.
     pub(super) fn new(
         outside: &'a DetachedAttempts,
-        supervision: &'a Supervision,
+        supervision: &'a SupervisorManager,
         record: &'a AttemptRecord,
         (engine, container): (&Path, &str),
     ) -> Option<Self> {
@@ -58,8 +58,8 @@ impl<'a> ContainerSupervision<'a> {
     /// Starts the supervisor, unless there is one.
     pub(super) fn ensure_supervisor(&self) -> io::Result<()> {
         self.has_begun.store(true, Ordering::Relaxed);
-        match self.outside.lock(self.job.token)? {
-            Some(file) => self.supervision.start_container(&self.spec, file),
+        match self.outside.reopen_locked_file(self.job.token)? {
+            Some(file) => self.supervision.start_container_supervisor(&self.spec, file),
             None => Ok(()),
         }
     }

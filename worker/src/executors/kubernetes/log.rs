@@ -1,9 +1,9 @@
 //! The output of a Job: the log of its pod's first container. It goes with the pod, so it is copied while it grows.
 
 use super::api::Api;
-use super::pod::{first_failed_container, main_container, state};
+use super::pod::{container_state, first_failed_container, main_container};
 use crate::executors::container::write_parts;
-use crate::executors::written::{STREAMS, WrittenOffsets};
+use crate::executors::written::{OUTPUT_STREAM_COUNT, WrittenOffsets};
 use crate::output::OutputWriter;
 use http_body_util::BodyExt;
 use serde_json::Value;
@@ -16,11 +16,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much of the log is written.
 #[derive(Default)]
-pub(super) struct Log {
+pub(super) struct PodLogCopier {
     written: WrittenOffsets,
 }
 
-impl Log {
+impl PodLogCopier {
     /// Writes the log of a Job as it grows, until `end`. Returns what that returns.
     pub(super) async fn follow<T>(
         &mut self,
@@ -68,7 +68,7 @@ impl Log {
         let Ok(mut log) = api.log(name, container, follow).await else {
             return;
         };
-        let mut seen = [0; STREAMS];
+        let mut seen = [0; OUTPUT_STREAM_COUNT];
         while let Some(Ok(frame)) = log.frame().await {
             let part = frame.into_data().unwrap_or_default();
             // Before it counts as written: reading may be given up here.
@@ -83,6 +83,6 @@ impl Log {
 
 /// Whether the first container of a pod runs or has run.
 fn has_started(pod: &Value) -> bool {
-    let state = state(pod, main_container(pod));
+    let state = container_state(pod, main_container(pod));
     state["running"].is_object() || state["terminated"].is_object()
 }

@@ -43,10 +43,10 @@ impl WaitReason {
 
     fn from_pod(pod: &Value) -> Option<Self> {
         let is_unscheduled = |condition: &&Value| condition["type"] == "PodScheduled" && condition["status"] == "False";
-        if let Some(condition) = items(&pod["status"]["conditions"]).find(is_unscheduled) {
+        if let Some(condition) = json_array_items(&pod["status"]["conditions"]).find(is_unscheduled) {
             return Some(Self::Unscheduled(format_reason(condition)));
         }
-        let states = || statuses(pod).map(|status| &status["state"]);
+        let states = || container_statuses(pod).map(|status| &status["state"]);
         // Also beside containers that run: the Job ends only when all have ended.
         let is_stuck = |waiting: &&Value| {
             let reason = waiting["reason"].as_str();
@@ -80,13 +80,14 @@ impl WaitReason {
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 /// Returns the status of each container, init containers first. Kubernetes sorts the others by name, not as the template has them.
-fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
-    items(&pod["status"]["initContainerStatuses"]).chain(items(&pod["status"]["containerStatuses"]))
+fn container_statuses(pod: &Value) -> impl Iterator<Item = &Value> {
+    json_array_items(&pod["status"]["initContainerStatuses"])
+        .chain(json_array_items(&pod["status"]["containerStatuses"]))
 }
 
 /// Returns reason and message of a condition, an event or a state.
@@ -101,8 +102,8 @@ pub(super) fn main_container(pod: &Value) -> &str {
 }
 
 /// Returns the state of a container.
-pub(super) fn state<'a>(pod: &'a Value, container: &str) -> &'a Value {
-    let status = statuses(pod).find(|status| status["name"] == container);
+pub(super) fn container_state<'a>(pod: &'a Value, container: &str) -> &'a Value {
+    let status = container_statuses(pod).find(|status| status["name"] == container);
     status.map_or(&Value::Null, |status| &status["state"])
 }
 
@@ -117,12 +118,13 @@ pub(super) struct FailedContainer<'a> {
 
 /// Returns the first container of the template that has failed. Sidecars do not count: Kubernetes ends them.
 pub(super) fn first_failed_container(pod: &Value) -> Option<FailedContainer<'_>> {
-    let init = items(&pod["spec"]["initContainers"]).filter(|container| container["restartPolicy"] != "Always");
+    let init =
+        json_array_items(&pod["spec"]["initContainers"]).filter(|container| container["restartPolicy"] != "Always");
     let init = init.map(|container| ("init container", container));
-    let mut all = init.chain(items(&pod["spec"]["containers"]).map(|container| ("container", container)));
+    let mut all = init.chain(json_array_items(&pod["spec"]["containers"]).map(|container| ("container", container)));
     all.find_map(|(kind, container)| {
         let name = container["name"].as_str()?;
-        let end = &state(pod, name)["terminated"];
+        let end = &container_state(pod, name)["terminated"];
         let code = i32::try_from(end["exitCode"].as_i64()?)
             .ok()
             .filter(|code| *code != 0)?;
@@ -143,7 +145,7 @@ pub(super) fn disruption_reason(pod: &Value) -> Option<String> {
     let is_disruption = |condition: &&Value| condition["type"] == "DisruptionTarget" && condition["status"] == "True";
     let found = Some(status).filter(|status| status["reason"].is_string());
     found
-        .or_else(|| items(&status["conditions"]).find(is_disruption))
+        .or_else(|| json_array_items(&status["conditions"]).find(is_disruption))
         .map(format_reason)
 }
 

@@ -1,7 +1,7 @@
 //! From the template of a task to the Job that Kubernetes gets.
 
 use super::pod::SCHEDULING_TIMEOUT;
-use crate::executors::command::{identity_variables, trace_variable};
+use crate::executors::command::{run_identity_env_vars, trace_variable};
 use crate::wire::Job;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
@@ -28,7 +28,7 @@ const CONTROLLER_LABELS: [&str; 4] = [
 ];
 
 /// Returns the name of the Job for a try of a run. Every worker that has the try uses the same one.
-pub(super) fn name(cluster: &str, job: &Job) -> String {
+pub(super) fn job_name(cluster: &str, job: &Job) -> String {
     let cluster = cluster.get(..8).unwrap_or(cluster);
     let run = job.run;
     format!("sched-{cluster}-{}-{}-{}", run.task, run.number, job.try_number)
@@ -74,7 +74,7 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     let mut object = json!({
         "apiVersion": "batch/v1",
         "kind": "Job",
-        "metadata": { "name": name(cluster, job), "labels": given["labels"], "annotations": given["annotations"] },
+        "metadata": { "name": job_name(cluster, job), "labels": given["labels"], "annotations": given["annotations"] },
         "spec": template["spec"],
     });
     let limit_s = job.time_limit.map(|limit| limit.max(Duration::from_secs(1)).as_secs());
@@ -112,7 +112,7 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
         .into_iter()
         .flatten()
     {
-        add_identity(container, job);
+        add_run_identity_env_vars(container, job);
     }
     let of_pod = ensure_object_at(&mut object, &["spec", "template", "metadata", "labels"]);
     for name in CONTROLLER_LABELS {
@@ -126,11 +126,11 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
 }
 
 /// Tells a container which run it is. The attempt is not part of it: another worker can take over the Job.
-fn add_identity(container: &mut Value, job: &Job) {
+fn add_run_identity_env_vars(container: &mut Value, job: &Job) {
     let is_of_run = |name: &str| !name.starts_with("SCHED_ATTEMPT");
     let mut own = container["env"].as_array().into_iter().flatten();
     let trace = trace_variable(job).filter(|(name, _)| !own.any(|variable| variable["name"] == name.as_str()));
-    let identity = identity_variables(job)
+    let identity = run_identity_env_vars(job)
         .into_iter()
         .filter(|(name, _)| is_of_run(name))
         .chain(trace);
