@@ -8,13 +8,17 @@ mod lists;
 mod members;
 mod runs;
 
-pub(crate) use definitions::{Config, ConfigVerb, DeleteHistory, Update};
-pub(crate) use import::{CarrierArg, Import, SourceSystem};
-pub(crate) use lists::{Export, List, TaskStateArg};
-pub(crate) use members::{Backup, ClusterVerb, Replace};
-pub(crate) use runs::{Backfill, Cancel, Explain, Ledger, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
+pub(crate) use definitions::{Config, ConfigVerb, DeleteHistory, UpdateTaskArgs};
+pub(crate) use import::{Import, KubernetesJobRunMode, SourceSystem};
+pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
+pub(crate) use members::{Backup, ClusterVerb, ReplaceNodeArgs};
+pub(crate) use runs::{
+    Backfill, Cancel, ExplainArgs, LedgerArgs, ListRuns, Logs, ResolveLostRunArgs, RunIdsArgs, RunNow, WaitArgs,
+};
 
-use crate::flags::{RecurrenceFlags, TASK_GROUP, TaskFlags, exclusive_action_fields, parse_integer, parse_key_value};
+use crate::flags::{
+    RecurrenceFlags, TASK_FLAGS_GROUP, TaskFlags, exclusive_action_fields, parse_integer, parse_key_value,
+};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use sched_document::{ACTION_FIELDS, SCHEDULE_FIELDS, name, request};
@@ -122,30 +126,30 @@ pub(crate) enum Verb {
     /// Change a task's start time
     Move(MoveTask),
     /// Change a task's definition
-    Update(Box<Update>),
+    Update(Box<UpdateTaskArgs>),
     /// Run a task now
     Run(RunNow),
     /// Give failed or cancelled runs a new round of tries
     #[command(after_help = "Example:\n  schedcli retry 42:3\n  schedcli retry backup")]
-    Retry(Runs),
+    Retry(RunIdsArgs),
     /// Set the outcome of LOST runs, which their workers have not reported
-    Resolve(Resolve),
+    Resolve(ResolveLostRunArgs),
     /// Cancel runs that have not ended
     Cancel(Cancel),
     /// Start nothing more of tasks, also no further tries
     Pause(Pause),
     /// Resume paused tasks
-    Resume(Tasks),
+    Resume(TaskNamesArgs),
     /// Run the occurrences of a past time range
     Backfill(Backfill),
     /// Explain the state of a task or run, what comes next, and what could prevent it
-    Explain(Explain),
+    Explain(ExplainArgs),
     /// Show the outcome of each occurrence of a task, newest first: ran, missed, skipped, expired
-    Ledger(Ledger),
+    Ledger(LedgerArgs),
     /// Show one task or one run
-    Get(Get),
+    Get(GetArgs),
     /// List tasks
-    List(List),
+    List(ListTasksArgs),
     /// List runs, newest first
     Runs(ListRuns),
     /// Delete ended runs and ledger lines of a task
@@ -153,9 +157,9 @@ pub(crate) enum Verb {
     /// Show the output of a run
     Logs(Logs),
     /// Wait until a task or a run has ended
-    Wait(Wait),
+    Wait(WaitArgs),
     /// Show when a schedule occurs; needs no cluster, unless it names calendars
-    Next(Next),
+    Next(NextOccurrencesArgs),
     /// Print tasks as documents, which `enqueue -f` accepts
     Export(Export),
     /// Import the jobs of cron, systemd, Kubernetes and other schedulers; shows a plan first
@@ -163,7 +167,7 @@ pub(crate) enum Verb {
     /// Show the status of the cluster
     Status(NoArgs),
     /// Show parts of the scheduler
-    Show(Show),
+    Show(ShowArgs),
     /// Remove everything from the spool
     ClearSpool(ClearSpool),
     /// Shut the scheduler down: nothing is fired until `start`; the nodes keep running
@@ -178,16 +182,16 @@ pub(crate) enum Verb {
     )]
     ResetClock(NoArgs),
     /// Check the cluster for problems
-    Check(Check),
+    Check(CheckClusterArgs),
     /// List the nodes
-    Nodes(Nodes),
+    Nodes(ListNodesArgs),
     /// Change the cluster's members, voters and leader
     #[command(subcommand, after_help = members::HELP)]
     Cluster(ClusterVerb),
     /// Set, import, show and delete calendars: times in which tasks do not run
     Calendar(calendar::CalendarArgs),
     /// List the workers; drain and undrain them
-    Workers(Workers),
+    Workers(WorkersArgs),
     /// Log in to a cluster
     Login(access::Login),
     /// List the clusters that you have logged in to, and switch between them
@@ -199,15 +203,15 @@ pub(crate) enum Verb {
     /// Set, list and delete secrets, which tasks refer to by name
     Secret(access::SecretArgs),
     /// Show and rotate the cluster key
-    Trust(access::TrustArgs),
+    Trust(access::ClusterKeyArgs),
     /// Show who changed what, from where
     Audit(access::Audit),
     /// Open the dashboard in the browser
     Ui(dashboard::DashboardArgs),
     /// Show what needs attention in the terminal, with keys for common actions
-    Top(dashboard::Top),
+    Top(dashboard::TopCommandArgs),
     /// Let a language model read tasks, runs and the state of the cluster, over standard input and output
-    Mcp(Mcp),
+    Mcp(McpServerArgs),
     /// Print the JSON Schema of task files, for editors
     #[command(after_help = "Example:\n  schedcli schema > tasks.schema.json")]
     Schema,
@@ -234,14 +238,14 @@ pub(crate) enum Verb {
 )]
 pub(crate) struct Enqueue {
     /// Submit the tasks of a YAML or JSON file, - for standard input; an existing task with the same name is updated if it differs
-    #[arg(long, short, value_name = "FILE", conflicts_with = TASK_GROUP)]
+    #[arg(long, short, value_name = "FILE", conflicts_with = TASK_FLAGS_GROUP)]
     pub(crate) file: Option<PathBuf>,
     /// Show what would change and when the task would start, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// With --file: dequeue named tasks that are in the file's namespaces but not in the file; `all` of them, or only tasks with this label
     #[arg(long, value_name = "all|K=V", requires = "file", value_parser = parse_prune)]
-    pub(crate) prune: Option<Prune>,
+    pub(crate) prune: Option<PruneSelector>,
     /// Wait until the task has ended; exit with 1 when it failed
     #[arg(long)]
     pub(crate) wait: bool,
@@ -251,17 +255,17 @@ pub(crate) struct Enqueue {
 
 /// Selects the tasks to dequeue when they are missing from a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Prune {
+pub(crate) enum PruneSelector {
     /// All tasks in the file's namespaces.
     All,
     /// Tasks with this label.
     Label(String, String),
 }
 
-fn parse_prune(text: &str) -> Result<Prune, String> {
+fn parse_prune(text: &str) -> Result<PruneSelector, String> {
     match text {
-        "all" => Ok(Prune::All),
-        text => parse_key_value(text).map(|(key, value)| Prune::Label(key, value)),
+        "all" => Ok(PruneSelector::All),
+        text => parse_key_value(text).map(|(key, value)| PruneSelector::Label(key, value)),
     }
 }
 
@@ -302,12 +306,12 @@ pub(crate) struct Pause {
     #[command(flatten)]
     pub(crate) request: request::Pause,
     #[command(flatten)]
-    pub(crate) zone: Zone,
+    pub(crate) zone: TimeZoneArgs,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli resume report")]
-pub(crate) struct Tasks {
+pub(crate) struct TaskNamesArgs {
     #[command(flatten)]
     pub(crate) tasks: TaskNames,
 }
@@ -322,7 +326,7 @@ pub(crate) struct TaskNames {
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli get report\n  schedcli get 42:3 --output json")]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     /// The task, or a run as TASK:NUMBER
     #[arg(value_name = "ID|NAME|RUN")]
     pub(crate) what: String,
@@ -330,7 +334,7 @@ pub(crate) struct Get {
 
 /// The zone of a verb's times.
 #[derive(Args, Debug)]
-pub(crate) struct Zone {
+pub(crate) struct TimeZoneArgs {
     /// Time zone of local times such as 2027-03-01T09:00; RFC 3339 needs none
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
@@ -352,11 +356,11 @@ pub(crate) struct Paging {
     group(clap::ArgGroup::new("rule").args([name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE, "from"]).required(true)),
     after_help = "Examples:\n  schedcli next --cron '0 9 * * 1-5' --tz Europe/Zurich\n  schedcli next --rrule 'FREQ=MONTHLY;BYDAY=-1FR' --dtstart 2027-01-01T17:00:00Z -n 12\n  schedcli next --from quartz '0 0 12 ? * 2-6'"
 )]
-pub(crate) struct Next {
+pub(crate) struct NextOccurrencesArgs {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
     /// Explain an expression of another system; see docs/moving-in.md
-    #[arg(long, value_name = "SYSTEM", value_parser = system_parser(), requires = "expression", conflicts_with_all = [name::SCHEDULE_CALENDARS, name::SCHEDULE_DST, "explain"])]
+    #[arg(long, value_name = "SYSTEM", value_parser = source_system_parser(), requires = "expression", conflicts_with_all = [name::SCHEDULE_CALENDARS, name::SCHEDULE_DST, "explain"])]
     pub(crate) from: Option<String>,
     /// With --from: the expression
     #[arg(value_name = "EXPRESSION", requires = "from", conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE])]
@@ -375,8 +379,8 @@ pub(crate) struct Next {
     pub(crate) count: u32,
 }
 
-/// Returns the possible values of [`Next::from`].
-fn system_parser() -> PossibleValuesParser {
+/// Returns the possible values of [`NextOccurrencesArgs::from`].
+fn source_system_parser() -> PossibleValuesParser {
     PossibleValuesParser::new(sched_import::Dialect::ALL.map(|(_, word)| word))
 }
 
@@ -386,7 +390,7 @@ pub(crate) struct NoArgs {}
 
 #[derive(Args, Debug)]
 #[command(arg_required_else_help = true)]
-pub(crate) struct Show {
+pub(crate) struct ShowArgs {
     #[command(subcommand)]
     pub(crate) what: ShowVerb,
 }
@@ -403,7 +407,7 @@ pub(crate) enum ShowVerb {
     args_conflicts_with_subcommands = true,
     after_help = "Examples:\n  schedcli workers\n  schedcli workers drain build-7 --note 'new disk'\n  schedcli workers undrain build-7"
 )]
-pub(crate) struct Workers {
+pub(crate) struct WorkersArgs {
     #[command(subcommand)]
     pub(crate) what: Option<WorkersVerb>,
     #[command(flatten)]
@@ -454,11 +458,11 @@ pub(crate) struct StartArgs {}
 #[command(
     after_help = "Exits with 1 when there is a problem. Future problems are only warnings.\n\nExample:\n  schedcli check"
 )]
-pub(crate) struct Check {}
+pub(crate) struct CheckClusterArgs {}
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli nodes")]
-pub(crate) struct Nodes {}
+pub(crate) struct ListNodesArgs {}
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli completions bash > /etc/bash_completion.d/schedcli")]
@@ -471,7 +475,7 @@ pub(crate) struct Completions {
 #[derive(Args, Debug)]
 #[command(after_help = "Speaks the Model Context Protocol, with the rights of your token.\n\n\
                   Example, as a client of the protocol starts it:\n  schedcli mcp --allow run,retry")]
-pub(crate) struct Mcp {
+pub(crate) struct McpServerArgs {
     /// Changes that the model may make, separated by commas; by default it can only read
     #[arg(long, value_enum, value_name = "WHAT", value_delimiter = ',')]
     pub(crate) allow: Vec<AllowedChange>,

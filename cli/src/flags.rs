@@ -71,7 +71,7 @@ pub(crate) fn usage_error(reject: Rejection) -> CliError {
 }
 
 /// Returns the mistake in a field of a request, whose flag has its name.
-pub(crate) fn request_usage(reject: Rejection) -> CliError {
+pub(crate) fn request_field_usage_error(reject: Rejection) -> CliError {
     match reject {
         Rejection::Invalid { field, problem } => CliError::Usage(format!(
             "--{}: {}",
@@ -140,7 +140,7 @@ fn read_document(matches: &ArgMatches, wanted: impl Fn(&Field) -> bool) -> Docum
 }
 
 /// The group of all flags that describe a task.
-pub(crate) const TASK_GROUP: &str = "task";
+pub(crate) const TASK_FLAGS_GROUP: &str = "task";
 
 /// Every field. The namespace is a flag of all verbs.
 #[derive(Clone, Debug, Default)]
@@ -154,7 +154,7 @@ impl Args for TaskFlags {
     fn augment_args(command: Command) -> Command {
         let is_main = |field: &&Field| field.name.starts_with("schedule.") || field.name.starts_with("action.");
         let fields = fields().iter().filter(|field| is_task_field(field));
-        let group = ArgGroup::new(TASK_GROUP).multiple(true);
+        let group = ArgGroup::new(TASK_FLAGS_GROUP).multiple(true);
         let group = group.args(fields.clone().map(|field| field.name.as_str()));
         // The help begins with the required fields.
         let (main, rest): (Vec<_>, Vec<_>) = fields.partition(is_main);
@@ -182,7 +182,7 @@ impl FromArgMatches for TaskFlags {
 pub(crate) struct RecurrenceFlags(pub(crate) Document);
 
 fn is_recurrence_field(field: &Field) -> bool {
-    const FLAGS: [&str; 11] = [
+    const RECURRENCE_FLAGS: [&str; 11] = [
         "every",
         "anchor",
         "cron",
@@ -198,7 +198,7 @@ fn is_recurrence_field(field: &Field) -> bool {
     field
         .name
         .strip_prefix("schedule.")
-        .is_some_and(|name| FLAGS.contains(&name))
+        .is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
 }
 
 impl Args for RecurrenceFlags {
@@ -236,7 +236,7 @@ pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Resu
                 let bytes = read(field, file)?;
                 document.set_bytes(field, bytes);
             }
-        } else if let Some((_, separator)) = VALUES_FROM_FILES.iter().find(|(name, _)| *name == field.name) {
+        } else if let Some((_, separator)) = FIELDS_WITH_FILE_VALUES.iter().find(|(name, _)| *name == field.name) {
             let mut items = document.list(&field.name).to_vec();
             for item in &mut items {
                 if let Some((key, value)) = item.split_once(*separator)
@@ -255,4 +255,4 @@ pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Resu
 }
 
 /// Fields whose items have a value that can come from a file, and the separator before the value.
-const VALUES_FROM_FILES: [(&str, char); 2] = [(name::ACTION_ENV, '='), (name::ACTION_HEADER, ':')];
+const FIELDS_WITH_FILE_VALUES: [(&str, char); 2] = [(name::ACTION_ENV, '='), (name::ACTION_HEADER, ':')];

@@ -8,7 +8,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// Largest size of all files together, in bytes.
-const BYTES_MAX: u64 = 16 * 1024 * 1024;
+const TOTAL_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Maximum number of files in an import.
 const FILES_MAX: usize = 10_000;
 /// Maximum depth of folders.
@@ -25,7 +25,7 @@ pub(crate) fn read(system: SourceSystem, paths: &[PathBuf]) -> Result<Vec<File>,
             walk(system, path, depth, &mut found)?;
         }
     }
-    let mut left = BYTES_MAX;
+    let mut left = TOTAL_FILE_BYTES_MAX;
     found.iter().map(|path| read_file(path, &mut left)).collect()
 }
 
@@ -41,7 +41,7 @@ fn walk(system: SourceSystem, folder: &Path, depth: usize, found: &mut Vec<PathB
             if depth > 1 {
                 walk(system, &path, depth - 1, found)?;
             }
-        } else if path.is_file() && is_file_of_system(system, &path) {
+        } else if path.is_file() && matches_source_system(system, &path) {
             if found.len() == FILES_MAX {
                 return Err(path_error(
                     folder,
@@ -55,7 +55,7 @@ fn walk(system: SourceSystem, folder: &Path, depth: usize, found: &mut Vec<PathB
 }
 
 /// Whether a file of a folder belongs to a system. Files that are named are read in any case.
-fn is_file_of_system(system: SourceSystem, path: &Path) -> bool {
+fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
     let is_hidden = path
         .file_name()
@@ -84,9 +84,12 @@ fn read_file(path: &Path, left: &mut u64) -> Result<File, CliError> {
     };
     let mut bytes = Vec::new();
     source.take(*left + 1).read_to_end(&mut bytes).map_err(failed)?;
-    *left = left
-        .checked_sub(bytes.len() as u64)
-        .ok_or_else(|| path_error(path, &format!("with it, the files have more than {BYTES_MAX} bytes")))?;
+    *left = left.checked_sub(bytes.len() as u64).ok_or_else(|| {
+        path_error(
+            path,
+            &format!("with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"),
+        )
+    })?;
     let text = String::from_utf8(decode_text_with_bom(&bytes).into_owned());
     let text = text.ok().filter(|text| !text.contains('\0'));
     // `crontab -l` prints the crontab of the calling user.

@@ -68,7 +68,7 @@ const NOT_LOGGED_IN_ADVICE: &str = "You are not logged in to this cluster. Ask a
     schedcli login HOST:PORT --data-dir FOLDER";
 
 /// Client, credentials and global options of a verb.
-struct Cluster {
+struct CommandContext {
     client: Client,
     credentials: Credentials,
     global: GlobalOptions,
@@ -79,12 +79,12 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
     let global = args.global;
     match args.verb {
         Verb::Next(next) if !next.schedule.0.has(name::SCHEDULE_CALENDARS) => {
-            next::next(global.output, &next, &Calendars::default())
+            next::print_next_occurrences(global.output, &next, &Calendars::default())
         }
         Verb::Import(import) if !import.apply && !import.prune => import::show_plan(&global, &import),
         Verb::Completions(completions) => self::print_completions(completions.shell),
         Verb::Schema => output::write(format!("{:#}\n", sched_document::file_schema()).as_bytes()),
-        Verb::Context(args) => contexts::context(&global, &args.verb),
+        Verb::Context(args) => contexts::run_context_command(&global, &args.verb),
         verb => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -145,7 +145,7 @@ async fn connect_and_execute(global: GlobalOptions, verb: Verb) -> Result<(), Cl
     if let Some(endpoints) = endpoints(&global, &credentials) {
         client = client.endpoints(endpoints);
     }
-    let cluster = Cluster {
+    let cluster = CommandContext {
         client: client.build()?,
         credentials,
         global,
@@ -175,7 +175,7 @@ async fn connect_and_execute(global: GlobalOptions, verb: Verb) -> Result<(), Cl
 }
 
 /// Adds the name of a task that was probably meant.
-async fn suggest_similar_task(cluster: &Cluster, error: ClientError) -> CliError {
+async fn suggest_similar_task(cluster: &CommandContext, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
     };
@@ -202,19 +202,19 @@ async fn suggest_similar_task(cluster: &Cluster, error: ClientError) -> CliError
     ClientError::Refused(failure).into()
 }
 
-async fn execute_on_cluster(cluster: &Cluster, verb: Verb, deadline: Duration) -> Result<(), CliError> {
+async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Duration) -> Result<(), CliError> {
     match verb {
         Verb::Enqueue(enqueue) => enqueue::enqueue(cluster, *enqueue).await,
         Verb::Dequeue(dequeue) => tasks::dequeue(cluster, &dequeue).await,
         Verb::Move(to) => tasks::move_task(cluster, &to).await,
         Verb::Update(change) => update::update(cluster, &change).await,
-        Verb::Run(run) => runs::run(cluster, &run).await,
+        Verb::Run(run) => runs::trigger_run(cluster, &run).await,
         Verb::Retry(runs) => runs::retry(cluster, &runs).await,
-        Verb::Resolve(resolve) => runs::resolve(cluster, &resolve).await,
+        Verb::Resolve(resolve) => runs::resolve_lost_runs(cluster, &resolve).await,
         Verb::Cancel(runs) => runs::cancel(cluster, &runs).await,
         Verb::Backfill(backfill) => runs::backfill(cluster, &backfill).await,
         Verb::Explain(explain) => tasks::explain(cluster, &explain).await,
-        Verb::Ledger(ledger) => tasks::ledger(cluster, &ledger).await,
+        Verb::Ledger(ledger) => tasks::show_ledger(cluster, &ledger).await,
         Verb::Pause(pause) => tasks::pause(cluster, &pause).await,
         Verb::Resume(resume) => tasks::resume(cluster, &resume).await,
         Verb::Get(get) => tasks::get(cluster, &get).await,
@@ -224,28 +224,28 @@ async fn execute_on_cluster(cluster: &Cluster, verb: Verb, deadline: Duration) -
         Verb::Logs(logs) => runs::logs(cluster, &logs).await,
         Verb::Wait(wait) => runs::wait(cluster, &wait).await,
         Verb::Status(_) => cluster::status(cluster).await,
-        Verb::Show(show) => cluster::show(cluster, &show).await,
+        Verb::Show(show) => cluster::show_spool(cluster, &show).await,
         Verb::ClearSpool(clear) => cluster::clear_spool(cluster, &clear).await,
         Verb::Shutdown(shutdown) => cluster::shutdown(cluster, &shutdown).await,
-        Verb::Start(_) => cluster::start(cluster).await,
-        Verb::Config(config) => config::config(cluster, &config).await,
+        Verb::Start(_) => cluster::start_scheduler(cluster).await,
+        Verb::Config(config) => config::run_config_command(cluster, &config).await,
         Verb::ResetClock(_) => cluster::reset_clock(cluster).await,
-        Verb::Check(_) => cluster::check(cluster).await,
+        Verb::Check(_) => cluster::check_cluster(cluster).await,
         Verb::Nodes(_) => cluster::nodes(cluster).await,
-        Verb::Cluster(verb) => members::change(cluster, &verb, deadline).await,
-        Verb::Calendar(args) => calendar::calendar(cluster, &args.verb).await,
-        Verb::Workers(workers) => workers::workers(cluster, &workers).await,
+        Verb::Cluster(verb) => members::run_membership_command(cluster, &verb, deadline).await,
+        Verb::Calendar(args) => calendar::run_calendar_command(cluster, &args.verb).await,
+        Verb::Workers(workers) => workers::run_workers_command(cluster, &workers).await,
         Verb::Next(next) => next::next_with_cluster_calendars(cluster, &next).await,
         Verb::Export(export) => export::export(cluster, &export).await,
         Verb::Import(import) => import::apply(cluster, &import).await,
-        Verb::Token(args) => tokens::token(cluster, &args.verb).await,
-        Verb::Namespace(args) => namespaces::namespace(cluster, &args.verb).await,
-        Verb::Secret(args) => secrets::secret(cluster, &args.verb).await,
-        Verb::Trust(args) => trust::trust(cluster, &args.verb).await,
+        Verb::Token(args) => tokens::run_token_command(cluster, &args.verb).await,
+        Verb::Namespace(args) => namespaces::run_namespace_command(cluster, &args.verb).await,
+        Verb::Secret(args) => secrets::run_secret_command(cluster, &args.verb).await,
+        Verb::Trust(args) => trust::run_cluster_key_command(cluster, &args.verb).await,
         Verb::Audit(args) => audit::audit(cluster, &args).await,
-        Verb::Ui(args) => ui::ui(cluster, &args).await,
-        Verb::Top(args) => top::top(cluster, &args).await,
-        Verb::Mcp(args) => mcp::mcp(cluster, &args).await,
+        Verb::Ui(args) => ui::run_ui_command(cluster, &args).await,
+        Verb::Top(args) => top::run_top_command(cluster, &args).await,
+        Verb::Mcp(args) => mcp::serve_mcp(cluster, &args).await,
         // They need no cluster, or another one.
         Verb::Completions(_) | Verb::Context(_) | Verb::Login(_) | Verb::Schema => Ok(()),
     }
@@ -283,7 +283,7 @@ enum TaskOrRun {
     Run(RunId),
 }
 
-impl Cluster {
+impl CommandContext {
     /// Writes data in the format of `--output`.
     fn print<T: Serialize>(&self, value: &T, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
         output::print_data(self.global.output, value, table)
@@ -295,11 +295,11 @@ impl Cluster {
     }
 
     /// Returns what the names and times of a request refer to.
-    fn scope(&self, tz: Option<&str>) -> Result<RequestScope<'_>, CliError> {
+    fn request_scope(&self, tz: Option<&str>) -> Result<RequestScope<'_>, CliError> {
         Ok(RequestScope {
             namespace: self.global.namespace.as_deref(),
             now: time::now(),
-            zone: zone(tz)?,
+            zone: parse_time_zone_flag(tz)?,
         })
     }
 
@@ -361,7 +361,7 @@ fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
 }
 
 /// Returns the zone of `--tz`.
-fn zone(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> {
+fn parse_time_zone_flag(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> {
     tz.map(|name| find_zone(&SystemZones::open(), name)).transpose()
 }
 
@@ -376,7 +376,7 @@ fn find_zone(zones: &SystemZones, name: &str) -> Result<TimeZone, CliError> {
 
 /// Reads the instant of a flag, in the zone of `--tz`.
 fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
-    let read = sched_document::parse_instant(text, zone(tz)?.as_ref());
+    let read = sched_document::parse_instant(text, parse_time_zone_flag(tz)?.as_ref());
     read.map_err(|problem| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}"))))
 }
 
@@ -407,7 +407,7 @@ async fn call_for_each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
 
 /// Reads a list up to its limit, keeps the entries that `keep` selects, and prints how to continue when there is more.
 async fn fetch_list<R: PagedRpc>(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     request: R,
     paging: &Paging,
     keep: impl Fn(&R::Item) -> bool,

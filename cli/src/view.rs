@@ -14,7 +14,7 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// Lists tasks after a change.
-pub(crate) fn handles(handles: &[ChangedTaskView]) -> String {
+pub(crate) fn format_task_handles(handles: &[ChangedTaskView]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN"]);
     for handle in handles {
         let (name, next) = (or_dash(handle.name.as_deref()), format_handle_next_run(handle));
@@ -62,16 +62,20 @@ fn format_task_state(task: &TaskView) -> String {
 fn format_next_run(task: &TaskView) -> Option<String> {
     let next = format_in_task_zone(task, task.next_run);
     let open = format_in_task_zone(task, task.next_open_run);
-    format_next_open_run(next, open, task.closed_by.as_deref())
+    format_next_run_allowed_by_calendars(next, open, task.closed_by.as_deref())
 }
 
 fn format_handle_next_run(task: &ChangedTaskView) -> Option<String> {
     let next = time::format_instant(task.next_run, &task.time_zone);
     let open = time::format_instant(task.next_open_run, &task.time_zone);
-    format_next_open_run(next, open, task.closed_by.as_deref())
+    format_next_run_allowed_by_calendars(next, open, task.closed_by.as_deref())
 }
 
-fn format_next_open_run(next: Option<String>, open: Option<String>, closed_by: Option<&str>) -> Option<String> {
+fn format_next_run_allowed_by_calendars(
+    next: Option<String>,
+    open: Option<String>,
+    closed_by: Option<&str>,
+) -> Option<String> {
     let Some(calendar) = closed_by else {
         return next;
     };
@@ -85,7 +89,7 @@ fn format_state(state: impl Display, paused: bool) -> String {
 }
 
 /// Lists tasks.
-pub(crate) fn tasks(tasks: &[TaskView], is_wide: bool) -> String {
+pub(crate) fn format_task_table(tasks: &[TaskView], is_wide: bool) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN", "SCHEDULE", "ACTION"]);
     for task in tasks {
         table.add_row([
@@ -262,12 +266,12 @@ fn present_fields(document: &Document, is_wanted: impl Fn(&str) -> bool) -> Vec<
 
 /// Masks passwords, and the values of variables and headers whose names suggest a secret.
 fn mask_secret(field: &str, item: &str) -> String {
-    const SECRETS: [&str; 6] = ["auth", "cookie", "key", "pass", "secret", "token"];
+    const SECRET_NAME_KEYWORDS: [&str; 6] = ["auth", "cookie", "key", "pass", "secret", "token"];
     if matches!(field, name::ACTION_ENV | name::ACTION_HEADER)
         && let Some(end) = item.find(['=', ':'])
     {
         let name = item[..end].to_ascii_lowercase();
-        if SECRETS.iter().any(|secret| name.contains(secret)) {
+        if SECRET_NAME_KEYWORDS.iter().any(|secret| name.contains(secret)) {
             return format!("{}***", &item[..=end]);
         }
     }
@@ -293,8 +297,8 @@ mod ledger;
 mod run;
 pub(crate) mod time;
 mod workers;
-pub(crate) use cluster::{format_check_result, nodes, spool, status};
-pub(crate) use config::settings;
+pub(crate) use cluster::{format_check_result, format_cluster_status, format_node_table, format_spool_table};
+pub(crate) use config::format_settings_table;
 pub(crate) use ledger::occurrence_table;
-pub(crate) use run::{run_details, runs, wide_runs};
-pub(crate) use workers::workers;
+pub(crate) use run::{format_run_table, format_wide_run_table, run_details};
+pub(crate) use workers::format_worker_table;

@@ -35,7 +35,7 @@ pub fn apply_changes(
     }
     let changes = |part: &str| {
         let is_of_part = |name: &String| name.strip_prefix(part).is_some_and(|rest| rest.starts_with('.'));
-        given.has_part(part) || unset.iter().any(is_of_part)
+        given.has_section(part) || unset.iter().any(is_of_part)
     };
     rebuild_task(stored, &merged, changes, context)
 }
@@ -54,7 +54,7 @@ pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>
     let mut json = serde_json::to_value(&merged).map_err(|error| Rejection::invalid("task", error.to_string()))?;
     merge_json(&mut json, patch);
     let mut merged = document_from_json(&json)?;
-    merged.restore_bytes(&before);
+    merged.restore_binary_fields(&before);
     rebuild_task(stored, &merged, |part| patch.get(part).is_some(), context)
 }
 

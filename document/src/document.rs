@@ -32,7 +32,7 @@ impl Document {
     }
 
     /// Whether something is written for a field of this part, for example `schedule`.
-    pub fn has_part(&self, part: &str) -> bool {
+    pub fn has_section(&self, part: &str) -> bool {
         let mut names = self.texts.keys().chain(self.bytes.keys());
         names.any(|name| name.strip_prefix(part).is_some_and(|rest| rest.starts_with('.')))
     }
@@ -147,7 +147,7 @@ impl Document {
     }
 
     /// Takes the contents that are not text from the document of which this one is the JSON form, where they are the same.
-    pub(crate) fn restore_bytes(&mut self, original: &Document) {
+    pub(crate) fn restore_binary_fields(&mut self, original: &Document) {
         for (name, bytes) in &original.bytes {
             let Some(field) = field(name) else { continue };
             let shown = match serde_json::from_slice::<serde_json::Value>(bytes) {
@@ -232,7 +232,7 @@ impl Serialize for Section<'_> {
                     last = part;
                     let prefix = format!("{}{part}", self.prefix);
                     // The main parts are always there.
-                    if self.prefix.is_empty() || document.has_part(&prefix) {
+                    if self.prefix.is_empty() || document.has_section(&prefix) {
                         let prefix = &format!("{prefix}.");
                         map.serialize_entry(part, &Section { document, prefix })?;
                     }
@@ -294,7 +294,7 @@ fn secret_entries(items: &[String]) -> impl Iterator<Item = (&str, serde_json::V
 }
 
 /// Names that other tools have for our fields.
-const FOREIGN_FIELD_NAMES: [(&str, &str); 8] = [
+const FIELD_NAMES_OF_OTHER_TOOLS: [(&str, &str); 8] = [
     ("retries", "tries"),
     ("timeout", "time_limit"),
     ("timezone", "tz"),
@@ -388,7 +388,7 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
                 })?;
             } else if let Some(tasks) = self.tasks.as_mut().filter(|_| key == TASKS_KEY) {
                 **tasks = Some(map.next_value()?);
-            } else if follows_cron(&seen) && is_part_of_cron(&key) {
+            } else if is_previous_field_cron(&seen) && is_part_of_cron(&key) {
                 return Err(de::Error::custom(format!(
                     "`{key}` is cut off from the expression before it; quote the expression: cron: \"0 3 * * 1,2\""
                 )));
@@ -474,19 +474,20 @@ impl<'de> Visitor<'de> for SecretMapVisitor {
 }
 
 /// Whether the field before was an expression, which in `{cron: 0 3 * * 1,2}` ends at the comma.
-fn follows_cron(seen: &[String]) -> bool {
+fn is_previous_field_cron(seen: &[String]) -> bool {
     seen.last().is_some_and(|last| last == "cron")
 }
 
 /// Whether a key can be an item of a list in a cron expression: `2`, `4-6`, `TUE`.
 fn is_part_of_cron(key: &str) -> bool {
-    const NAMES: &str = "sun mon tue wed thu fri sat jan feb mar apr may jun jul aug sep oct nov dec";
+    const WEEKDAY_AND_MONTH_NAMES: &str = "sun mon tue wed thu fri sat jan feb mar apr may jun jul aug sep oct nov dec";
     let first = key
         .split(['-', ' ', '#'])
         .next()
         .unwrap_or_default()
         .to_ascii_lowercase();
-    first.starts_with(|c: char| c.is_ascii_digit() || c == '*') || NAMES.split(' ').any(|name| name == first)
+    first.starts_with(|c: char| c.is_ascii_digit() || c == '*')
+        || WEEKDAY_AND_MONTH_NAMES.split(' ').any(|name| name == first)
 }
 
 /// Returns the error for an unknown field, with the field that was probably meant.
@@ -498,7 +499,7 @@ pub(crate) fn unknown_field_message(prefix: &str, key: &str) -> String {
             known.push(first);
         }
     }
-    let elsewhere = FOREIGN_FIELD_NAMES
+    let elsewhere = FIELD_NAMES_OF_OTHER_TOOLS
         .iter()
         .find(|(theirs, ours)| *theirs == key && known.contains(ours));
     match elsewhere.map(|(_, ours)| *ours).or_else(|| closest_match(key, &known)) {

@@ -1,6 +1,6 @@
 //! The table of fields that a task document can have. Each is also a flag of `schedcli enqueue`.
 
-use crate::slot::Slot;
+use crate::slot::ActionFieldRef;
 use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 use sched_core::task::{POLICIES, PolicyValueKind};
 use sched_core::text::truncate_for_message;
@@ -21,7 +21,7 @@ pub struct Field {
     /// Help text, with other fields in backticks.
     pub help: String,
     /// Its place in an action. Other fields, and irregular ones such as `action.http`, are read and written by hand.
-    pub(crate) slot: fn(&mut Action) -> Option<Slot<'_>>,
+    pub(crate) slot: fn(&mut Action) -> Option<ActionFieldRef<'_>>,
 }
 
 /// How the value of a field is written.
@@ -100,10 +100,10 @@ pub const ACTION_FIELDS: [&str; 7] = [
     name::ACTION_SAMPLE,
 ];
 
-const EVERY: &[&str] = &[name::SCHEDULE_EVERY];
+const INTERVAL_SCHEDULE_FIELDS: &[&str] = &[name::SCHEDULE_EVERY];
 const RRULE: &[&str] = &[name::SCHEDULE_RRULE];
-const WALL_CLOCK: &[&str] = &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
-const RECURRING: &[&str] = &[name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
+const WALL_CLOCK_SCHEDULE_FIELDS: &[&str] = &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
+const RECURRING_SCHEDULE_FIELDS: &[&str] = &[name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
 const COMMAND: &[&str] = &[name::ACTION_COMMAND];
 const COMMAND_OR_IMAGE: &[&str] = &[name::ACTION_COMMAND, name::ACTION_IMAGE];
 const IMAGE: &[&str] = &[name::ACTION_IMAGE];
@@ -113,7 +113,7 @@ const QUEUE: &[&str] = &[name::ACTION_QUEUE];
 const COMMAND_OR_HTTP: &[&str] = &[name::ACTION_COMMAND, name::ACTION_HTTP];
 
 /// Describes all fields but the policies, which `sched-core` has. A row has a constant, a name, a placeholder and a form; after `of` the
-/// fields of which it needs one; after `=>` its [`Slot`] in each kind of action; and its help text.
+/// fields of which it needs one; after `=>` its [`ActionFieldRef`] in each kind of action; and its help text.
 macro_rules! rows {
     ($($constant:ident $name:literal $value:literal $form:ident $(($words:expr))? $(of $with:expr)?
         $(=> $slot:ident($($kind:ident.$member:ident$(.$inner:ident)?),+))?, $help:literal;)*) => {
@@ -130,7 +130,7 @@ macro_rules! rows {
                 with: [&[] as &[&str] $(, $with)?].last().copied().unwrap_or_default(),
                 help: $help.to_owned(),
                 slot: |action| match action {
-                    $($(Action::$kind(action) => Some(Slot::$slot(&mut action.$member$(.get_or_insert_default().$inner)?)),)+)?
+                    $($(Action::$kind(action) => Some(ActionFieldRef::$slot(&mut action.$member$(.get_or_insert_default().$inner)?)),)+)?
                     _ => None,
                 },
             }),*]
@@ -173,17 +173,17 @@ fn dst_policy_help(dst: DstPolicy) -> &'static str {
     }
 }
 
-const ENDINGS: [(&str, &str); 3] = [
+const PARENT_OUTCOME_CHOICES: [(&str, &str); 3] = [
     ("success", "They finished (default)"),
     ("failure", "They failed, were missed or cancelled"),
     ("any", "Either"),
 ];
-const ON_CLOSED: [(&str, &str); 3] = [
+const CLOSED_DAY_POLICY_CHOICES: [(&str, &str); 3] = [
     ("skip", "It is skipped (default)"),
     ("before", "It moves to the same time of the last open day before"),
     ("after", "It moves to the same time of the next open day"),
 ];
-const PULL: [(&str, &str); 3] = [
+const IMAGE_PULL_POLICY_CHOICES: [(&str, &str); 3] = [
     ("missing", "When the machine does not have it (default)"),
     ("always", "Before each run"),
     ("never", "Never"),
@@ -198,7 +198,7 @@ rows! {
     SCHEDULE_AT "schedule.at" "T" Text, "Once, at an instant: RFC 3339, or a local time in `schedule.tz`";
     SCHEDULE_IN "schedule.in" "D" Text, "Once, after a delay: 500ms, 1s, 90m, 1h30m, 2d, PT5M";
     SCHEDULE_EVERY "schedule.every" "D" Text, "At a fixed interval of absolute time, counted from `schedule.anchor`";
-    SCHEDULE_ANCHOR "schedule.anchor" "T" Text of EVERY,
+    SCHEDULE_ANCHOR "schedule.anchor" "T" Text of INTERVAL_SCHEDULE_FIELDS,
         "The occurrence from which `schedule.every` counts [default: 1970-01-01T00:00:00Z]";
     SCHEDULE_CRON "schedule.cron" "E" Text,
         "By a cron expression: 5 fields, 6 with seconds first, 7 with years last; names, L W # H, words such as @daily";
@@ -211,23 +211,23 @@ rows! {
         "Once, when these tasks have ended: ids or names, separated by commas";
     SCHEDULE_AFTER_EACH "schedule.after_each" "ID|NAME,…" Texts,
         "Each time that a run of one of these tasks has ended: ids or names, separated by commas";
-    SCHEDULE_ON "schedule.on" "END" Word(ENDINGS) of &[name::SCHEDULE_AFTER, name::SCHEDULE_AFTER_EACH],
+    SCHEDULE_ON "schedule.on" "END" Word(PARENT_OUTCOME_CHOICES) of &[name::SCHEDULE_AFTER, name::SCHEDULE_AFTER_EACH],
         "How the tasks of `schedule.after`, or the runs of `schedule.after_each`, must have ended [default: success]";
-    SCHEDULE_NOT_BEFORE "schedule.not_before" "T" Text of RECURRING, "No occurrence before this instant";
-    SCHEDULE_UNTIL "schedule.until" "T" Text of RECURRING, "No occurrence after this instant";
+    SCHEDULE_NOT_BEFORE "schedule.not_before" "T" Text of RECURRING_SCHEDULE_FIELDS, "No occurrence before this instant";
+    SCHEDULE_UNTIL "schedule.until" "T" Text of RECURRING_SCHEDULE_FIELDS, "No occurrence after this instant";
     SCHEDULE_EXPIRES "schedule.expires" "T" Text of &[name::SCHEDULE_AT, name::SCHEDULE_IN, name::SCHEDULE_AFTER, NO_SCHEDULE],
         "Latest start of a task that occurs once; after it, the task fails";
-    SCHEDULE_COUNT "schedule.count" "N" Number of RECURRING, "Maximum number of occurrences, whether they run or not";
-    SCHEDULE_JITTER "schedule.jitter" "D" Text of RECURRING,
+    SCHEDULE_COUNT "schedule.count" "N" Number of RECURRING_SCHEDULE_FIELDS, "Maximum number of occurrences, whether they run or not";
+    SCHEDULE_JITTER "schedule.jitter" "D" Text of RECURRING_SCHEDULE_FIELDS,
         "Delay each occurrence by a fixed amount below this, never past the next one";
     SCHEDULE_CALENDARS "schedule.calendars" "NAME" Texts of &[name::SCHEDULE_AT, name::SCHEDULE_IN, name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE],
         "Do not run in the times that this calendar closes (see `schedcli calendar`); may be repeated";
-    SCHEDULE_ON_CLOSED "schedule.on_closed" "POLICY" Word(ON_CLOSED) of WALL_CLOCK,
+    SCHEDULE_ON_CLOSED "schedule.on_closed" "POLICY" Word(CLOSED_DAY_POLICY_CHOICES) of WALL_CLOCK_SCHEDULE_FIELDS,
         "What happens to an occurrence whose time a calendar closes [default: skip]";
     SCHEDULE_MANUAL "schedule.manual" "" Flag, "Only when triggered by `schedcli run`";
     SCHEDULE_TZ "schedule.tz" "Z" Text of &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_AT, name::SCHEDULE_EVERY],
         "Zone of cron, rules and local times, by its IANA name [default: UTC; a local time needs one]";
-    SCHEDULE_DST "schedule.dst" "POLICY" Word(DstPolicy::ALL.map(|(dst, word)| (word, dst_policy_help(dst)))) of WALL_CLOCK,
+    SCHEDULE_DST "schedule.dst" "POLICY" Word(DstPolicy::ALL.map(|(dst, word)| (word, dst_policy_help(dst)))) of WALL_CLOCK_SCHEDULE_FIELDS,
         "What happens to local times that a clock change skips or repeats; see docs/schedules.md [default: shift]";
     SCHEDULE_BEFORE "schedule.before" "D" Text of &[name::SCHEDULE_AT],
         "Run this long before `schedule.at`: a reminder of an event, which `schedcli move` moves with the event";
@@ -261,7 +261,7 @@ rows! {
         "Mount a folder that the worker's owner allows, or a volume of the engine, at PATH in the container; may be repeated";
     ACTION_CPUS "action.cpus" "N" Number of IMAGE => Cpus(Container.limits.millicpus),
         "Processors that the container may use: 0.5, 2 [default: all]";
-    ACTION_PULL "action.pull" "WHEN" Word(PULL) of IMAGE => Pull(Container.pull),
+    ACTION_PULL "action.pull" "WHEN" Word(IMAGE_PULL_POLICY_CHOICES) of IMAGE => Pull(Container.pull),
         "When the worker gets the image from its registry [default: missing]";
     ACTION_NETWORK "action.network" "NAME" Text of IMAGE => Optional(Container.network),
         "Network of the container: none, one that the engine has, or host if the worker's owner allows it [default: the engine's]";

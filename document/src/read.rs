@@ -7,7 +7,7 @@
 
 use crate::document::{Document, SectionVisitor, TASKS_KEY};
 use crate::field::{ValueKind, field};
-use crate::yaml::{self, Aliases};
+use crate::yaml::{self, AliasPolicy};
 use sched_core::Rejection;
 use sched_core::text::truncate_for_message;
 use sched_proto::v1;
@@ -22,7 +22,7 @@ use std::fmt;
 /// # Errors
 /// Names the invalid part and its position.
 pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
-    read_with(name, text, Aliases::Allowed)
+    read_with_alias_policy(name, text, AliasPolicy::Allowed)
 }
 
 /// The same for a text from the network, which must have no aliases.
@@ -30,10 +30,10 @@ pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
 /// # Errors
 /// Names the invalid part and its position.
 pub fn read_without_aliases(name: &str, text: &str) -> Result<Vec<Document>, String> {
-    read_with(name, text, Aliases::Refused)
+    read_with_alias_policy(name, text, AliasPolicy::Refused)
 }
 
-fn read_with(name: &str, text: &str, aliases: Aliases) -> Result<Vec<Document>, String> {
+fn read_with_alias_policy(name: &str, text: &str, aliases: AliasPolicy) -> Result<Vec<Document>, String> {
     // Some editors put a byte order mark first, which is not part of the text. Of files that were joined, each may begin with one.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let joined = text.contains("\n\u{feff}").then(|| text.replace("\n\u{feff}", "\n"));
@@ -50,7 +50,7 @@ fn read_with(name: &str, text: &str, aliases: Aliases) -> Result<Vec<Document>, 
         return Ok(tasks);
     }
     let mut tasks = Vec::new();
-    for document in yaml::documents::<Tasks>(text, aliases) {
+    for document in yaml::parse_documents::<Tasks>(text, aliases) {
         tasks.extend(
             document
                 .map_err(|error| {

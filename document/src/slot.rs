@@ -11,7 +11,7 @@ use sched_proto::action::{Header, PullPolicy, SecretRef, Volume};
 use std::collections::BTreeMap;
 
 /// A member of an action.
-pub(crate) enum Slot<'a> {
+pub(crate) enum ActionFieldRef<'a> {
     Text(&'a mut String),
     Optional(&'a mut Option<String>),
     Texts(&'a mut Vec<String>),
@@ -35,42 +35,42 @@ pub(crate) enum Slot<'a> {
     Pull(&'a mut i32),
 }
 
-impl Slot<'_> {
+impl ActionFieldRef<'_> {
     /// Fills it from a field of a document.
     pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Rejection> {
         let (text, items) = (document.text(name), document.list(name));
         let invalid = |problem| Rejection::invalid(name, problem);
         match self {
-            Slot::Text(value) => text.unwrap_or_default().clone_into(value),
-            Slot::Optional(value) => *value = text.map(str::to_owned),
-            Slot::Texts(value) => items.clone_into(value),
-            Slot::Map(value) => *value = document.map(name)?,
-            Slot::Content(value) => *value = document.content(name).into(),
-            Slot::Flag(value) => *value = document.has(name),
-            Slot::Count(value) => *value = document.numbers(name)?.pop(),
-            Slot::Codes(value) => *value = document.numbers(name)?,
-            Slot::Statuses(value) => *value = document.numbers(name)?,
-            Slot::Duration(value) => *value = document.duration(name)?,
-            Slot::Seconds(value) => *value = document.read(name, parse_whole_seconds)?,
-            Slot::Size(value) => *value = document.read(name, parse_size)?,
-            Slot::Cpus(value) => *value = document.read(name, parse_millicpus)?,
-            Slot::Secret(value) => *value = text.map(|text| secret::read(name, text)).transpose()?,
-            Slot::Secrets(value) => {
-                for (key, text) in document.map(name)? {
+            ActionFieldRef::Text(value) => text.unwrap_or_default().clone_into(value),
+            ActionFieldRef::Optional(value) => *value = text.map(str::to_owned),
+            ActionFieldRef::Texts(value) => items.clone_into(value),
+            ActionFieldRef::Map(value) => *value = document.parse_key_value_field(name)?,
+            ActionFieldRef::Content(value) => *value = document.field_bytes(name).into(),
+            ActionFieldRef::Flag(value) => *value = document.has(name),
+            ActionFieldRef::Count(value) => *value = document.numbers(name)?.pop(),
+            ActionFieldRef::Codes(value) => *value = document.numbers(name)?,
+            ActionFieldRef::Statuses(value) => *value = document.numbers(name)?,
+            ActionFieldRef::Duration(value) => *value = document.duration(name)?,
+            ActionFieldRef::Seconds(value) => *value = document.read(name, parse_whole_seconds)?,
+            ActionFieldRef::Size(value) => *value = document.read(name, parse_size)?,
+            ActionFieldRef::Cpus(value) => *value = document.read(name, parse_millicpus)?,
+            ActionFieldRef::Secret(value) => *value = text.map(|text| secret::read(name, text)).transpose()?,
+            ActionFieldRef::Secrets(value) => {
+                for (key, text) in document.parse_key_value_field(name)? {
                     value.insert(key, secret::read(name, &text)?);
                 }
             }
-            Slot::Headers(value) => {
+            ActionFieldRef::Headers(value) => {
                 for text in items {
-                    value.push(header(name, text).map_err(invalid)?);
+                    value.push(parse_header(name, text).map_err(invalid)?);
                 }
             }
-            Slot::Volumes(value) => {
+            ActionFieldRef::Volumes(value) => {
                 for text in items {
                     value.push(parse_volume(text).map_err(invalid)?);
                 }
             }
-            Slot::Pull(value) => {
+            ActionFieldRef::Pull(value) => {
                 let policy = PULL_POLICIES.iter().find(|(word, _)| Some(*word) == text);
                 *value = policy.map_or(0, |(_, policy)| *policy as i32);
             }
@@ -81,38 +81,40 @@ impl Slot<'_> {
     /// Writes it as a field of a document.
     pub(crate) fn write(self, document: &mut Document, name: &str) {
         match self {
-            Slot::Text(value) => document.write(name, [value]),
-            Slot::Optional(value) => document.write(name, value),
-            Slot::Texts(value) => document.write(name, value),
-            Slot::Map(value) => document.write_map(name, value),
-            Slot::Content(value) => document.write_content(name, value),
-            Slot::Flag(value) => document.write(name, value.then_some(true)),
-            Slot::Count(value) => document.write(name, value),
-            Slot::Size(value) => document.write(name, value),
-            Slot::Codes(value) => document.write(name, value),
-            Slot::Statuses(value) => document.write(name, value),
-            Slot::Duration(value) => document.write_duration(name, *value),
-            Slot::Seconds(value) => document.write_duration(name, value.map(|seconds| seconds.saturating_mul(1000))),
-            Slot::Cpus(value) => document.write(name, value.map(format_millicpus)),
-            Slot::Secret(value) => document.write(name, value.as_ref().map(secret::write)),
-            Slot::Secrets(value) => {
+            ActionFieldRef::Text(value) => document.write_field(name, [value]),
+            ActionFieldRef::Optional(value) => document.write_field(name, value),
+            ActionFieldRef::Texts(value) => document.write_field(name, value),
+            ActionFieldRef::Map(value) => document.write_map(name, value),
+            ActionFieldRef::Content(value) => document.write_content(name, value),
+            ActionFieldRef::Flag(value) => document.write_field(name, value.then_some(true)),
+            ActionFieldRef::Count(value) => document.write_field(name, value),
+            ActionFieldRef::Size(value) => document.write_field(name, value),
+            ActionFieldRef::Codes(value) => document.write_field(name, value),
+            ActionFieldRef::Statuses(value) => document.write_field(name, value),
+            ActionFieldRef::Duration(value) => document.write_duration(name, *value),
+            ActionFieldRef::Seconds(value) => {
+                document.write_duration(name, value.map(|seconds| seconds.saturating_mul(1000)))
+            }
+            ActionFieldRef::Cpus(value) => document.write_field(name, value.map(format_millicpus)),
+            ActionFieldRef::Secret(value) => document.write_field(name, value.as_ref().map(secret::write)),
+            ActionFieldRef::Secrets(value) => {
                 let pairs = value
                     .iter()
                     .map(|(key, secret)| format!("{key}={}", secret::write(secret)));
-                document.write(name, pairs);
+                document.write_field(name, pairs);
             }
-            Slot::Headers(value) => {
+            ActionFieldRef::Headers(value) => {
                 let lines = value.iter().map(|header| format!("{}: {}", header.name, header.value));
-                document.write(name, lines);
+                document.write_field(name, lines);
             }
-            Slot::Volumes(value) => {
+            ActionFieldRef::Volumes(value) => {
                 let mode = |volume: &Volume| if volume.read_only { ":ro" } else { "" };
                 let text = |volume: &Volume| format!("{}:{}{}", volume.source, volume.target, mode(volume));
-                document.write(name, value.iter().map(text));
+                document.write_field(name, value.iter().map(text));
             }
-            Slot::Pull(value) => {
+            ActionFieldRef::Pull(value) => {
                 let policy = PULL_POLICIES.iter().find(|(_, policy)| *policy as i32 == *value);
-                document.write(name, policy.map(|(word, _)| word));
+                document.write_field(name, policy.map(|(word, _)| word));
             }
         }
     }
@@ -121,7 +123,7 @@ impl Slot<'_> {
 /// Those that are not the default.
 const PULL_POLICIES: [(&str, PullPolicy); 2] = [("always", PullPolicy::Always), ("never", PullPolicy::Never)];
 
-fn header(field: &str, text: &str) -> Result<Header, String> {
+fn parse_header(field: &str, text: &str) -> Result<Header, String> {
     match text.split_once(':') {
         Some((name, value)) if !name.trim().is_empty() => Ok(Header {
             name: name.trim().to_owned(),

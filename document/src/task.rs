@@ -3,7 +3,7 @@
 use crate::document::Document;
 use crate::field::{ACTION_FIELDS, Field, NO_SCHEDULE, SCHEDULE_FIELDS, fields, name};
 use crate::instant::parse_instant;
-use crate::yaml::{self, Aliases};
+use crate::yaml::{self, AliasPolicy};
 use jiff::tz::TimeZone;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{
@@ -89,7 +89,7 @@ impl Document {
         let spec = TaskSpec {
             namespace: self.text(name::NAMESPACE).unwrap_or(context.namespace).to_owned(),
             name: self.text(name::NAME).map(str::to_owned),
-            labels: self.map(name::LABELS)?,
+            labels: self.parse_key_value_field(name::LABELS)?,
             owner: text(name::OWNER),
             description: text(name::DESCRIPTION),
             policy: self.policy()?,
@@ -180,7 +180,7 @@ impl Document {
         self.list(name).iter().map(number).collect()
     }
 
-    pub(crate) fn map(&self, name: &str) -> Result<BTreeMap<String, String>, Rejection> {
+    pub(crate) fn parse_key_value_field(&self, name: &str) -> Result<BTreeMap<String, String>, Rejection> {
         let mut map = BTreeMap::new();
         for item in self.list(name) {
             let pair = item.split_once('=').filter(|(key, _)| !key.is_empty());
@@ -340,12 +340,12 @@ impl Document {
             Some(name::ACTION_SAMPLE) => {
                 Action::Sample(self.read(name::ACTION_SAMPLE, parse_sample_action)?.unwrap_or_default())
             }
-            _ if self.has_part("action.mail") => Action::Mail(MailAction {
+            _ if self.has_section("action.mail") => Action::Mail(MailAction {
                 subject: self.text(name::ACTION_MAIL_SUBJECT).map(str::to_owned).ok_or_else(|| {
                     let problem = "is missing; a mail has one, for example \"Backup is due\"";
                     Rejection::invalid(name::ACTION_MAIL_SUBJECT, problem)
                 })?,
-                text: String::from_utf8(self.content(name::ACTION_MAIL_TEXT))
+                text: String::from_utf8(self.field_bytes(name::ACTION_MAIL_TEXT))
                     .map_err(|_| Rejection::invalid(name::ACTION_MAIL_TEXT, "is not UTF-8"))?,
                 ..Default::default()
             }),
@@ -368,8 +368,8 @@ impl Document {
     /// Reads the template of a Job. A manifest, which can be YAML, also says that it is one.
     fn job_template(&self) -> Result<Vec<u8>, Rejection> {
         let name = name::ACTION_KUBERNETES;
-        let text = String::from_utf8(self.content(name)).map_err(|_| Rejection::invalid(name, "is not UTF-8"))?;
-        let mut documents = yaml::documents::<serde_json::Value>(&text, Aliases::Refused).into_iter();
+        let text = String::from_utf8(self.field_bytes(name)).map_err(|_| Rejection::invalid(name, "is not UTF-8"))?;
+        let mut documents = yaml::parse_documents::<serde_json::Value>(&text, AliasPolicy::Refused).into_iter();
         let read = match (documents.next(), documents.next()) {
             (Some(read), None) | (Some(read @ Err(_)), _) => read,
             _ => Err("it is not one document".to_owned()),
@@ -390,7 +390,7 @@ impl Document {
         Ok(job.to_string().into_bytes())
     }
 
-    pub(crate) fn content(&self, name: &str) -> Vec<u8> {
+    pub(crate) fn field_bytes(&self, name: &str) -> Vec<u8> {
         let text = || self.text(name).unwrap_or_default().as_bytes();
         self.bytes(name).unwrap_or_else(text).to_vec()
     }
@@ -406,7 +406,7 @@ impl Document {
         })?;
         Ok(match json {
             Some(value) => value.to_string().into_bytes(),
-            None => self.content(name::ACTION_PAYLOAD),
+            None => self.field_bytes(name::ACTION_PAYLOAD),
         })
     }
 }

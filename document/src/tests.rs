@@ -557,7 +557,7 @@ fn yaml_aliases_are_detected() {
 
 /// Whatever a file holds is read or refused; what is read and accepted is written as a document that means the same.
 #[test]
-fn fuzz_document() {
+fn fuzzed_documents_never_panic() {
     let words = [
         "schedule:",
         "action:",

@@ -25,7 +25,7 @@ pub use change::{
     WorkerDrainView,
 };
 pub use cluster::{ClusterCheckView, FindingView, LatenessView, NodeView, SettingView, SpoolView, StatusView};
-pub use event::{EventView, GoneView, MissedView};
+pub use event::{DeletedTaskOrRunView, EventView, MissedOccurrencesView};
 pub use ledger::{LedgerView, OccurrenceView, list_occurrences_newest_first};
 pub use run::{AttemptView, ChangedRunView, ProgressView, RunDetails, RunView};
 pub use task::{ChangedTaskView, PauseView, TaskDetails, TaskView, decode_task_spec};

@@ -14,18 +14,18 @@ impl Document {
     pub fn from_spec(task: &TaskSpec) -> Self {
         let mut document = Self::default();
         if task.namespace != "default" {
-            document.write(name::NAMESPACE, [&task.namespace]);
+            document.write_field(name::NAMESPACE, [&task.namespace]);
         }
-        document.write(name::NAME, &task.name);
+        document.write_field(name::NAME, &task.name);
         document.write_map(name::LABELS, &task.labels);
-        document.write(name::OWNER, Some(&task.owner).filter(|owner| !owner.is_empty()));
-        document.write(
+        document.write_field(name::OWNER, Some(&task.owner).filter(|owner| !owner.is_empty()));
+        document.write_field(
             name::DESCRIPTION,
             Some(&task.description).filter(|text| !text.is_empty()),
         );
-        document.write(name::SCHEDULE_TZ, task.time_zone().filter(|zone| *zone != "UTC"));
+        document.write_field(name::SCHEDULE_TZ, task.time_zone().filter(|zone| *zone != "UTC"));
         document.write_schedule(&task.schedule);
-        document.write_bounds(&task.bounds);
+        document.write_schedule_bounds(&task.bounds);
         if let Ok(action) = Action::decode(&task.action.bytes) {
             document.write_action(action);
         }
@@ -34,13 +34,13 @@ impl Document {
             policies.entry(name).or_default().push(text);
         }
         for (name, texts) in policies {
-            document.write(&format!("policy.{name}"), texts);
+            document.write_field(&format!("policy.{name}"), texts);
         }
         document
     }
 
     /// Writes a field; without items it is left out.
-    pub(crate) fn write<T: ToString>(&mut self, name: &str, items: impl IntoIterator<Item = T>) {
+    pub(crate) fn write_field<T: ToString>(&mut self, name: &str, items: impl IntoIterator<Item = T>) {
         let field = field(name);
         debug_assert!(field.is_some(), "{name} is a field");
         if let Some(field) = field {
@@ -49,11 +49,11 @@ impl Document {
     }
 
     pub(crate) fn write_map(&mut self, name: &str, map: &BTreeMap<String, String>) {
-        self.write(name, map.iter().map(|(key, value)| format!("{key}={value}")));
+        self.write_field(name, map.iter().map(|(key, value)| format!("{key}={value}")));
     }
 
     pub(crate) fn write_duration(&mut self, name: &str, ms: Option<u64>) {
-        self.write(name, ms.map(format_duration));
+        self.write_field(name, ms.map(format_duration));
     }
 
     /// Writes content, which may be no text.
@@ -71,22 +71,22 @@ impl Document {
     fn write_schedule(&mut self, schedule: &Schedule) {
         let mut write_dst = |dst: DstPolicy| {
             let word = Some(dst.as_str()).filter(|_| dst != DstPolicy::default());
-            self.write(name::SCHEDULE_DST, word);
+            self.write_field(name::SCHEDULE_DST, word);
         };
         match schedule {
             Schedule::Now => {}
-            Schedule::At(at) => self.write(name::SCHEDULE_AT, [at]),
+            Schedule::At(at) => self.write_field(name::SCHEDULE_AT, [at]),
             Schedule::In { delay_ms } => self.write_duration(name::SCHEDULE_IN, Some(*delay_ms)),
             Schedule::Every { every_ms, anchor } => {
                 self.write_duration(name::SCHEDULE_EVERY, Some(*every_ms));
-                self.write(
+                self.write_field(
                     name::SCHEDULE_ANCHOR,
                     Some(anchor).filter(|anchor| **anchor != Timestamp::EPOCH),
                 );
             }
             Schedule::Cron { expr, zone: _, dst } => {
                 write_dst(*dst);
-                self.write(name::SCHEDULE_CRON, [expr]);
+                self.write_field(name::SCHEDULE_CRON, [expr]);
             }
             Schedule::Rrule {
                 rules,
@@ -97,12 +97,12 @@ impl Document {
                 dst,
             } => {
                 write_dst(*dst);
-                self.write(name::SCHEDULE_RRULE, rules);
-                self.write(name::SCHEDULE_DTSTART, [dtstart]);
-                self.write(name::SCHEDULE_RDATE, rdates);
-                self.write(name::SCHEDULE_EXDATE, exdates);
+                self.write_field(name::SCHEDULE_RRULE, rules);
+                self.write_field(name::SCHEDULE_DTSTART, [dtstart]);
+                self.write_field(name::SCHEDULE_RDATE, rdates);
+                self.write_field(name::SCHEDULE_EXDATE, exdates);
             }
-            Schedule::Manual => self.write(name::SCHEDULE_MANUAL, [true]),
+            Schedule::Manual => self.write_field(name::SCHEDULE_MANUAL, [true]),
             Schedule::After { parents, on, each } => {
                 let name = |parent: &TaskRef| match parent {
                     TaskRef::Id(id) => id.to_string(),
@@ -113,28 +113,28 @@ impl Document {
                 } else {
                     name::SCHEDULE_AFTER
                 };
-                self.write(form, parents.iter().map(name));
-                self.write(
+                self.write_field(form, parents.iter().map(name));
+                self.write_field(
                     name::SCHEDULE_ON,
                     Some(on.as_str()).filter(|_| *on != RequiredOutcome::Success),
                 );
             }
             Schedule::Before { event, before_ms } => {
-                self.write(name::SCHEDULE_AT, [event]);
+                self.write_field(name::SCHEDULE_AT, [event]);
                 self.write_duration(name::SCHEDULE_BEFORE, Some(*before_ms));
             }
         }
     }
 
-    fn write_bounds(&mut self, bounds: &Bounds) {
-        self.write(name::SCHEDULE_NOT_BEFORE, bounds.not_before);
-        self.write(name::SCHEDULE_UNTIL, bounds.until);
-        self.write(name::SCHEDULE_EXPIRES, bounds.expires);
-        self.write(name::SCHEDULE_COUNT, bounds.count);
+    fn write_schedule_bounds(&mut self, bounds: &Bounds) {
+        self.write_field(name::SCHEDULE_NOT_BEFORE, bounds.not_before);
+        self.write_field(name::SCHEDULE_UNTIL, bounds.until);
+        self.write_field(name::SCHEDULE_EXPIRES, bounds.expires);
+        self.write_field(name::SCHEDULE_COUNT, bounds.count);
         self.write_duration(name::SCHEDULE_JITTER, bounds.jitter.map(|jitter| jitter.ms));
-        self.write(name::SCHEDULE_CALENDARS, &bounds.calendars);
+        self.write_field(name::SCHEDULE_CALENDARS, &bounds.calendars);
         let on_closed = bounds.on_closed;
-        self.write(
+        self.write_field(
             name::SCHEDULE_ON_CLOSED,
             Some(on_closed.as_str()).filter(|_| on_closed != ClosedTimePolicy::Skip),
         );
@@ -148,7 +148,7 @@ impl Document {
         }
         match action {
             Action::Command(_) | Action::Container(_) => {}
-            Action::Http(http) => self.write(name::ACTION_HTTP, [format!("{} {}", http.method, http.url)]),
+            Action::Http(http) => self.write_field(name::ACTION_HTTP, [format!("{} {}", http.method, http.url)]),
             Action::Kubernetes(kubernetes) => self.write_content(name::ACTION_KUBERNETES, &kubernetes.job),
             Action::Sample(sample) => {
                 let word = if sample.succeed { "ok" } else { "fail" };
@@ -156,10 +156,10 @@ impl Document {
                     0 => word.to_owned(),
                     ms => format!("{word},{ms}"),
                 };
-                self.write(name::ACTION_SAMPLE, [text]);
+                self.write_field(name::ACTION_SAMPLE, [text]);
             }
             Action::Mail(mail) => {
-                self.write(name::ACTION_MAIL_SUBJECT, [mail.subject]);
+                self.write_field(name::ACTION_MAIL_SUBJECT, [mail.subject]);
                 self.write_content(name::ACTION_MAIL_TEXT, mail.text.as_bytes());
             }
             Action::Worker(worker) => self.write_content(name::ACTION_PAYLOAD, &worker.payload),

@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 
 /// Whether a text may repeat parts of itself with `&NAME` and `*NAME`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Aliases {
+pub(crate) enum AliasPolicy {
     /// For the user's own files.
     Allowed,
     /// For texts from the network, which must not unfold into much larger ones.
@@ -19,7 +19,7 @@ pub(crate) enum Aliases {
 }
 
 /// Reads the documents of a text, without empty ones. An error has the field and the line.
-pub(crate) fn documents<T: DeserializeOwned>(text: &str, aliases: Aliases) -> Vec<Result<T, String>> {
+pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPolicy) -> Vec<Result<T, String>> {
     let mut options = Options::default();
     // YAML 1.2: `no`, `0700` and `1_000` are texts.
     options.strict_booleans = true;
@@ -35,14 +35,14 @@ pub(crate) fn documents<T: DeserializeOwned>(text: &str, aliases: Aliases) -> Ve
         budget.max_nodes = budget.max_nodes.max(text.len());
         budget.max_events = budget.max_events.max(2 * text.len());
         budget.enforce_alias_anchor_ratio = false;
-        if aliases == Aliases::Refused {
+        if aliases == AliasPolicy::Refused {
             (budget.max_aliases, budget.max_anchors) = (0, 0);
         }
     }
     let mut bytes = text.as_bytes();
     let documents = serde_saphyr::read_with_options(&mut bytes, options);
     documents
-        .map(|document| document.map(|WithPath(value)| value).map_err(describe_error))
+        .map(|document| document.map(|ValueWithFieldPath(value)| value).map_err(describe_error))
         .collect()
 }
 
@@ -72,14 +72,14 @@ fn describe_error(error: Error) -> String {
 }
 
 thread_local! {
-    /// The field at which [`WithPath`] failed. The parser's error type cannot carry it.
+    /// The field at which [`ValueWithFieldPath`] failed. The parser's error type cannot carry it.
     static FAILED_PATH: Cell<String> = const { Cell::new(String::new()) };
 }
 
 /// A value that notes the path of an invalid field.
-struct WithPath<T>(T);
+struct ValueWithFieldPath<T>(T);
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithPath<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for ValueWithFieldPath<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         serde_path_to_error::deserialize(deserializer)
             .map(Self)

@@ -20,14 +20,16 @@ use event::{Event, File};
 use jiff::civil::{Date, Time};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span, Unit};
-use line::{Line, MomentKind, Problem};
+use line::{DateOrTimeKind, Line, Problem};
 use sched_core::Timestamp;
 use sched_core::schedule::{Interval, Zones};
 use sched_core::text::truncate_for_message;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use times::{Failure, Series, StepBudget, TIMES_MAX, local_to_instant, to_jiff_timestamp, too_many_times_error};
+use times::{
+    EVENT_OCCURRENCES_MAX, Failure, Series, StepBudget, local_to_instant, to_jiff_timestamp, too_many_times_error,
+};
 use zone::ZoneResolver;
 
 pub use closed::EventEffect;
@@ -41,7 +43,7 @@ pub const HORIZON_MS: i64 = 2 * 366 * DAY_MS;
 /// How long closed times are usually kept after they are over: a year, for backfills.
 pub const RETENTION_MS: i64 = 366 * DAY_MS;
 /// Steps charged for comparing an event with one that replaces a time of it.
-const INSTANCE_STEPS: u64 = 20;
+const STEPS_PER_OVERRIDE_COMPARISON: u64 = 20;
 /// Assumed maximum length of an event that cannot be read: a year.
 const ASSUMED_EVENT_LENGTH_MAX_MS: i64 = 366 * DAY_MS;
 const DAY_MS: i64 = 86_400_000;
@@ -219,7 +221,7 @@ impl EventLength {
 
 /// A time that a series leaves out.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Exception {
+enum ExcludedOccurrence {
     /// A local day of a series that has times.
     Day(Date),
     At(Timestamp),
@@ -300,13 +302,13 @@ impl Reader<'_> {
                 continue;
             }
             self.add_event_time(at, length.end_time(at, &series), series.is_day);
-            if self.events.days.len() + self.events.intervals.len() > TIMES_MAX {
+            if self.events.days.len() + self.events.intervals.len() > EVENT_OCCURRENCES_MAX {
                 return Err(too_many_times_error(start));
             }
         }
         if let Some(line) = event.instance.as_ref().filter(|line| line.parameter("RANGE").is_some()) {
             let what = "has a RANGE, which is not supported; only this time of the series is moved, not those after it";
-            self.skip_event(event, line.problem(what));
+            self.skip_event(event, line.problem_at_line(what));
         }
         Ok(())
     }
@@ -316,7 +318,7 @@ impl Reader<'_> {
         let start = event
             .start
             .as_ref()
-            .and_then(|line| line.parse_moment(&line.value).ok());
+            .and_then(|line| line.parse_date_or_time(&line.value).ok());
         let first = start.and_then(|moment| local_to_instant(moment.local, &TimeZone::UTC));
         let repeats = !(event.rules.is_empty() && event.dates.is_empty());
         !repeats && first.is_some_and(|first| first.plus_millis(ASSUMED_EVENT_LENGTH_MAX_MS) < self.events.from)
@@ -345,17 +347,17 @@ impl Reader<'_> {
     }
 
     fn parse_series(&mut self, start: &Line) -> Result<Series, Failure> {
-        let moment = start.parse_moment(&start.value)?;
+        let moment = start.parse_date_or_time(&start.value)?;
         let named = match moment.form {
-            MomentKind::Local => self.resolve_line_zone(start)?,
-            MomentKind::Day | MomentKind::Utc => Some(TimeZone::UTC),
+            DateOrTimeKind::Local => self.resolve_line_zone(start)?,
+            DateOrTimeKind::Day | DateOrTimeKind::Utc => Some(TimeZone::UTC),
         };
-        self.uses_clock |= moment.form == MomentKind::Day || named.is_none();
+        self.uses_clock |= moment.form == DateOrTimeKind::Day || named.is_none();
         let clock = named.unwrap_or_else(|| self.clock.clone());
         let mut series = Series {
             first: Timestamp::EPOCH,
             clock,
-            is_day: moment.form == MomentKind::Day,
+            is_day: moment.form == DateOrTimeKind::Day,
         };
         series.first = series.to_instant(moment).ok_or_else(|| out_of_range_error(start))?;
         Ok(series)
@@ -371,16 +373,16 @@ impl Reader<'_> {
             None => {
                 let name = truncate_for_message(name);
                 let what = "which the file does not define; expected an IANA or Windows name such as Europe/Zurich";
-                Err(line.problem(format!("names time zone {name:?}, {what}")).into())
+                Err(line.problem_at_line(format!("names time zone {name:?}, {what}")).into())
             }
         }
     }
 
     /// Reads a moment that belongs to a series. Times without a zone are by the clock of the series.
     fn parse_instant(&self, line: &Line, text: &str, series: &Series) -> Result<Timestamp, Failure> {
-        let moment = line.parse_moment(text)?;
+        let moment = line.parse_date_or_time(text)?;
         let clock = match moment.form {
-            MomentKind::Local if !series.is_day => self.resolve_line_zone(line)?,
+            DateOrTimeKind::Local if !series.is_day => self.resolve_line_zone(line)?,
             _ => None,
         };
         let at = match clock {
@@ -406,7 +408,7 @@ impl Reader<'_> {
             (None, Some(line)) => (line, EventLength::For(parse_duration(line)?)),
             (None, None) => {
                 return Err(start
-                    .problem("has no DTEND or DURATION beside it, so it takes no time")
+                    .problem_at_line("has no DTEND or DURATION beside it, so it takes no time")
                     .into());
             }
         };
@@ -417,7 +419,7 @@ impl Reader<'_> {
             } else {
                 "ends the event before it begins"
             };
-            return Err(line.problem(what).into());
+            return Err(line.problem_at_line(what).into());
         }
         Ok(length)
     }
@@ -428,7 +430,7 @@ impl Reader<'_> {
         event: &Event,
         instances: &[&Event],
         series: &Series,
-    ) -> Result<BTreeSet<Exception>, Failure> {
+    ) -> Result<BTreeSet<ExcludedOccurrence>, Failure> {
         let mut exceptions = BTreeSet::new();
         for line in &event.exceptions {
             for item in line.items() {
@@ -438,7 +440,7 @@ impl Reader<'_> {
         let mut moved = Vec::new();
         for instance in instances {
             let Some(line) = &instance.instance else { continue };
-            self.work.spend(line, INSTANCE_STEPS)?;
+            self.work.spend(line, STEPS_PER_OVERRIDE_COMPARISON)?;
             match self.parse_exception(line, &line.value, series) {
                 Ok(exception) => {
                     if exceptions.contains(&exception) {
@@ -455,32 +457,32 @@ impl Reader<'_> {
         Ok(exceptions)
     }
 
-    fn parse_exception(&self, line: &Line, text: &str, series: &Series) -> Result<Exception, Failure> {
-        let moment = line.parse_moment(text)?;
-        if moment.form == MomentKind::Day && !series.is_day {
-            return Ok(Exception::Day(moment.local.date()));
+    fn parse_exception(&self, line: &Line, text: &str, series: &Series) -> Result<ExcludedOccurrence, Failure> {
+        let moment = line.parse_date_or_time(text)?;
+        if moment.form == DateOrTimeKind::Day && !series.is_day {
+            return Ok(ExcludedOccurrence::Day(moment.local.date()));
         }
-        self.parse_instant(line, text, series).map(Exception::At)
+        self.parse_instant(line, text, series).map(ExcludedOccurrence::At)
     }
 }
 
-fn is_exception(exceptions: &BTreeSet<Exception>, at: Timestamp, series: &Series) -> bool {
+fn is_exception(exceptions: &BTreeSet<ExcludedOccurrence>, at: Timestamp, series: &Series) -> bool {
     if exceptions.is_empty() {
         return false;
     }
     let day = series.clock.to_datetime(to_jiff_timestamp(at)).date();
-    exceptions.contains(&Exception::At(at)) || exceptions.contains(&Exception::Day(day))
+    exceptions.contains(&ExcludedOccurrence::At(at)) || exceptions.contains(&ExcludedOccurrence::Day(day))
 }
 
 fn out_of_range_error(line: &Line) -> Problem {
-    line.problem("is outside the years 1 to 9999")
+    line.problem_at_line("is outside the years 1 to 9999")
 }
 
 /// Returns the number of days that an event of whole days takes.
 fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventLength, Problem> {
     let (line, days) = match (&event.end, &event.duration) {
         (Some(line), _) => {
-            let end = line.parse_moment(&line.value)?.local;
+            let end = line.parse_date_or_time(&line.value)?.local;
             // An end within a day takes all of it.
             let rest = i32::from(end.time() != Time::midnight());
             (line, days_since_epoch(end.date()) + rest - epoch_day(series.first))
@@ -490,7 +492,7 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
             let hours = span.get_hours();
             if hours % 24 != 0 || span.get_minutes() != 0 || span.get_seconds() != 0 {
                 let what = "is not a number of whole days, but DTSTART is a day; expected for example P1D";
-                return Err(line.problem(what));
+                return Err(line.problem_at_line(what));
             }
             (line, span.get_weeks() * 7 + span.get_days() + hours / 24)
         }
@@ -500,7 +502,7 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
         // Some programs write the last day itself.
         0 => Ok(EventLength::Days(1)),
         1.. => Ok(EventLength::Days(days)),
-        _ => Err(line.problem("ends the event before it begins")),
+        _ => Err(line.problem_at_line("ends the event before it begins")),
     }
 }
 
@@ -514,7 +516,7 @@ fn parse_duration(line: &Line) -> Result<Span, Problem> {
         .filter(|span| text.starts_with('P') && !span.is_negative() && span.get_years() == 0 && span.get_months() == 0);
     span.ok_or_else(|| {
         let text = truncate_for_message(text);
-        line.problem(format!(
+        line.problem_at_line(format!(
             "{text:?} is not a duration; expected for example P1D or PT2H30M"
         ))
     })

@@ -63,7 +63,7 @@ pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<Offs
 }
 
 /// Returns the next time that the clock is set back, if it ever is.
-pub(crate) fn next_fold(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
+pub(crate) fn next_backward_clock_change(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
     // A fold that is under way counts too.
     let from = after.plus_millis(-86_400_000);
     next_offset_changes(zone, from)
@@ -72,7 +72,7 @@ pub(crate) fn next_fold(zone: &TimeZone, after: Timestamp) -> Option<OffsetChang
 }
 
 /// Returns the next time that the clock is set forward, if it ever is.
-pub(crate) fn next_gap(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
+pub(crate) fn next_forward_clock_change(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
     let from = after.plus_millis(-86_400_000);
     next_offset_changes(zone, from)
         .into_iter()
@@ -81,5 +81,6 @@ pub(crate) fn next_gap(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange
 
 /// Whether the clock has shown this time before.
 pub(crate) fn is_repeated_local_time(zone: &TimeZone, at: Timestamp) -> bool {
-    next_fold(zone, at).is_some_and(|fold| (fold.at..fold.at + fold.before - fold.after).contains(&to_unix_second(at)))
+    next_backward_clock_change(zone, at)
+        .is_some_and(|fold| (fold.at..fold.at + fold.before - fold.after).contains(&to_unix_second(at)))
 }

@@ -123,7 +123,7 @@ impl<'a> Crontab<'a> {
         let identity: Vec<&str> = std::iter::once(user).chain(command.split_whitespace()).collect();
         let (command, stdin) = match self.dialect {
             Dialect::Busybox => (command.to_owned(), String::new()),
-            _ => split_input(command),
+            _ => split_command_and_stdin(command),
         };
         draft.name = format!(
             "{}-{}-{}",
@@ -246,7 +246,7 @@ fn split_words(text: &str, words: usize) -> (&str, &str) {
 }
 
 /// Splits a command at its first `%`: the rest is its input, in which `%` ends a line. `\%` is a plain `%`.
-fn split_input(text: &str) -> (String, String) {
+fn split_command_and_stdin(text: &str) -> (String, String) {
     let mut parts = vec![String::new()];
     let mut chars = text.trim_end().chars().peekable();
     while let Some(c) = chars.next() {

@@ -116,8 +116,8 @@ impl SourceSchedule {
         let mut at = after.plus_millis(-delay * 1000);
         for _ in 0..SKIPPED_RUNS_MAX {
             at = self.runs.next_after(at).at()?;
-            let is_moved =
-                delay != 0 && clock::next_gap(&self.zone, at).is_some_and(|gap| gap.at == to_unix_second(at));
+            let is_moved = delay != 0
+                && clock::next_forward_clock_change(&self.zone, at).is_some_and(|gap| gap.at == to_unix_second(at));
             let starts = if is_moved { at.plus_millis(delay * 1000) } else { at };
             if starts > after && self.accepts(after, at) {
                 return Some(starts);

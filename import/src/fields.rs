@@ -57,9 +57,12 @@ pub(crate) const WEEKDAY: FieldSpec = FieldSpec {
     names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"],
 };
 /// Sunday is 0 and 7. Wildcards end with Saturday.
-pub(crate) const WEEKDAY_7: FieldSpec = FieldSpec { most: 7, ..WEEKDAY };
+pub(crate) const WEEKDAY_SUNDAY_0_OR_7: FieldSpec = FieldSpec { most: 7, ..WEEKDAY };
 /// The same, but wildcards and steps without an end include 7.
-pub(crate) const WEEKDAY_TO_7: FieldSpec = FieldSpec { end: 7, ..WEEKDAY_7 };
+pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec = FieldSpec {
+    end: 7,
+    ..WEEKDAY_SUNDAY_0_OR_7
+};
 
 /// A system's handling of the forms on which systems disagree.
 #[derive(Clone, Copy, Debug)]
@@ -67,14 +70,14 @@ pub(crate) struct SyntaxRules {
     /// Characters that stand for every number.
     pub(crate) open: &'static str,
     /// `5/15`: a start with a step, but no end.
-    pub(crate) start: OpenStep,
+    pub(crate) start: StepWithoutEndRule,
     /// `22-2`: a range whose end is before its start.
     pub(crate) reversed: ReversedRange,
 }
 
 /// See [`SyntaxRules::start`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum OpenStep {
+pub(crate) enum StepWithoutEndRule {
     Refused,
     /// The step is ignored.
     Alone,
@@ -95,7 +98,7 @@ pub(crate) enum ReversedRange {
 /// The forms of this system.
 const NATIVE_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*?",
-    start: OpenStep::ToEnd,
+    start: StepWithoutEndRule::ToEnd,
     reversed: ReversedRange::Refused,
 };
 
@@ -139,9 +142,9 @@ impl FieldSpec {
         } else {
             let first = self.parse_number(range)?;
             match (step, forms.start) {
-                (None, _) | (_, OpenStep::Alone) => (first, first),
-                (Some(_), OpenStep::ToEnd) => (first, self.end.max(first)),
-                (Some(_), OpenStep::Refused) => return Err(self.invalid_value_error(text)),
+                (None, _) | (_, StepWithoutEndRule::Alone) => (first, first),
+                (Some(_), StepWithoutEndRule::ToEnd) => (first, self.end.max(first)),
+                (Some(_), StepWithoutEndRule::Refused) => return Err(self.invalid_value_error(text)),
             }
         };
         match forms.reversed {
@@ -186,7 +189,7 @@ impl FieldSpec {
 
     /// Writes a set of numbers as this system reads them: in its original form if it means the same here.
     fn write(&self, text: &str, numbers: u64) -> String {
-        let here = if self.most == 6 { &WEEKDAY_7 } else { self };
+        let here = if self.most == 6 { &WEEKDAY_SUNDAY_0_OR_7 } else { self };
         if numbers == self.wildcard_bits() {
             return "*".to_owned();
         }
@@ -249,7 +252,7 @@ pub(crate) struct Field {
 
 impl Field {
     /// Returns a field of special forms only.
-    pub(crate) fn special(form: impl Into<String>) -> Self {
+    pub(crate) fn from_special_forms(form: impl Into<String>) -> Self {
         Self {
             numbers: 0,
             special: vec![form.into()],
@@ -345,7 +348,7 @@ impl Fields {
     }
 
     /// Whether the job runs on a day, special forms aside.
-    pub(crate) fn has_day(&self, date: jiff::civil::Date) -> bool {
+    pub(crate) fn runs_on_day(&self, date: jiff::civil::Date) -> bool {
         let day = self.days.numbers >> date.day() & 1 == 1;
         let weekday = self.weekdays.numbers >> date.weekday().to_sunday_zero_offset() & 1 == 1;
         self.months.numbers >> date.month() & 1 == 1 && if self.both { day && weekday } else { day || weekday }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The longest grace of a task: without a deadline, a missed run starts however old it is.
-const GRACE_MAX: &str = "3650d";
+const MISSED_RUN_GRACE_MAX: &str = "3650d";
 /// `backoffLimit` of Jobs that state none.
 const BACKOFF_LIMIT_DEFAULT: u64 = 6;
 /// Pauses between the tries of a Job. The factor is that of tasks.
@@ -29,13 +29,13 @@ pub enum CronJobAction {
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
-struct Object {
+struct ManifestObject {
     kind: String,
     metadata: Metadata,
     spec: Option<Spec>,
     status: Option<Status>,
     /// Of a list.
-    items: Vec<Object>,
+    items: Vec<ManifestObject>,
 }
 
 #[derive(Deserialize, Default)]
@@ -54,7 +54,7 @@ struct Spec {
     time_zone: Option<String>,
     starting_deadline_seconds: Option<u64>,
     concurrency_policy: Option<String>,
-    #[serde(deserialize_with = "flag")]
+    #[serde(deserialize_with = "deserialize_yaml_bool")]
     suspend: bool,
     successful_jobs_history_limit: Option<u32>,
     failed_jobs_history_limit: Option<u32>,
@@ -68,7 +68,7 @@ struct Status {
 }
 
 /// Reads a flag as `kubectl` does: with the words of YAML 1.1.
-fn flag<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+fn deserialize_yaml_bool<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
     let value = Value::deserialize(from)?;
     let is_yes = |text: &str| matches!(text.to_ascii_lowercase().as_str(), "y" | "yes" | "on");
     Ok(value.as_bool().unwrap_or_else(|| value.as_str().is_some_and(is_yes)))
@@ -88,9 +88,9 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
             with_snippet: false,
             budget: serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX },
         };
-        for object in serde_saphyr::read_with_options::<_, Object>(&mut file.text.as_bytes(), options) {
+        for object in serde_saphyr::read_with_options::<_, ManifestObject>(&mut file.text.as_bytes(), options) {
             let object = object.map_err(|error| format!("{}: {error}", file.path))?;
-            let Object { items, .. } = &object;
+            let ManifestObject { items, .. } = &object;
             for object in items.iter().chain([&object]).filter(|object| object.kind == "CronJob") {
                 jobs.push(convert_cron_job(file, object, carrier, context));
             }
@@ -99,7 +99,7 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
     Ok(make_names_unique(jobs, |job| &job.source, context))
 }
 
-fn convert_cron_job(file: &File, object: &Object, carrier: CronJobAction, context: &Context<'_>) -> Job {
+fn convert_cron_job(file: &File, object: &ManifestObject, carrier: CronJobAction, context: &Context<'_>) -> Job {
     let (metadata, default) = (&object.metadata, Spec::default());
     let spec = object.spec.as_ref().unwrap_or(&default);
     let namespace = metadata.namespace.clone().unwrap_or_else(|| "default".to_owned());
@@ -127,7 +127,7 @@ fn convert_cron_job(file: &File, object: &Object, carrier: CronJobAction, contex
     draft.set_policy("missed", "latest");
     match spec.starting_deadline_seconds {
         Some(seconds) => draft.set_policy("grace", &format!("{seconds}s")),
-        None => draft.set_policy("grace", GRACE_MAX),
+        None => draft.set_policy("grace", MISSED_RUN_GRACE_MAX),
     }
     if let Some(most) = spec.successful_jobs_history_limit {
         draft.set_policy("keep_finished", &most.to_string());

@@ -9,7 +9,7 @@ use sched_core::schedule::Schedule;
 use sched_proto::action::{Action, WorkerAction};
 
 /// The longest grace of a task: a run that was missed starts however old it is.
-const GRACE_MAX: &str = "3650d";
+const MISSED_RUN_GRACE_MAX: &str = "3650d";
 
 /// Reads the jobs of files in XML.
 ///
@@ -82,7 +82,7 @@ fn convert_job(file: &File, node: Node<'_, '_>, triggers: &[Node<'_, '_>], conte
         draft.set_policy("missed", "skip");
     } else {
         draft.set_policy("missed", "latest");
-        draft.set_policy("grace", GRACE_MAX);
+        draft.set_policy("grace", MISSED_RUN_GRACE_MAX);
     }
     draft.differences.push(format!(
         "its class is started by a remote worker that serves the queue {class}"

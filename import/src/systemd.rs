@@ -8,7 +8,7 @@ use sched_proto::action::{Action, CommandAction};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The longest grace of a task, for timers that make up for a missed run however old it is.
-const GRACE_MAX: &str = "3650d";
+const MISSED_RUN_GRACE_MAX: &str = "3650d";
 
 /// Reads the timers among unit files. Drop-ins (`NAME.timer.d/*.conf`) change the unit that their folder names. Links in folders such as
 /// `timers.target.wants` name the timers that are enabled; without such folders, all are.
@@ -181,7 +181,7 @@ fn convert_timer(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'
     draft.set_policy("delivery", "at-most-once");
     if is_yes(timer.last_value("Timer", "Persistent")) {
         draft.set_policy("missed", "latest");
-        draft.set_policy("grace", GRACE_MAX);
+        draft.set_policy("grace", MISSED_RUN_GRACE_MAX);
     } else {
         draft.set_policy("missed", "skip");
     }

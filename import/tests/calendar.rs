@@ -290,7 +290,7 @@ fn folded_lines_parse_with_any_line_ending_and_encoding() {
 }
 
 #[test]
-fn only_and_except_filter_events_by_text() {
+fn include_and_exclude_filters_select_events_by_text() {
     let text = "BEGIN:VCALENDAR\n\
         BEGIN:VEVENT\nSUMMARY:Neujahr\nCATEGORIES:Feiertag\\, CH\nDTSTART:20270101\nEND:VEVENT\n\
         BEGIN:VEVENT\nSUMMARY:Sechseläuten\nDESCRIPTION:FEIERTAG am Nachmittag\nDTSTART:20270419\nEND:VEVENT\n\
@@ -316,7 +316,7 @@ fn only_and_except_filter_events_by_text() {
 }
 
 #[test]
-fn open_effect_closes_all_time_outside_events() {
+fn events_as_open_times_close_all_other_time() {
     let text = "BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20270105T200000Z\nDURATION:PT4H\nRRULE:FREQ=WEEKLY;COUNT=2\nEND:VEVENT\n\
         BEGIN:VEVENT\nDTSTART:20270120\nEND:VEVENT\nEND:VCALENDAR\n";
     let events = read_with(text.as_bytes(), |options| {
@@ -468,7 +468,7 @@ fn hostile_files_are_refused_within_limits() {
 
 /// The files lie beside the repository. Three other libraries agree on their closed times.
 #[test]
-fn closed_times_of_shared_cases_match_other_libraries() {
+fn closed_times_of_test_calendars_match_other_libraries() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/cases/ics");
     let Ok(files) = std::fs::read_dir(&folder) else {
         eprintln!("not checked: {} is absent", folder.display());

@@ -268,25 +268,25 @@ pub(crate) struct SetSecret {
 
 #[derive(Args, Debug)]
 #[command(arg_required_else_help = true)]
-pub(crate) struct TrustArgs {
+pub(crate) struct ClusterKeyArgs {
     #[command(subcommand)]
-    pub(crate) verb: TrustVerb,
+    pub(crate) verb: ClusterKeyVerb,
 }
 
 #[derive(Subcommand, Debug)]
-pub(crate) enum TrustVerb {
+pub(crate) enum ClusterKeyVerb {
     /// Show the fingerprints of the valid cluster keys, and the progress of a rotation
     #[command(after_help = "Example:\n  schedcli trust show")]
     Show,
     /// Give the cluster a new key
-    Rotate(Rotate),
+    Rotate(RotateClusterKeyArgs),
 }
 
 #[derive(Args, Debug)]
 #[command(
     after_help = "Clients and copies of the old key keep working, unless --now is given.\n\nExample:\n  schedcli trust rotate"
 )]
-pub(crate) struct Rotate {
+pub(crate) struct RotateClusterKeyArgs {
     /// Invalidate all older keys at once, for example when one was stolen: then every client needs the new fingerprint
     #[arg(long)]
     pub(crate) now: bool,

@@ -14,7 +14,7 @@ pub(crate) struct CalendarArgs {
 #[derive(Subcommand, Debug)]
 pub(crate) enum CalendarVerb {
     /// Create a calendar, or replace all of it
-    Set(Set),
+    Set(SetCalendarArgs),
     /// Create or replace a calendar from an iCalendar file, and keep it up to date if the file has an address
     Import(Import),
     /// Show a calendar
@@ -22,7 +22,7 @@ pub(crate) enum CalendarVerb {
     /// List the calendars of a namespace
     List(ListCalendars),
     /// Delete calendars that no task uses
-    Delete(Delete),
+    Delete(DeleteCalendarArgs),
 }
 
 /// One calendar.
@@ -53,7 +53,7 @@ pub(crate) struct ChangeOptions {
                   Examples:\n  \
                   schedcli calendar set holidays --tz Europe/Zurich --day 2027-01-01 --day 2027-12-24..2027-12-26\n  \
                   schedcli calendar set freeze --interval 2027-03-01T18:00/2027-03-02T06:00 --tz Europe/Zurich")]
-pub(crate) struct Set {
+pub(crate) struct SetCalendarArgs {
     /// The calendar's name
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
@@ -119,7 +119,7 @@ pub(crate) struct ListCalendars {}
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli calendar delete holidays")]
-pub(crate) struct Delete {
+pub(crate) struct DeleteCalendarArgs {
     /// The calendars
     #[arg(value_name = "NAME", required = true)]
     pub(crate) names: Vec<String>,

@@ -36,7 +36,7 @@ pub(crate) struct DashboardArgs {
     after_help = "Keys: arrows or j k select, Enter shows the output, r retries, c cancels, p pauses or resumes, q quits.\n\n\
                         Example:\n  schedcli top"
 )]
-pub(crate) struct Top {
+pub(crate) struct TopCommandArgs {
     /// Time between updates
     #[arg(long, value_name = "D", default_value = "2s")]
     pub(crate) every: String,

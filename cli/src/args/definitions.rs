@@ -1,6 +1,6 @@
 //! Verbs that change a task's definition, its history, and the cluster's settings.
 
-use super::Zone;
+use super::TimeZoneArgs;
 use crate::flags::{TaskFlags, exclusive_action_fields, parse_integer, parse_key_value};
 use clap::{Args, Subcommand};
 use sched_document::{SCHEDULE_FIELDS, request};
@@ -15,7 +15,7 @@ use sched_document::{SCHEDULE_FIELDS, request};
                   schedcli update report --cron '0 10 * * 1-5' --tries 3\n  \
                   schedcli update 42 --unset policy.group --unset labels.team -- /usr/bin/report --weekly"
 )]
-pub(crate) struct Update {
+pub(crate) struct UpdateTaskArgs {
     /// The task
     #[arg(value_name = "ID|NAME")]
     pub(crate) id: String,
@@ -40,7 +40,7 @@ pub(crate) struct DeleteHistory {
     #[command(flatten)]
     pub(crate) request: request::DeleteHistory,
     #[command(flatten)]
-    pub(crate) zone: Zone,
+    pub(crate) zone: TimeZoneArgs,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,

@@ -26,7 +26,7 @@ pub(crate) struct Import {
     pub(crate) from: Option<String>,
     /// For kubernetes: run each Job as a Job again, or as a container on a worker's machine [default: job]
     #[arg(long = "as", value_enum, value_name = "WHAT")]
-    pub(crate) carrier: Option<CarrierArg>,
+    pub(crate) carrier: Option<KubernetesJobRunMode>,
     /// Zone of schedules that name none, by its IANA name [default: this machine's; for kubernetes UTC]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
@@ -58,7 +58,7 @@ pub(crate) enum SourceSystem {
 
 /// See [`Import::carrier`].
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum CarrierArg {
+pub(crate) enum KubernetesJobRunMode {
     /// A Kubernetes Job
     Job,
     /// A Docker or Podman container

@@ -1,19 +1,19 @@
 //! Verbs that list tasks: as a table, and as documents.
 
-use super::{Paging, Zone};
+use super::{Paging, TimeZoneArgs};
 use clap::{Args, ValueEnum};
 use sched_document::request;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli list --state QUEUED --label team=billing")]
-pub(crate) struct List {
+pub(crate) struct ListTasksArgs {
     /// Only in this state, as the column STATE shows it; may be repeated
     #[arg(long, value_enum, value_name = "S", ignore_case = true)]
     pub(crate) state: Vec<TaskStateArg>,
     #[command(flatten)]
     pub(crate) request: request::ListTasks,
     #[command(flatten)]
-    pub(crate) zone: Zone,
+    pub(crate) zone: TimeZoneArgs,
     #[command(flatten)]
     pub(crate) page: Paging,
 }

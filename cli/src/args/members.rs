@@ -21,7 +21,7 @@ pub(crate) enum ClusterVerb {
     /// Remove a node permanently: it cannot rejoin with its data folder
     Remove(NodeId),
     /// Make one node a voter and remove another one, in one step
-    Replace(Replace),
+    Replace(ReplaceNodeArgs),
     /// Transfer leadership to another voter
     HandOver,
     /// Copy the state to a file, from which `schednode restore` makes a new cluster
@@ -51,7 +51,7 @@ pub(crate) struct NodeId {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Replace {
+pub(crate) struct ReplaceNodeArgs {
     /// The node to remove
     #[arg(value_name = "OLD")]
     pub(crate) old: String,

@@ -1,6 +1,6 @@
 //! Verbs that trigger, list, explain, read and wait for runs.
 
-use super::{Paging, Zone, parse_positive};
+use super::{Paging, TimeZoneArgs, parse_positive};
 use crate::flags::{parse_integer, parse_key_value};
 use clap::Args;
 use sched_document::request;
@@ -35,12 +35,12 @@ pub(crate) struct Backfill {
     #[command(flatten)]
     pub(crate) request: request::Backfill,
     #[command(flatten)]
-    pub(crate) zone: Zone,
+    pub(crate) zone: TimeZoneArgs,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli explain report\n  schedcli explain 42:3")]
-pub(crate) struct Explain {
+pub(crate) struct ExplainArgs {
     /// The task, or a run as TASK:NUMBER
     #[arg(value_name = "ID|NAME|RUN")]
     pub(crate) what: String,
@@ -50,7 +50,7 @@ pub(crate) struct Explain {
 #[command(
     after_help = "Runs are listed as long as they are kept. Of the other lines, the newest 100 are listed.\n\nExample:\n  schedcli ledger report --limit 20"
 )]
-pub(crate) struct Ledger {
+pub(crate) struct LedgerArgs {
     /// The task
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
@@ -60,7 +60,7 @@ pub(crate) struct Ledger {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Runs {
+pub(crate) struct RunIdsArgs {
     /// The runs, TASK:NUMBER; a task stands for its newest run in a suitable state
     #[arg(value_name = "RUN|ID|NAME", required = true)]
     pub(crate) runs: Vec<String>,
@@ -70,7 +70,7 @@ pub(crate) struct Runs {
 #[command(after_help = "Examples:\n  schedcli cancel 42:4 43:1\n  schedcli cancel --all report")]
 pub(crate) struct Cancel {
     #[command(flatten)]
-    pub(crate) runs: Runs,
+    pub(crate) runs: RunIdsArgs,
     /// Cancel all runs of these tasks that have not ended, not only the newest; the tasks stay scheduled
     #[arg(long)]
     pub(crate) all: bool,
@@ -83,9 +83,9 @@ pub(crate) struct Cancel {
                   before its lease ends, if you know that the machine is dead.\n\n\
                   Example:\n  schedcli resolve 42:3 --as failed"
 )]
-pub(crate) struct ResolveLostRun {
+pub(crate) struct ResolveLostRunArgs {
     #[command(flatten)]
-    pub(crate) runs: Runs,
+    pub(crate) runs: RunIdsArgs,
     #[command(flatten)]
     pub(crate) request: request::ResolveLostRun,
 }
@@ -96,7 +96,7 @@ pub(crate) struct ListRuns {
     #[command(flatten)]
     pub(crate) request: request::ListRuns,
     #[command(flatten)]
-    pub(crate) zone: Zone,
+    pub(crate) zone: TimeZoneArgs,
     #[command(flatten)]
     pub(crate) page: Paging,
 }
@@ -129,7 +129,7 @@ pub(crate) struct Logs {
     after_help = "Exits with 0 when it finished, with 1 when it failed, was cancelled, or the timeout passed.\n\n\
                         Example:\n  schedcli wait 42 --timeout 10m"
 )]
-pub(crate) struct Wait {
+pub(crate) struct WaitArgs {
     /// The task, or a run as TASK:NUMBER
     #[arg(value_name = "ID|NAME|RUN")]
     pub(crate) what: String,

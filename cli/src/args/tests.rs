@@ -8,7 +8,7 @@ use sched_document::ValueKind;
 mod wrong_values;
 
 #[test]
-fn the_command_line_is_consistent() {
+fn clap_definition_passes_its_debug_assertions() {
     Cli::command().debug_assert();
 }
 
@@ -164,7 +164,7 @@ fn task_field_table() -> String {
 }
 
 #[test]
-fn the_page_about_tasks_lists_every_flag_and_field() {
+fn task_docs_list_every_flag_and_field() {
     assert_page_ends_with_table("tasks.md", &task_field_table());
 }
 
@@ -292,7 +292,7 @@ fn list_verbs(command: &clap::Command, name: &str, table: &mut String) {
 }
 
 #[test]
-fn the_page_about_commands_lists_every_verb_and_flag() {
+fn command_docs_list_every_verb_and_flag() {
     let mut table = String::from("| verb | what it does | arguments and flags |\n|---|---|---|\n");
     list_verbs(&Cli::command(), "", &mut table);
     assert_page_ends_with_table("commands.md", &table);

@@ -1,8 +1,8 @@
 //! `enqueue -f`: sends the tasks of a file in batches, and each whose name is taken to the call `Apply`, which changes it or leaves it alone.
 
 use super::order::sort_parents_first;
-use super::{Cluster, current_folder, document_context, runs, tasks, to_submission, warnings};
-use crate::args::{Enqueue, Prune};
+use super::{CommandContext, current_folder, document_context, runs, tasks, to_submission, warnings};
+use crate::args::{Enqueue, PruneSelector};
 use crate::error::{CliError, REFUSED};
 use crate::view::time::now;
 use crate::{input, output, view};
@@ -31,13 +31,13 @@ const CONCURRENT_APPLIES_MAX: usize = 32;
 /// Options for applying a file, apart from creating and updating its tasks.
 pub(super) struct ApplyOptions {
     pub(super) dry_run: bool,
-    pub(super) prune: Option<Prune>,
+    pub(super) prune: Option<PruneSelector>,
     /// Names that are not pruned, although the file has no task for them.
     pub(super) spared: BTreeSet<String>,
     pub(super) wait: bool,
 }
 
-pub(super) async fn apply(cluster: &Cluster, file: &Path, args: &Enqueue) -> Result<(), CliError> {
+pub(super) async fn apply(cluster: &CommandContext, file: &Path, args: &Enqueue) -> Result<(), CliError> {
     let (name, text) = read_file(file)?;
     let changes = ApplyOptions {
         dry_run: args.dry_run,
@@ -50,14 +50,14 @@ pub(super) async fn apply(cluster: &Cluster, file: &Path, args: &Enqueue) -> Res
 
 /// Applies task documents; `name` is their name in messages.
 pub(super) async fn apply_text(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     file: &Path,
     name: String,
     text: &str,
     args: &ApplyOptions,
 ) -> Result<(), CliError> {
     let (submissions, numbers) = parse_submissions(cluster, file, &name, text)?;
-    let mut refusals = Refusals {
+    let mut refusals = RefusalPrinter {
         name,
         numbers,
         told: 0,
@@ -100,9 +100,9 @@ pub(super) async fn apply_text(
 
 /// Sends the tasks, and prints the result of each.
 async fn submit(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     submissions: &[Submission],
-    refusals: &mut Refusals,
+    refusals: &mut RefusalPrinter,
 ) -> Result<Vec<AppliedTaskView>, CliError> {
     let progress = progress_bar(submissions.len());
     // Where tasks follow others, each batch and each `Apply` waits for the one before.
@@ -115,7 +115,7 @@ async fn submit(
     let replies = batches.flat_map(|batch| cluster.client.submit_all(stream::iter(batch.iter().cloned())));
     let replies = replies.zip(stream::iter(submissions));
     let replies = replies
-        .map(|(reply, submission)| apply_if_refused(cluster, submission, reply))
+        .map(|(reply, submission)| apply_task_if_name_may_be_taken(cluster, submission, reply))
         .buffered(concurrent);
     let mut replies = std::pin::pin!(replies);
     let mut accepted: Vec<(&Submission, AppliedTaskView)> = Vec::with_capacity(submissions.len());
@@ -150,8 +150,8 @@ async fn submit(
 /// Returns the named tasks that have not ended and that the file does not have, in the namespaces of its tasks. A file for one namespace
 /// must not empty another.
 async fn find_tasks_to_prune(
-    cluster: &Cluster,
-    prune: &Prune,
+    cluster: &CommandContext,
+    prune: &PruneSelector,
     submissions: &[Submission],
 ) -> Result<Vec<ChangedTaskView>, ClientError> {
     let mut kept: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -166,16 +166,16 @@ async fn find_tasks_to_prune(
 }
 
 async fn find_tasks_to_prune_in_namespace(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     namespace: &str,
-    prune: &Prune,
+    prune: &PruneSelector,
     kept: &BTreeSet<&str>,
 ) -> Result<Vec<ChangedTaskView>, ClientError> {
     let request = v1::ListTasksRequest {
         namespace: Some(namespace.to_owned()),
         labels: match prune {
-            Prune::All => Default::default(),
-            Prune::Label(key, value) => [(key.clone(), value.clone())].into_iter().collect(),
+            PruneSelector::All => Default::default(),
+            PruneSelector::Label(key, value) => [(key.clone(), value.clone())].into_iter().collect(),
         },
         ..Default::default()
     };
@@ -184,7 +184,7 @@ async fn find_tasks_to_prune_in_namespace(
         let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
         task.ended_at_unix_ms.is_none() && name.is_some_and(|name| !kept.contains(name))
     };
-    Ok(tasks.into_iter().filter(is_surplus).map(to_handle).collect())
+    Ok(tasks.into_iter().filter(is_surplus).map(to_task_handle).collect())
 }
 
 /// Reads the file, or standard input for `-`.
@@ -202,7 +202,7 @@ fn read_file(file: &Path) -> Result<(String, String), CliError> {
 /// Turns every task of the file into a submission; a mistake in one keeps all from being sent. A task that others follow is moved before
 /// them. Also returns their numbers in the file.
 fn parse_submissions(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     file: &Path,
     name: &str,
     text: &str,
@@ -262,8 +262,8 @@ fn progress_bar(tasks: usize) -> ProgressBar {
 }
 
 /// Applies a task that was not created because one with its name may exist. An existing one may have a time that has passed.
-async fn apply_if_refused(
-    cluster: &Cluster,
+async fn apply_task_if_name_may_be_taken(
+    cluster: &CommandContext,
     submission: &Submission,
     reply: Result<v1::SubmitReply, ClientError>,
 ) -> Result<AppliedTaskView, ClientError> {
@@ -278,9 +278,9 @@ async fn apply_if_refused(
 
 /// Asks what would become of each task.
 async fn dry_run(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     submissions: &[Submission],
-    refusals: &mut Refusals,
+    refusals: &mut RefusalPrinter,
 ) -> Result<Vec<AppliedTaskView>, ClientError> {
     let (mut applied, mut changed, mut created) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (index, submission) in submissions.iter().enumerate() {
@@ -302,7 +302,7 @@ async fn dry_run(
                     (reply.result() == v1::ApplyResult::Created).then_some((&spec.namespace, spec.name.as_ref())),
                 );
                 changed.extend((reply.result() != v1::ApplyResult::Unchanged).then_some(spec));
-                applied.push(predicted(reply, spec));
+                applied.push(dry_run_result(reply, spec));
             }
             Err(error) if error.is_unreachable() => return Err(error),
             Err(error) => refusals.report(index, spec, &error),
@@ -313,7 +313,7 @@ async fn dry_run(
 }
 
 /// Shows the reply to a dry run, with a note if the task would run at once.
-pub(super) fn predicted(reply: v1::ApplyReply, spec: &TaskSpec) -> AppliedTaskView {
+pub(super) fn dry_run_result(reply: v1::ApplyReply, spec: &TaskSpec) -> AppliedTaskView {
     let is_scheduled =
         reply.result() == v1::ApplyResult::Created || reply.changed.iter().any(|part| part == "schedule");
     let mut applied = AppliedTaskView::from_reply(reply, true);
@@ -340,12 +340,12 @@ fn created_result(accepted: v1::SubmitReply, submission: &Submission) -> Applied
     }
 }
 
-fn to_handle(task: v1::Task) -> ChangedTaskView {
+fn to_task_handle(task: v1::Task) -> ChangedTaskView {
     ChangedTaskView::from(TaskView::new(task))
 }
 
 /// Prints refusals as they arrive, up to a limit.
-struct Refusals {
+struct RefusalPrinter {
     name: String,
     /// The number of each task in the file.
     numbers: Vec<usize>,
@@ -353,7 +353,7 @@ struct Refusals {
     code: Option<u8>,
 }
 
-impl Refusals {
+impl RefusalPrinter {
     /// Prints why a task was refused; `index` is its place among those that were sent.
     fn report(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
         self.told += 1;

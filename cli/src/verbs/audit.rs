@@ -1,6 +1,6 @@
 //! `audit`: shows the audit log.
 
-use super::{Cluster, PAGE_ITEMS, parse_instant_flag};
+use super::{CommandContext, PAGE_ITEMS, parse_instant_flag};
 use crate::args::Format;
 use crate::args::access::Audit;
 use crate::error::CliError;
@@ -66,7 +66,7 @@ impl Reader {
     }
 }
 
-pub(super) async fn audit(cluster: &Cluster, args: &Audit) -> Result<(), CliError> {
+pub(super) async fn audit(cluster: &CommandContext, args: &Audit) -> Result<(), CliError> {
     let since = match &args.since {
         Some(since) => parse_instant_flag("--since", since, args.tz.as_deref())?,
         None => time::now().plus_millis(-DAY_MS),
@@ -93,11 +93,11 @@ pub(super) async fn audit(cluster: &Cluster, args: &Audit) -> Result<(), CliErro
         lines.truncate(limit);
     }
     let lines: Vec<_> = lines.into_iter().map(AuditLineView::from).collect();
-    cluster.print(&lines, |lines| view::audit(lines))
+    cluster.print(&lines, |lines| view::format_audit_table(lines))
 }
 
 /// Prints new lines of a part as they come.
-async fn follow(cluster: &Cluster, mut part: Reader) -> Result<(), CliError> {
+async fn follow(cluster: &CommandContext, mut part: Reader) -> Result<(), CliError> {
     loop {
         let lines = part.read_page(&cluster.client, PAGE_ITEMS, WAIT_MS).await?;
         print_lines(cluster, lines)?;
@@ -105,7 +105,7 @@ async fn follow(cluster: &Cluster, mut part: Reader) -> Result<(), CliError> {
 }
 
 /// Prints lines one by one, so that a program can read them as they come: JSON without line breaks, or items of one list in YAML.
-fn print_lines(cluster: &Cluster, lines: Vec<v1::AuditLine>) -> Result<(), CliError> {
+fn print_lines(cluster: &CommandContext, lines: Vec<v1::AuditLine>) -> Result<(), CliError> {
     for line in lines.into_iter().map(AuditLineView::from) {
         match cluster.global.output {
             Format::Json => {

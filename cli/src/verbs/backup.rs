@@ -1,6 +1,6 @@
 //! `cluster backup`: the state of the cluster in a file.
 
-use super::Cluster;
+use super::CommandContext;
 use crate::args::Backup;
 use crate::error::CliError;
 use crate::{input, output};
@@ -17,7 +17,7 @@ use tempfile::NamedTempFile;
 const PASSPHRASE_BYTES_MAX: usize = 4096;
 /// Bytes written between two syncs. If the file is on the disk of a node, a single sync at the end would stop the node's log until all of it
 /// is written.
-const SYNC_BYTES: usize = 1 << 20;
+const BYTES_BETWEEN_SYNCS: usize = 1 << 20;
 
 /// Summary of a written backup.
 #[derive(Serialize)]
@@ -28,7 +28,7 @@ struct BackupSummary {
     node: u64,
 }
 
-pub(super) async fn back_up(cluster: &Cluster, args: &Backup) -> Result<(), CliError> {
+pub(super) async fn back_up(cluster: &CommandContext, args: &Backup) -> Result<(), CliError> {
     let request = BackupRequest {
         without_key: args.without_key,
         passphrase: read_passphrase(args.passphrase_file.as_deref())?.into(),
@@ -69,7 +69,7 @@ fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
 
 /// Copies the backup until it is complete.
 async fn stream_backup(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     request: BackupRequest,
     mut write: impl FnMut(&[u8]) -> Result<(), CliError>,
 ) -> Result<BackupEnd, CliError> {
@@ -115,7 +115,7 @@ impl AtomicFile {
     fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         let mut written = self.file.write_all(bytes);
         self.unsynced += bytes.len();
-        if written.is_ok() && self.unsynced >= SYNC_BYTES {
+        if written.is_ok() && self.unsynced >= BYTES_BETWEEN_SYNCS {
             written = self.file.as_file().sync_data();
             self.unsynced = 0;
         }

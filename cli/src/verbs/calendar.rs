@@ -1,7 +1,7 @@
 //! Verbs on calendars.
 
-use super::{Cluster, call_for_each, find_zone};
-use crate::args::calendar::{CalendarName, CalendarVerb, ChangeOptions, Delete, Import, Set};
+use super::{CommandContext, call_for_each, find_zone};
+use crate::args::calendar::{CalendarName, CalendarVerb, ChangeOptions, DeleteCalendarArgs, Import, SetCalendarArgs};
 use crate::error::CliError;
 use crate::flags::replace_fields_with_flags;
 use crate::view::{calendar as view, time};
@@ -19,7 +19,7 @@ use sched_import::calendar::{self, EventEffect, SkippedEntry};
 /// Maximum number of entries that are named when a file is not read completely.
 const SKIPPED_ENTRIES_PRINTED_MAX: usize = 20;
 
-pub(super) async fn calendar(cluster: &Cluster, verb: &CalendarVerb) -> Result<(), CliError> {
+pub(super) async fn run_calendar_command(cluster: &CommandContext, verb: &CalendarVerb) -> Result<(), CliError> {
     match verb {
         CalendarVerb::Set(args) => set(cluster, args).await,
         CalendarVerb::Import(args) => import(cluster, args).await,
@@ -35,7 +35,7 @@ fn resolve_zone(zones: &SystemZones, tz: Option<&str>) -> Result<(String, TimeZo
     Ok((name.to_owned(), find_zone(zones, name)?))
 }
 
-async fn set(cluster: &Cluster, args: &Set) -> Result<(), CliError> {
+async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), CliError> {
     let (name, zone) = resolve_zone(&SystemZones::open(), args.change.tz.as_deref())?;
     let (mut days, mut intervals) = (Vec::new(), Vec::new());
     for text in &args.day {
@@ -48,7 +48,7 @@ async fn set(cluster: &Cluster, args: &Set) -> Result<(), CliError> {
     save_calendar(cluster, &args.name, &spec, &args.change).await
 }
 
-async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
+async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let zones = SystemZones::open();
     // Flags are checked before the file is read, although its zone may be another one.
     let (given, local) = resolve_zone(&zones, args.change.tz.as_deref())?;
@@ -111,7 +111,7 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
 }
 
 /// Lets the cluster read a file from an address, now and every day.
-async fn import_from_url(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
+async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let source = CalendarSource {
         url: args.url.clone().unwrap_or_default(),
         zone: args.change.tz.clone().unwrap_or_default(),
@@ -169,7 +169,7 @@ fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool
 }
 
 async fn save_calendar(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     name: &str,
     spec: &CalendarSpec,
     change: &ChangeOptions,
@@ -185,16 +185,16 @@ async fn save_calendar(
     for warning in &handle.warnings {
         output::print_message(&format!("schedcli: warning: {warning}"));
     }
-    cluster.print(&handle, view::format_handle)
+    cluster.print(&handle, view::format_changed_calendar)
 }
 
-async fn get(cluster: &Cluster, args: &CalendarName) -> Result<(), CliError> {
+async fn get(cluster: &CommandContext, args: &CalendarName) -> Result<(), CliError> {
     let reply = cluster.client.calendar(cluster.global.namespace(), &args.name).await?;
     let calendar = CalendarView::new(&args.name, reply);
-    cluster.print(&calendar, view::calendar)
+    cluster.print(&calendar, view::format_calendar_details)
 }
 
-async fn list(cluster: &Cluster) -> Result<(), CliError> {
+async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let namespace = cluster.global.namespace().to_owned();
     let calendars = cluster
         .client
@@ -202,10 +202,10 @@ async fn list(cluster: &Cluster) -> Result<(), CliError> {
         .await?
         .calendars;
     let calendars: Vec<_> = calendars.into_iter().map(CalendarSummary::from).collect();
-    cluster.print(&calendars, |calendars| view::list(calendars))
+    cluster.print(&calendars, |calendars| view::format_calendar_table(calendars))
 }
 
-async fn delete(cluster: &Cluster, args: &Delete) -> Result<(), CliError> {
+async fn delete(cluster: &CommandContext, args: &DeleteCalendarArgs) -> Result<(), CliError> {
     let (client, namespace) = (&cluster.client, cluster.global.namespace());
     let names = args.names.iter().map(|name| (name.as_str(), name.as_str()));
     let one = |name: &str| {

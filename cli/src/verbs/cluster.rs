@@ -1,7 +1,7 @@
 //! Verbs on the scheduler as a whole.
 
-use super::{Cluster, ask_yes_no, fetch_list, require_terminal};
-use crate::args::{ClearSpool, Show, ShowVerb, Shutdown};
+use super::{CommandContext, ask_yes_no, fetch_list, require_terminal};
+use crate::args::{ClearSpool, ShowArgs, ShowVerb, Shutdown};
 use crate::error::{CliError, REFUSED};
 use crate::{output, view};
 use sched_client::v1;
@@ -9,10 +9,10 @@ use sched_document::view::{
     ClearedSpoolView, ClockView, ClusterCheckView, NodeView, SchedulerState, SpoolView, StatusView, format_instant,
 };
 
-pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
+pub(super) async fn status(cluster: &CommandContext) -> Result<(), CliError> {
     let reply = cluster.client.status().await?;
     let status = StatusView::new(reply);
-    cluster.print(&status, view::status)?;
+    cluster.print(&status, view::format_cluster_status)?;
     warn_if_unconfirmed(status.confirmed);
     match status.confirmed {
         true => Ok(()),
@@ -20,10 +20,10 @@ pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
     }
 }
 
-pub(super) async fn nodes(cluster: &Cluster) -> Result<(), CliError> {
+pub(super) async fn nodes(cluster: &CommandContext) -> Result<(), CliError> {
     let reply = cluster.client.call(v1::NodesRequest {}).await?;
     let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    cluster.print(&nodes, |nodes| view::nodes(nodes))?;
+    cluster.print(&nodes, |nodes| view::format_node_table(nodes))?;
     warn_if_unconfirmed(reply.confirmed);
     Ok(())
 }
@@ -34,14 +34,14 @@ fn warn_if_unconfirmed(confirmed: bool) {
     }
 }
 
-pub(super) async fn show(cluster: &Cluster, args: &Show) -> Result<(), CliError> {
+pub(super) async fn show_spool(cluster: &CommandContext, args: &ShowArgs) -> Result<(), CliError> {
     let ShowVerb::Spool(paging) = &args.what;
     let ops = fetch_list(cluster, v1::ShowSpoolRequest::default(), paging, |_| true).await?;
     let ops: Vec<_> = ops.into_iter().map(SpoolView::new).collect();
-    cluster.print(&ops, |ops| view::spool(ops))
+    cluster.print(&ops, |ops| view::format_spool_table(ops))
 }
 
-pub(super) async fn clear_spool(cluster: &Cluster, args: &ClearSpool) -> Result<(), CliError> {
+pub(super) async fn clear_spool(cluster: &CommandContext, args: &ClearSpool) -> Result<(), CliError> {
     if !args.yes && !confirm_clear_spool(cluster).await? {
         output::print_message("schedcli: nothing was removed");
         return Err(CliError::Said(REFUSED));
@@ -52,32 +52,32 @@ pub(super) async fn clear_spool(cluster: &Cluster, args: &ClearSpool) -> Result<
     cluster.print(&cleared, |cleared| format!("{} operations removed\n", cleared.removed))
 }
 
-async fn confirm_clear_spool(cluster: &Cluster) -> Result<bool, CliError> {
+async fn confirm_clear_spool(cluster: &CommandContext) -> Result<bool, CliError> {
     require_terminal("clear-spool removes accepted operations for good")?;
     let spooled = cluster.client.status().await?.spooled;
     ask_yes_no(&format!("Remove all {spooled} operations from the spool for good?"))
 }
 
-pub(super) async fn shutdown(cluster: &Cluster, args: &Shutdown) -> Result<(), CliError> {
+pub(super) async fn shutdown(cluster: &CommandContext, args: &Shutdown) -> Result<(), CliError> {
     cluster.client.shutdown(&args.message).await?;
     print_scheduler_state(cluster, "SHUTDOWN")
 }
 
-pub(super) async fn start(cluster: &Cluster) -> Result<(), CliError> {
+pub(super) async fn start_scheduler(cluster: &CommandContext) -> Result<(), CliError> {
     cluster.client.call(v1::StartRequest::default()).await?;
     print_scheduler_state(cluster, "RUNNING")
 }
 
-fn print_scheduler_state(cluster: &Cluster, state: &'static str) -> Result<(), CliError> {
+fn print_scheduler_state(cluster: &CommandContext, state: &'static str) -> Result<(), CliError> {
     cluster.print(&SchedulerState { state }, |now| format!("{}\n", now.state))
 }
 
-pub(super) async fn reset_clock(cluster: &Cluster) -> Result<(), CliError> {
+pub(super) async fn reset_clock(cluster: &CommandContext) -> Result<(), CliError> {
     let now = format_instant(cluster.client.call(v1::ResetClockRequest::default()).await?.now_unix_ms);
     cluster.print(&ClockView { now }, |reset| format!("{}\n", reset.now))
 }
 
-pub(super) async fn check(cluster: &Cluster) -> Result<(), CliError> {
+pub(super) async fn check_cluster(cluster: &CommandContext) -> Result<(), CliError> {
     let check = ClusterCheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
     cluster.print(&check, view::format_check_result)?;
     if check.ok { Ok(()) } else { Err(CliError::Said(REFUSED)) }

@@ -1,6 +1,6 @@
 //! `config`: the settings of the cluster.
 
-use super::Cluster;
+use super::CommandContext;
 use crate::args::{Config, ConfigVerb};
 use crate::error::CliError;
 use crate::view;
@@ -8,7 +8,7 @@ use sched_client::v1;
 use sched_core::config;
 use sched_document::view::SettingView;
 
-pub(super) async fn config(cluster: &Cluster, args: &Config) -> Result<(), CliError> {
+pub(super) async fn run_config_command(cluster: &CommandContext, args: &Config) -> Result<(), CliError> {
     let client = &cluster.client;
     let settings = match &args.what {
         ConfigVerb::List => client.call(v1::GetConfigRequest {}).await?.settings,
@@ -17,10 +17,10 @@ pub(super) async fn config(cluster: &Cluster, args: &Config) -> Result<(), CliEr
         ConfigVerb::Unset { keys } => client.set_config(&[], keys).await?,
     };
     let settings: Vec<_> = settings.into_iter().map(SettingView::from).collect();
-    cluster.print(&settings, |settings| view::settings(settings))
+    cluster.print(&settings, |settings| view::format_settings_table(settings))
 }
 
-async fn get(cluster: &Cluster, key: &str) -> Result<(), CliError> {
+async fn get(cluster: &CommandContext, key: &str) -> Result<(), CliError> {
     config::check_setting_key(key).map_err(CliError::usage)?;
     let settings = cluster.client.call(v1::GetConfigRequest {}).await?.settings;
     let found = settings.into_iter().find(|setting| setting.key == key);

@@ -10,7 +10,7 @@ use sched_client::ClientError;
 use sched_trust::{ClusterLogin, Fingerprint, SavedClusterLogins, TrustError, paths};
 use std::path::{Path, PathBuf};
 
-pub(super) fn context(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), CliError> {
+pub(super) fn run_context_command(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), CliError> {
     let file = contexts_path()?;
     match verb {
         ContextVerb::List => {}
@@ -43,7 +43,9 @@ pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), 
         token_id: context.token.id,
     };
     let contexts: Vec<_> = contexts.into_iter().map(view).collect();
-    output::print_data(global.output, &contexts, |contexts| view::contexts(contexts))
+    output::print_data(global.output, &contexts, |contexts| {
+        view::format_context_table(contexts)
+    })
 }
 
 /// Returns the file with the user's contexts.

@@ -1,6 +1,6 @@
 //! `enqueue`: one task from flags, or the tasks of a file.
 
-use super::{Cluster, apply, current_folder, document_context, runs, to_submission, warnings};
+use super::{CommandContext, apply, current_folder, document_context, runs, to_submission, warnings};
 use crate::args::Enqueue;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, replace_fields_with_flags, usage_error};
@@ -14,14 +14,14 @@ use sched_core::task::TaskSpec;
 use sched_document::view::{ChangedTaskView, Instant, State};
 use sched_document::{Document, name};
 
-pub(super) async fn enqueue(cluster: &Cluster, args: Enqueue) -> Result<(), CliError> {
+pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(), CliError> {
     match &args.file {
         Some(file) => apply::apply(cluster, file, &args).await,
         None => enqueue_from_flags(cluster, &args).await,
     }
 }
 
-async fn enqueue_from_flags(cluster: &Cluster, args: &Enqueue) -> Result<(), CliError> {
+async fn enqueue_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<(), CliError> {
     let submission = submission_from_flags(cluster, args)?;
     if args.dry_run {
         return dry_run(cluster, &submission).await;
@@ -45,14 +45,14 @@ async fn enqueue_from_flags(cluster: &Cluster, args: &Enqueue) -> Result<(), Cli
 }
 
 /// Prints what would become of the task that flags describe.
-async fn dry_run(cluster: &Cluster, submission: &Submission) -> Result<(), CliError> {
+async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<(), CliError> {
     let request = v1::ApplyRequest {
         dry_run: true,
         generation: Some(0),
         ..submission.to_apply_request()
     };
     let applied = match cluster.client.call(request).await {
-        Ok(reply) => apply::predicted(reply, &submission.spec),
+        Ok(reply) => apply::dry_run_result(reply, &submission.spec),
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
     warnings::print(
@@ -88,7 +88,7 @@ fn report_due_time(spec: &TaskSpec, document: &Document, handle: &ChangedTaskVie
 }
 
 /// Adds advice to the error about a name that is taken.
-async fn add_name_taken_advice(cluster: &Cluster, error: ClientError) -> CliError {
+async fn add_name_taken_advice(cluster: &CommandContext, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
     };
@@ -116,7 +116,7 @@ fn name_taken_message(task: &v1::Task) -> String {
 }
 
 /// Turns the flags into a task, checking all of them before anything is sent.
-fn submission_from_flags(cluster: &Cluster, args: &Enqueue) -> Result<Submission, CliError> {
+fn submission_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<Submission, CliError> {
     let (zones, folder) = (SystemZones::open(), current_folder()?);
     let context = document_context(&zones, &folder, cluster.global.namespace());
     let task = expand_file_references(&args.task.0, &folder)?

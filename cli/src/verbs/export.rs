@@ -1,6 +1,6 @@
 //! `export`: tasks as the documents that `enqueue -f` takes.
 
-use super::Cluster;
+use super::CommandContext;
 use super::order::sort_parents_first;
 use crate::args::{Export, Format};
 use crate::error::{CliError, REFUSED};
@@ -17,7 +17,7 @@ use sched_proto::convert::to_wire;
 /// States of tasks that have not ended.
 const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, TaskState::Running];
 
-pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliError> {
+pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<(), CliError> {
     let tasks = if args.all {
         fetch_active_tasks(cluster).await?
     } else {
@@ -64,7 +64,7 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
 }
 
 /// Reads all tasks that have not ended, by id.
-async fn fetch_active_tasks(cluster: &Cluster) -> Result<Vec<v1::Task>, ClientError> {
+async fn fetch_active_tasks(cluster: &CommandContext) -> Result<Vec<v1::Task>, ClientError> {
     let request = v1::ListTasksRequest {
         namespace: cluster.global.namespace.clone(),
         states: ACTIVE_STATES.map(|state| to_wire::task_state(state).into()).to_vec(),
@@ -74,7 +74,7 @@ async fn fetch_active_tasks(cluster: &Cluster) -> Result<Vec<v1::Task>, ClientEr
 }
 
 /// Reads tasks by id or name, each once.
-async fn fetch_tasks(cluster: &Cluster, words: &[String]) -> Result<Vec<v1::Task>, ClientError> {
+async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v1::Task>, ClientError> {
     let mut tasks: Vec<v1::Task> = Vec::with_capacity(words.len());
     for (_, task) in cluster.task_refs(words) {
         let task = cluster.client.task(&task).await?.task.unwrap_or_default();
@@ -88,7 +88,7 @@ async fn fetch_tasks(cluster: &Cluster, words: &[String]) -> Result<Vec<v1::Task
 /// Names the tasks that a task follows, because another cluster gives them other ids. Those that cannot be named are
 /// [`ClientError::Invalid`].
 async fn replace_parent_ids_with_names(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     mut spec: TaskSpec,
     exported: &[v1::Task],
 ) -> Result<TaskSpec, ClientError> {

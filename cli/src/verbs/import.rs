@@ -2,8 +2,10 @@
 
 use super::next::format_occurrences;
 use super::tokens::shell_quote;
-use super::{Cluster, apply, find_zone, parse_instant_flag};
-use crate::args::{CarrierArg, Format, GlobalOptions, Import, Next, Prune, SourceSystem};
+use super::{CommandContext, apply, find_zone, parse_instant_flag};
+use crate::args::{
+    Format, GlobalOptions, Import, KubernetesJobRunMode, NextOccurrencesArgs, PruneSelector, SourceSystem,
+};
 use crate::error::{CliError, REFUSED};
 use crate::flags::usage_error;
 use crate::table::Table;
@@ -36,7 +38,7 @@ pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), Cli
 }
 
 /// Shows the plan, and creates or updates the tasks, as `enqueue -f` does with the same documents. Without `--apply`, it is a dry run.
-pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
+pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let jobs = read_jobs(args)?;
     if cluster.global.output.is_human_readable() {
         output::write(output::escape_controls(&format!("{}\n", format_plan(&jobs))).as_bytes())?;
@@ -60,7 +62,7 @@ pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliErr
         spared: without_task.map(|job| job.name.clone()).collect(),
         prune: args
             .prune
-            .then(|| Prune::Label(IMPORT_LABEL.to_owned(), system_name(args.system).to_owned())),
+            .then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), system_name(args.system).to_owned())),
         wait: false,
     };
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
@@ -113,8 +115,8 @@ fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         Some(_) if args.system != SourceSystem::Kubernetes => {
             return Err(CliError::Usage("--as: means something only for kubernetes".to_owned()));
         }
-        Some(CarrierArg::Container) => CronJobAction::Container,
-        Some(CarrierArg::Job) | None => CronJobAction::Job,
+        Some(KubernetesJobRunMode::Container) => CronJobAction::Container,
+        Some(KubernetesJobRunMode::Job) | None => CronJobAction::Job,
     };
     let files = sources::read(args.system, &args.paths)?;
     let zones = SystemZones::open();
@@ -275,7 +277,7 @@ struct ExpressionExplanation {
 }
 
 /// Explains one expression of another system.
-pub(super) fn explain_expression(format: Format, from: &str, args: &Next) -> Result<(), CliError> {
+pub(super) fn explain_expression(format: Format, from: &str, args: &NextOccurrencesArgs) -> Result<(), CliError> {
     let zones = SystemZones::open();
     let tz = args.schedule.0.text(name::SCHEDULE_TZ);
     let zone = tz.unwrap_or("UTC");

@@ -19,7 +19,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), CliError> {
     let (options, file) = (client_options(global)?, contexts::contexts_path()?);
-    let hosts = hosts(global, args);
+    let hosts = login_addresses(global, args);
     let name = global
         .context
         .clone()
@@ -56,7 +56,7 @@ pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), C
 }
 
 /// Returns the addresses to log in at; at least one.
-fn hosts(global: &GlobalOptions, args: &Login) -> Vec<String> {
+fn login_addresses(global: &GlobalOptions, args: &Login) -> Vec<String> {
     let given = if args.hosts.is_empty() {
         &global.endpoint
     } else {

@@ -1,7 +1,7 @@
 //! Changes of the membership.
 
-use super::{Cluster, backup};
-use crate::args::{ClusterVerb, Replace};
+use super::{CommandContext, backup};
+use crate::args::{ClusterVerb, ReplaceNodeArgs};
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::{Client, ClientError, v1};
@@ -16,7 +16,11 @@ use tokio::time::{Instant, sleep};
 /// Interval between checks of a node that is catching up: far shorter than any copy that is worth waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-pub(super) async fn change(cluster: &Cluster, verb: &ClusterVerb, patience: Duration) -> Result<(), CliError> {
+pub(super) async fn run_membership_command(
+    cluster: &CommandContext,
+    verb: &ClusterVerb,
+    patience: Duration,
+) -> Result<(), CliError> {
     let reply = match verb {
         ClusterVerb::Promote(of) => {
             let node = wait_for_node(cluster, &of.node, patience).await?;
@@ -30,22 +34,22 @@ pub(super) async fn change(cluster: &Cluster, verb: &ClusterVerb, patience: Dura
             let node = find_node(cluster, &of.node).await?;
             change_members(&cluster.client, Change::Remove(node)).await?
         }
-        ClusterVerb::Replace(Replace { old, new }) => {
+        ClusterVerb::Replace(ReplaceNodeArgs { old, new }) => {
             let (old, new) = (
                 find_node(cluster, old).await?,
                 wait_for_node(cluster, new, patience).await?,
             );
             change_after_catch_up(cluster, Change::Replace(ReplaceMember { old, new }), new, patience).await?
         }
-        ClusterVerb::HandOver => hand_over(cluster, patience).await?,
+        ClusterVerb::HandOver => transfer_leadership(cluster, patience).await?,
         ClusterVerb::Backup(args) => return backup::back_up(cluster, args).await,
         ClusterVerb::Upgrade => return upgrade(cluster, patience).await,
     };
     let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    cluster.print(&nodes, |nodes| view::nodes(nodes))
+    cluster.print(&nodes, |nodes| view::format_node_table(nodes))
 }
 
-async fn upgrade(cluster: &Cluster, patience: Duration) -> Result<(), CliError> {
+async fn upgrade(cluster: &CommandContext, patience: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
     // The leader asks the nodes for their releases once a second, so it may not know the release of a node that was just restarted.
     let reply = retry_while_not_ready("for the nodes", patience, || async move {
@@ -63,13 +67,13 @@ async fn upgrade(cluster: &Cluster, patience: Duration) -> Result<(), CliError> 
 }
 
 /// Finds a node by its number, name or address.
-async fn find_node(cluster: &Cluster, word: &str) -> Result<u64, CliError> {
+async fn find_node(cluster: &CommandContext, word: &str) -> Result<u64, CliError> {
     wait_for_node(cluster, word, Duration::ZERO).await
 }
 
 /// Like [`find_node`], but waits up to `patience` for a node that was just started. A mistyped name looks the same, so a message is printed at
 /// once.
-async fn wait_for_node(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64, CliError> {
+async fn wait_for_node(cluster: &CommandContext, word: &str, patience: Duration) -> Result<u64, CliError> {
     if let Ok(node) = word.parse() {
         return Ok(node);
     }
@@ -102,7 +106,7 @@ async fn wait_for_node(cluster: &Cluster, word: &str, patience: Duration) -> Res
 }
 
 /// Names the current leader in the call, so that a repetition after a lost answer does not transfer leadership again.
-async fn hand_over(cluster: &Cluster, patience: Duration) -> Result<NodesReply, ClientError> {
+async fn transfer_leadership(cluster: &CommandContext, patience: Duration) -> Result<NodesReply, ClientError> {
     let client = &cluster.client;
     let from = retry_while_not_ready("for a leader", patience, || find_leader(client)).await?;
     change_members(client, Change::HandOver(HandOver { from })).await
@@ -119,7 +123,7 @@ async fn find_leader(client: &Client) -> Result<u64, ClientError> {
 
 /// Changes the members once this one has caught up.
 async fn change_after_catch_up(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     change: Change,
     node: u64,
     patience: Duration,

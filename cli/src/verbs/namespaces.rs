@@ -1,7 +1,7 @@
 //! Verbs on the rules of namespaces.
 
 use super::update::is_conflict;
-use super::{Cluster, call_for_each, validate_names};
+use super::{CommandContext, call_for_each, validate_names};
 use crate::args::access::{NamespaceVerb, SetNamespace};
 use crate::error::CliError;
 use crate::flags::parse_integer;
@@ -14,9 +14,9 @@ use sched_document::view::NamespaceView;
 use sched_proto::convert::access::rules_to_wire;
 
 /// How often the rules are read again because they changed in between.
-const CONFLICTS_MAX: usize = 5;
+const CONFLICT_RETRIES_MAX: usize = 5;
 
-pub(super) async fn namespace(cluster: &Cluster, verb: &NamespaceVerb) -> Result<(), CliError> {
+pub(super) async fn run_namespace_command(cluster: &CommandContext, verb: &NamespaceVerb) -> Result<(), CliError> {
     match verb {
         NamespaceVerb::Set(args) => set(cluster, args).await,
         NamespaceVerb::List => list(cluster).await,
@@ -32,13 +32,13 @@ pub(super) async fn namespace(cluster: &Cluster, verb: &NamespaceVerb) -> Result
     }
 }
 
-async fn list(cluster: &Cluster) -> Result<(), CliError> {
+async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let namespaces = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
     let namespaces: Vec<_> = namespaces.into_iter().map(NamespaceView::from).collect();
-    cluster.print(&namespaces, |namespaces| view::namespaces(namespaces))
+    cluster.print(&namespaces, |namespaces| view::format_namespace_table(namespaces))
 }
 
-async fn set(cluster: &Cluster, args: &SetNamespace) -> Result<(), CliError> {
+async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliError> {
     let change = RulesChange::from_args(args)?;
     for attempt in 1.. {
         let known = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
@@ -54,14 +54,14 @@ async fn set(cluster: &Cluster, args: &SetNamespace) -> Result<(), CliError> {
             .client
             .set_namespace(&args.name, rules.clone(), Some(generation));
         match set.await {
-            Err(error) if attempt < CONFLICTS_MAX && is_conflict(&error) => {}
+            Err(error) if attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
             generation => {
                 let now = NamespaceView::from(v1::Namespace {
                     name: args.name.clone(),
                     rules: Some(rules),
                     generation: generation?,
                 });
-                return cluster.print(&now, |now| view::namespaces(std::slice::from_ref(now)));
+                return cluster.print(&now, |now| view::format_namespace_table(std::slice::from_ref(now)));
             }
         }
     }

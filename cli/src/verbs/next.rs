@@ -1,7 +1,7 @@
 //! `next`: when a schedule occurs. Works here, without a cluster, with this machine's zone data.
 
-use super::{Cluster, document_context, parse_instant_flag};
-use crate::args::{Format, Next};
+use super::{CommandContext, document_context, parse_instant_flag};
+use crate::args::{Format, NextOccurrencesArgs};
 use crate::error::{CliError, REFUSED};
 use crate::flags::usage_error;
 use crate::output;
@@ -16,7 +16,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The same with calendars of the cluster.
-pub(super) async fn next_with_cluster_calendars(cluster: &Cluster, args: &Next) -> Result<(), CliError> {
+pub(super) async fn next_with_cluster_calendars(
+    cluster: &CommandContext,
+    args: &NextOccurrencesArgs,
+) -> Result<(), CliError> {
     let zones = SystemZones::open();
     let mut named = Vec::new();
     for name in args.schedule.0.list(name::SCHEDULE_CALENDARS) {
@@ -26,10 +29,14 @@ pub(super) async fn next_with_cluster_calendars(cluster: &Cluster, args: &Next) 
         let closed = ClosedTimes::compile(&spec, &zones).map_err(CliError::usage)?;
         named.push((name.clone(), Arc::new(closed)));
     }
-    next(cluster.global.output, args, &Calendars::new(named, 0))
+    print_next_occurrences(cluster.global.output, args, &Calendars::new(named, 0))
 }
 
-pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result<(), CliError> {
+pub(super) fn print_next_occurrences(
+    format: Format,
+    args: &NextOccurrencesArgs,
+    calendars: &Calendars,
+) -> Result<(), CliError> {
     if let Some(from) = &args.from {
         return super::import::explain_expression(format, from, args);
     }

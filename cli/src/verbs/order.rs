@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn parents_come_first_and_nothing_else_moves() {
+    fn sort_puts_parents_first_and_keeps_other_order() {
         for (tasks, expected) in [
             ("a b c", "a b c"),
             ("a b:a c", "a b c"),

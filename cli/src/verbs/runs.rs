@@ -1,9 +1,13 @@
 //! Verbs on runs.
 
-use super::{Cluster, TaskOrRun, ask_yes_no, call_for_each, fetch_list, require_terminal, to_core_run_id, warnings};
-use crate::args::{Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
+use super::{
+    CommandContext, TaskOrRun, ask_yes_no, call_for_each, fetch_list, require_terminal, to_core_run_id, warnings,
+};
+use crate::args::{
+    Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, ResolveLostRunArgs, RunIdsArgs, RunNow, WaitArgs,
+};
 use crate::error::{CliError, NOT_FOUND, REFUSED};
-use crate::flags::request_usage;
+use crate::flags::request_field_usage_error;
 use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::localize_instants};
 use futures::StreamExt as _;
@@ -15,7 +19,7 @@ use sched_document::view::{
 use sched_proto::convert::to_wire;
 use std::time::Duration;
 
-pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError> {
+pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
     let task = cluster.task_ref(&args.task);
     let reply = cluster
         .client
@@ -23,7 +27,7 @@ pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError
         .await?;
     let run = reply.run;
     let handle = ChangedRunView::from(reply);
-    print_handles(cluster, std::slice::from_ref(&handle), true)?;
+    print_run_handles(cluster, std::slice::from_ref(&handle), true)?;
     if cluster.global.output.is_human_readable()
         && let Ok(reply) = cluster.client.task(&task).await
         && let Some(spec) = reply.task.as_ref().and_then(decode_task_spec)
@@ -44,18 +48,18 @@ pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError
     }
 }
 
-pub(super) async fn retry(cluster: &Cluster, args: &Runs) -> Result<(), CliError> {
+pub(super) async fn retry(cluster: &CommandContext, args: &RunIdsArgs) -> Result<(), CliError> {
     let client = &cluster.client;
     let failed = [v1::RunState::Failed, v1::RunState::Terminated];
     change_each_run(cluster, args, &failed, |run| async move { client.retry(run).await }).await
 }
 
-pub(super) async fn resolve(cluster: &Cluster, args: &Resolve) -> Result<(), CliError> {
+pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLostRunArgs) -> Result<(), CliError> {
     let resolve = |run| cluster.client.call(args.request.to_message(to_wire::run_id(run)));
     change_each_run(cluster, &args.runs, &[v1::RunState::Lost], resolve).await
 }
 
-pub(super) async fn cancel(cluster: &Cluster, args: &Cancel) -> Result<(), CliError> {
+pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<(), CliError> {
     if args.all {
         return cancel_all(cluster, &args.runs.runs).await;
     }
@@ -75,7 +79,7 @@ pub(super) async fn cancel(cluster: &Cluster, args: &Cancel) -> Result<(), CliEr
     .await
 }
 
-async fn cancel_all(cluster: &Cluster, tasks: &[String]) -> Result<(), CliError> {
+async fn cancel_all(cluster: &CommandContext, tasks: &[String]) -> Result<(), CliError> {
     if let Some(run) = tasks.iter().find(|word| word.parse::<RunId>().is_ok()) {
         return Err(CliError::Usage(format!(
             "--all: {run} is a run; expected the id or name of a task"
@@ -90,23 +94,26 @@ async fn cancel_all(cluster: &Cluster, tasks: &[String]) -> Result<(), CliError>
     let handles: Vec<ChangedRunView> = runs.map(ChangedRunView::from).collect();
     match handles.is_empty() && outcome.is_ok() {
         true => cluster.print(&handles, |_| String::new())?,
-        false => print_handles(cluster, &handles, false)?,
+        false => print_run_handles(cluster, &handles, false)?,
     }
     outcome
 }
 
-pub(super) async fn backfill(cluster: &Cluster, args: &Backfill) -> Result<(), CliError> {
-    let scope = cluster.scope(args.zone.tz.as_deref())?;
-    let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
+pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Result<(), CliError> {
+    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
+    let request = args
+        .request
+        .to_message(&args.task, &scope)
+        .map_err(request_field_usage_error)?;
     let reply = cluster.client.call(request).await?;
     let handles: Vec<ChangedRunView> = reply.runs.into_iter().map(ChangedRunView::from).collect();
-    print_handles(cluster, &handles, false)
+    print_run_handles(cluster, &handles, false)
 }
 
 /// Does the same to each run; a task stands for its newest run in one of these states.
 async fn change_each_run<F>(
-    cluster: &Cluster,
-    args: &Runs,
+    cluster: &CommandContext,
+    args: &RunIdsArgs,
     states: &[v1::RunState],
     done: impl Fn(RunId) -> F,
 ) -> Result<(), CliError>
@@ -121,11 +128,11 @@ where
     let words: Vec<String> = runs.iter().map(RunId::to_string).collect();
     let (replies, outcome) = call_for_each(words.iter().map(String::as_str).zip(runs.iter().copied()), done).await;
     let handles: Vec<ChangedRunView> = replies.into_iter().map(ChangedRunView::from).collect();
-    print_handles(cluster, &handles, false)?;
+    print_run_handles(cluster, &handles, false)?;
     outcome
 }
 
-fn print_handles(cluster: &Cluster, handles: &[ChangedRunView], is_single: bool) -> Result<(), CliError> {
+fn print_run_handles(cluster: &CommandContext, handles: &[ChangedRunView], is_single: bool) -> Result<(), CliError> {
     let table = |handles: &[ChangedRunView]| {
         let line = |handle: &ChangedRunView| format!("{}\n", handle.run.as_deref().unwrap_or("in the spool"));
         handles.iter().map(line).collect::<String>()
@@ -137,18 +144,18 @@ fn print_handles(cluster: &Cluster, handles: &[ChangedRunView], is_single: bool)
     }
 }
 
-pub(super) async fn list(cluster: &Cluster, args: &ListRuns) -> Result<(), CliError> {
-    let scope = cluster.scope(args.zone.tz.as_deref())?;
-    let request = args.request.to_message(&scope).map_err(request_usage)?;
+pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<(), CliError> {
+    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
+    let request = args.request.to_message(&scope).map_err(request_field_usage_error)?;
     let runs = fetch_list(cluster, request, &args.page, |_| true).await?;
     let runs: Vec<_> = runs.into_iter().map(RunView::new).collect();
     cluster.print(&runs, |runs| match cluster.global.output {
-        Format::Wide => view::wide_runs(runs),
-        _ => view::runs(runs, args.request.task.is_some()),
+        Format::Wide => view::format_wide_run_table(runs),
+        _ => view::format_run_table(runs, args.request.task.is_some()),
     })
 }
 
-pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError> {
+pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), CliError> {
     let run = match cluster.resolve_task_or_run(&args.run).await? {
         TaskOrRun::Run(run) => run,
         TaskOrRun::Task(task) => newest_run(cluster, &task).await?,
@@ -188,7 +195,7 @@ pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError>
     }
 }
 
-async fn newest_run(cluster: &Cluster, task: &TaskRef) -> Result<RunId, CliError> {
+async fn newest_run(cluster: &CommandContext, task: &TaskRef) -> Result<RunId, CliError> {
     let task = cluster.client.task(task).await?.task.unwrap_or_default();
     if task.runs_created == 0 {
         output::print_message(&format!("schedcli: task {} has had no run yet", task.id));
@@ -197,7 +204,7 @@ async fn newest_run(cluster: &Cluster, task: &TaskRef) -> Result<RunId, CliError
     Ok(RunId::new(TaskId(task.id), task.runs_created))
 }
 
-pub(super) async fn wait(cluster: &Cluster, args: &Wait) -> Result<(), CliError> {
+pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<(), CliError> {
     let timeout = match &args.timeout {
         Some(timeout) => Some(super::parse_duration_flag("--timeout", timeout)?),
         None => None,
@@ -224,7 +231,7 @@ pub(super) async fn wait(cluster: &Cluster, args: &Wait) -> Result<(), CliError>
 
 /// Waits for a task that was just enqueued. The data is already printed, so the outcome goes to standard error.
 pub(super) async fn wait_for_task(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     task: &TaskRef,
     timeout: Option<Duration>,
 ) -> Result<(), CliError> {
@@ -237,7 +244,7 @@ pub(super) async fn wait_for_task(
     check_task_outcome(&waited)
 }
 
-async fn wait_for_run(cluster: &Cluster, run: RunId, timeout: Option<Duration>) -> Result<(), CliError> {
+async fn wait_for_run(cluster: &CommandContext, run: RunId, timeout: Option<Duration>) -> Result<(), CliError> {
     let waited = cluster.client.wait_run(run, timeout).await?;
     if cluster.global.output.is_human_readable()
         && let Some(state) = waited.run.as_ref().map(v1::Run::state)
@@ -286,9 +293,12 @@ fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliErr
     Err(CliError::Said(REFUSED))
 }
 
-pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> Result<(), CliError> {
-    let scope = cluster.scope(args.zone.tz.as_deref())?;
-    let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
+pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistory) -> Result<(), CliError> {
+    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
+    let request = args
+        .request
+        .to_message(&args.task, &scope)
+        .map_err(request_field_usage_error)?;
     if !args.yes {
         require_terminal("delete-history deletes for good")?;
         if !ask_yes_no(&format!(

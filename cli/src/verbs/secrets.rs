@@ -1,6 +1,6 @@
 //! Verbs on secrets.
 
-use super::{Cluster, call_for_each, validate_names};
+use super::{CommandContext, call_for_each, validate_names};
 use crate::args::access::{SecretVerb, SetSecret};
 use crate::error::CliError;
 use crate::view::access as view;
@@ -9,7 +9,7 @@ use sched_client::v1;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_document::view::{ChangedSecretView, SecretView};
 
-pub(super) async fn secret(cluster: &Cluster, verb: &SecretVerb) -> Result<(), CliError> {
+pub(super) async fn run_secret_command(cluster: &CommandContext, verb: &SecretVerb) -> Result<(), CliError> {
     match verb {
         SecretVerb::Set(args) => set(cluster, args).await,
         SecretVerb::List => list(cluster).await,
@@ -28,7 +28,7 @@ pub(super) async fn secret(cluster: &Cluster, verb: &SecretVerb) -> Result<(), C
     }
 }
 
-async fn set(cluster: &Cluster, args: &SetSecret) -> Result<(), CliError> {
+async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError> {
     validate_names("name", std::slice::from_ref(&args.name))?;
     validate_names("--hosts", &args.hosts)?;
     let value = read_value(args)?;
@@ -62,9 +62,9 @@ fn read_value(args: &SetSecret) -> Result<Vec<u8>, CliError> {
     read.map_err(|problem| CliError::Usage(format!("--from-file: {}: {problem}", file.display())))
 }
 
-async fn list(cluster: &Cluster) -> Result<(), CliError> {
+async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let namespace = cluster.global.namespace.clone().unwrap_or_default();
     let secrets = cluster.client.call(v1::ListSecretsRequest { namespace }).await?.secrets;
     let secrets: Vec<_> = secrets.into_iter().map(SecretView::from).collect();
-    cluster.print(&secrets, |secrets| view::secrets(secrets))
+    cluster.print(&secrets, |secrets| view::format_secret_table(secrets))
 }

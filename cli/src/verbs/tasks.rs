@@ -1,9 +1,11 @@
 //! Verbs on tasks.
 
-use super::{Cluster, TaskOrRun, call_for_each, fetch_list, newest_runs};
-use crate::args::{Dequeue, Explain, Format, Get, Ledger, List, MoveTask, Pause, TaskStateArg, Tasks};
+use super::{CommandContext, TaskOrRun, call_for_each, fetch_list, newest_runs};
+use crate::args::{
+    Dequeue, ExplainArgs, Format, GetArgs, LedgerArgs, ListTasksArgs, MoveTask, Pause, TaskNamesArgs, TaskStateArg,
+};
 use crate::error::CliError;
-use crate::flags::request_usage;
+use crate::flags::request_field_usage_error;
 use crate::output;
 use crate::table::escape_line;
 use crate::view::{self, time::localize_instants};
@@ -20,21 +22,21 @@ use sched_proto::convert::to_wire;
 /// A ledger that keeps changing while it is read is shown as it was read last.
 const LEDGER_READS_MAX: u32 = 10;
 
-fn print_replies(cluster: &Cluster, replies: Vec<v1::TaskReply>) -> Result<(), CliError> {
+fn print_replies(cluster: &CommandContext, replies: Vec<v1::TaskReply>) -> Result<(), CliError> {
     let handles: Vec<ChangedTaskView> = replies.into_iter().map(ChangedTaskView::from).collect();
-    print_handles(cluster, &handles)
+    print_task_handles(cluster, &handles)
 }
 
-fn print_handles(cluster: &Cluster, handles: &[ChangedTaskView]) -> Result<(), CliError> {
+fn print_task_handles(cluster: &CommandContext, handles: &[ChangedTaskView]) -> Result<(), CliError> {
     if handles.is_empty() {
         return Ok(());
     }
-    cluster.print(&handles, |handles| view::handles(handles))
+    cluster.print(&handles, |handles| view::format_task_handles(handles))
 }
 
 /// Adds details that the answer to a change lacks: the zone of the task's times, whether it is paused, and which calendar closes its next
 /// run.
-pub(super) async fn fetch_detailed_handle(cluster: &Cluster, reply: v1::TaskReply) -> ChangedTaskView {
+pub(super) async fn fetch_detailed_handle(cluster: &CommandContext, reply: v1::TaskReply) -> ChangedTaskView {
     let changed = ChangedTaskView::from(reply);
     match cluster.client.task(&TaskRef::Id(TaskId(changed.id))).await {
         Ok(v1::GetTaskReply { task: Some(task), .. }) => ChangedTaskView {
@@ -49,7 +51,11 @@ pub(super) async fn fetch_detailed_handle(cluster: &Cluster, reply: v1::TaskRepl
 }
 
 /// The same for several tasks, of which it is known whether they are paused.
-async fn fetch_detailed_handles(cluster: &Cluster, replies: Vec<v1::TaskReply>, paused: bool) -> Vec<ChangedTaskView> {
+async fn fetch_detailed_handles(
+    cluster: &CommandContext,
+    replies: Vec<v1::TaskReply>,
+    paused: bool,
+) -> Vec<ChangedTaskView> {
     let mut handles = Vec::with_capacity(replies.len());
     for reply in replies {
         handles.push(ChangedTaskView {
@@ -60,8 +66,8 @@ async fn fetch_detailed_handles(cluster: &Cluster, replies: Vec<v1::TaskReply>, 
     handles
 }
 
-pub(super) async fn dequeue(cluster: &Cluster, args: &Dequeue) -> Result<(), CliError> {
-    let (scope, tasks) = (cluster.scope(None)?, args.tasks.tasks.iter());
+pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<(), CliError> {
+    let (scope, tasks) = (cluster.request_scope(None)?, args.tasks.tasks.iter());
     let requests = tasks.map(|task| (task.as_str(), args.request.to_message(task, &scope)));
     let (replies, outcome) = call_for_each(requests, |request| cluster.client.call(request)).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
@@ -73,7 +79,7 @@ pub(super) async fn dequeue(cluster: &Cluster, args: &Dequeue) -> Result<(), Cli
 }
 
 /// Names the runs that continue although their task is gone: a new task of the same name would run beside them.
-pub(super) async fn warn_about_live_runs(cluster: &Cluster, tasks: &[u64]) {
+pub(super) async fn warn_about_live_runs(cluster: &CommandContext, tasks: &[u64]) {
     for id in tasks {
         let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(*id))).await else {
             continue;
@@ -86,11 +92,11 @@ pub(super) async fn warn_about_live_runs(cluster: &Cluster, tasks: &[u64]) {
     }
 }
 
-pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), CliError> {
+pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Result<(), CliError> {
     let in_zone = |tz: Option<&str>| {
         args.request
-            .to_message(&args.task, &cluster.scope(tz)?)
-            .map_err(request_usage)
+            .to_message(&args.task, &cluster.request_scope(tz)?)
+            .map_err(request_field_usage_error)
     };
     // A text that is not a time in any zone is refused before the cluster is asked for the task's zone.
     let mut to = in_zone(Some(args.tz.as_deref().unwrap_or("UTC")))?;
@@ -105,32 +111,36 @@ pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), 
     }
     to.generation = args.generation;
     let handle = fetch_detailed_handle(cluster, cluster.client.call(to).await?).await;
-    cluster.print(&handle, |handle| view::handles(std::slice::from_ref(handle)))
+    cluster.print(&handle, |handle| {
+        view::format_task_handles(std::slice::from_ref(handle))
+    })
 }
 
-pub(super) async fn pause(cluster: &Cluster, args: &Pause) -> Result<(), CliError> {
-    let scope = cluster.scope(args.zone.tz.as_deref())?;
+pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), CliError> {
+    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
     let mut requests = Vec::new();
     for task in &args.tasks.tasks {
         requests.push((
             task.as_str(),
-            args.request.to_message(task, &scope).map_err(request_usage)?,
+            args.request
+                .to_message(task, &scope)
+                .map_err(request_field_usage_error)?,
         ));
     }
     let (replies, outcome) = call_for_each(requests.into_iter(), |request| cluster.client.call(request)).await;
-    print_handles(cluster, &fetch_detailed_handles(cluster, replies, true).await)?;
+    print_task_handles(cluster, &fetch_detailed_handles(cluster, replies, true).await)?;
     outcome
 }
 
-pub(super) async fn resume(cluster: &Cluster, args: &Tasks) -> Result<(), CliError> {
+pub(super) async fn resume(cluster: &CommandContext, args: &TaskNamesArgs) -> Result<(), CliError> {
     let client = &cluster.client;
     let one = |task| async move { client.resume(&task).await };
     let (replies, outcome) = call_for_each(cluster.task_refs(&args.tasks.tasks), one).await;
-    print_handles(cluster, &fetch_detailed_handles(cluster, replies, false).await)?;
+    print_task_handles(cluster, &fetch_detailed_handles(cluster, replies, false).await)?;
     outcome
 }
 
-pub(super) async fn get(cluster: &Cluster, args: &Get) -> Result<(), CliError> {
+pub(super) async fn get(cluster: &CommandContext, args: &GetArgs) -> Result<(), CliError> {
     match cluster.resolve_task_or_run(&args.what).await? {
         TaskOrRun::Task(task) => {
             let details = TaskDetails::new(cluster.client.task(&task).await?);
@@ -169,7 +179,7 @@ fn matches_state_filter(task: &v1::Task, word: TaskStateArg) -> bool {
         }
 }
 
-pub(super) async fn list(cluster: &Cluster, args: &List) -> Result<(), CliError> {
+pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Result<(), CliError> {
     let mut states: Vec<TaskState> = args
         .state
         .iter()
@@ -191,15 +201,15 @@ pub(super) async fn list(cluster: &Cluster, args: &List) -> Result<(), CliError>
         order: order.into(),
         ..args
             .request
-            .to_message(&cluster.scope(args.zone.tz.as_deref())?)
-            .map_err(request_usage)?
+            .to_message(&cluster.request_scope(args.zone.tz.as_deref())?)
+            .map_err(request_field_usage_error)?
     };
     let is_wanted =
         |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
     let tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
     let tasks: Vec<_> = tasks.into_iter().map(TaskView::new).collect();
     cluster.print(&tasks, |tasks| {
-        view::tasks(tasks, cluster.global.output == Format::Wide)
+        view::format_task_table(tasks, cluster.global.output == Format::Wide)
     })
 }
 
@@ -210,7 +220,7 @@ fn task_time_zone(reply: &v1::GetTaskReply) -> String {
     zone.unwrap_or_default().to_owned()
 }
 
-pub(super) async fn explain(cluster: &Cluster, args: &Explain) -> Result<(), CliError> {
+pub(super) async fn explain(cluster: &CommandContext, args: &ExplainArgs) -> Result<(), CliError> {
     let (client, format) = (&cluster.client, cluster.global.output);
     let named = cluster.resolve_task_or_run(&args.what).await?;
     let subject = match &named {
@@ -234,7 +244,7 @@ pub(super) async fn explain(cluster: &Cluster, args: &Explain) -> Result<(), Cli
 }
 
 /// Shows the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
-pub(super) async fn ledger(cluster: &Cluster, args: &Ledger) -> Result<(), CliError> {
+pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> Result<(), CliError> {
     let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
     let reply = client.task(&task).await?;
     let zone = (cluster.global.output != Format::Wide).then(|| task_time_zone(&reply));

@@ -1,6 +1,6 @@
 //! Verbs on access tokens.
 
-use super::{Cluster, call_for_each, fetch_list, parse_duration_flag, validate_names};
+use super::{CommandContext, call_for_each, fetch_list, parse_duration_flag, validate_names};
 use crate::args::Paging;
 use crate::args::access::{CreateToken, RevokeToken, RoleArg, TokenVerb};
 use crate::error::CliError;
@@ -21,7 +21,7 @@ pub(super) const PERSONAL_TOKEN_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// Lifetime of a token that works once.
 pub(super) const ONE_TIME_TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
-pub(super) async fn token(cluster: &Cluster, verb: &TokenVerb) -> Result<(), CliError> {
+pub(super) async fn run_token_command(cluster: &CommandContext, verb: &TokenVerb) -> Result<(), CliError> {
     match verb {
         TokenVerb::Create(args) => create(cluster, args).await,
         TokenVerb::List(paging) => list(cluster, paging).await,
@@ -29,7 +29,7 @@ pub(super) async fn token(cluster: &Cluster, verb: &TokenVerb) -> Result<(), Cli
     }
 }
 
-async fn create(cluster: &Cluster, args: &CreateToken) -> Result<(), CliError> {
+async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliError> {
     let request = build_create_request(cluster, args)?;
     let client = &cluster.client;
     // First, so that no token is created and then not shown.
@@ -83,7 +83,7 @@ pub(super) fn role_name(role: RoleArg) -> String {
 }
 
 /// Reads the flags, checking all of them before anything is sent.
-fn build_create_request(cluster: &Cluster, args: &CreateToken) -> Result<v1::CreateTokenRequest, CliError> {
+fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<v1::CreateTokenRequest, CliError> {
     validate_names("name", std::slice::from_ref(&args.name))?;
     for (flag, list) in [
         ("--namespaces", &args.namespaces),
@@ -150,7 +150,7 @@ fn to_allow_list(names: &[String]) -> Option<v1::AllowList> {
 }
 
 /// Returns the command that the token's user has to type.
-fn setup_command(cluster: &Cluster, args: &CreateToken, nodes: &[v1::Node], token: &str) -> Option<String> {
+fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node], token: &str) -> Option<String> {
     let list = |address: fn(&v1::Node) -> &String| {
         let addresses = nodes.iter().map(address).filter(|address| !address.is_empty());
         addresses.cloned().collect::<Vec<_>>().join(",")
@@ -205,13 +205,13 @@ pub(super) fn shell_quote(word: &str) -> String {
     }
 }
 
-async fn list(cluster: &Cluster, paging: &Paging) -> Result<(), CliError> {
+async fn list(cluster: &CommandContext, paging: &Paging) -> Result<(), CliError> {
     let tokens = fetch_list(cluster, v1::ListTokensRequest::default(), paging, |_| true).await?;
     let tokens: Vec<_> = tokens.into_iter().map(TokenView::from).collect();
-    cluster.print(&tokens, |tokens| view::access::tokens(tokens))
+    cluster.print(&tokens, |tokens| view::access::format_token_table(tokens))
 }
 
-async fn revoke(cluster: &Cluster, args: &RevokeToken) -> Result<(), CliError> {
+async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliError> {
     let own = cluster.credentials.token().map_err(ClientError::from)?.id;
     if args.pause_tasks && args.ids.contains(&own) {
         return Err(CliError::Usage(format!(
@@ -229,20 +229,20 @@ async fn revoke(cluster: &Cluster, args: &RevokeToken) -> Result<(), CliError> {
     let (_, outcome) = call_for_each(named, |id| client.call(v1::RevokeTokenRequest { request: None, id })).await;
     if !users.is_empty() {
         let paused = pause_tasks(cluster, &users).await?;
-        cluster.print(&paused, |paused| view::handles(paused))?;
+        cluster.print(&paused, |paused| view::format_task_handles(paused))?;
     }
     outcome
 }
 
 /// Returns the names of tokens.
-async fn fetch_token_names(cluster: &Cluster, ids: &[u64]) -> Result<BTreeSet<String>, ClientError> {
+async fn fetch_token_names(cluster: &CommandContext, ids: &[u64]) -> Result<BTreeSet<String>, ClientError> {
     let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
     let wanted = tokens.into_iter().filter(|token| ids.contains(&token.id));
     Ok(wanted.map(|token| token.name).collect())
 }
 
 /// Pauses the tasks that these users have created.
-async fn pause_tasks(cluster: &Cluster, users: &BTreeSet<String>) -> Result<Vec<ChangedTaskView>, ClientError> {
+async fn pause_tasks(cluster: &CommandContext, users: &BTreeSet<String>) -> Result<Vec<ChangedTaskView>, ClientError> {
     let mut paused = Vec::new();
     let is_theirs =
         |task: &v1::Task| users.contains(&task.by) && task.ended_at_unix_ms.is_none() && task.pause.is_none();

@@ -1,7 +1,7 @@
 //! `top`: what needs attention, in the terminal. The rows are those of the dashboard's first page.
 
-use super::{Cluster, parse_duration_flag, to_core_run_id};
-use crate::args::dashboard::Top;
+use super::{CommandContext, parse_duration_flag, to_core_run_id};
+use crate::args::dashboard::TopCommandArgs;
 use crate::error::CliError;
 use crate::output;
 use crate::view::time;
@@ -25,7 +25,7 @@ use tokio::time::{MissedTickBehavior, interval};
 /// Rows of each kind.
 const ROWS_MAX: u32 = 20;
 /// Maximum number of runs to check for ones that take long.
-const RUNNING_MAX: u32 = 1000;
+const CHECKED_RUNS_MAX: u32 = 1000;
 const DAY_MS: i64 = 86_400_000;
 /// Shortest time between updates.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -33,7 +33,7 @@ const KEY_HELP: &str = "↑ ↓ select   Enter output   r retry   c cancel   p p
 
 /// A row: a task or a run that needs attention.
 #[derive(Clone, Debug)]
-struct Item {
+struct AttentionRow {
     kind: &'static str,
     task: TaskId,
     run: Option<RunId>,
@@ -49,7 +49,7 @@ struct Item {
 struct Screen {
     summary: String,
     is_well: bool,
-    items: Vec<Item>,
+    items: Vec<AttentionRow>,
     table: TableState,
     /// The last line: keys, a question, or a result.
     message: String,
@@ -70,7 +70,7 @@ enum KeyAction {
     End,
 }
 
-pub(super) async fn top(cluster: &Cluster, args: &Top) -> Result<(), CliError> {
+pub(super) async fn run_top_command(cluster: &CommandContext, args: &TopCommandArgs) -> Result<(), CliError> {
     let every = parse_duration_flag("--every", &args.every)?;
     if !output::is_terminal() {
         let problem = "this is not a terminal; `schedcli status -o json` and `schedcli list -o json` are for programs";
@@ -101,14 +101,14 @@ async fn run_event_loop(
     let mut screen = Screen::default();
     loop {
         tokio::select! {
-            _ = ticks.tick() => screen.update(load(client).await),
+            _ = ticks.tick() => screen.update(load_screen_data(client).await),
             event = events.recv() => {
                 let Some(event) = event else { return Ok(()) };
                 match screen.handle_event(&event) {
                     Some(KeyAction::End) => return Ok(()),
                     Some(wish) => {
                         screen.execute(client, wish).await;
-                        screen.update(load(client).await);
+                        screen.update(load_screen_data(client).await);
                     }
                     None => {}
                 }
@@ -118,9 +118,9 @@ async fn run_event_loop(
     }
 }
 
-type ScreenData = (v1::StatusReply, Vec<Item>);
+type ScreenData = (v1::StatusReply, Vec<AttentionRow>);
 
-async fn load(client: &Client) -> Result<ScreenData, ClientError> {
+async fn load_screen_data(client: &Client) -> Result<ScreenData, ClientError> {
     let tasks = |order: TaskOrder| v1::ListTasksRequest {
         order: order.into(),
         limit: ROWS_MAX,
@@ -128,7 +128,7 @@ async fn load(client: &Client) -> Result<ScreenData, ClientError> {
     };
     let running = v1::ListRunsRequest {
         states: vec![RunState::Running.into()],
-        limit: RUNNING_MAX,
+        limit: CHECKED_RUNS_MAX,
         ..Default::default()
     };
     let (status, failing, missed, running) = tokio::try_join!(
@@ -138,13 +138,17 @@ async fn load(client: &Client) -> Result<ScreenData, ClientError> {
         client.call(running),
     )?;
     let now = time::now();
-    let mut items: Vec<Item> = failing.tasks.into_iter().map(|task| failing_item(task, now)).collect();
+    let mut items: Vec<AttentionRow> = failing
+        .tasks
+        .into_iter()
+        .map(|task| failing_task_row(task, now))
+        .collect();
     let since = now.plus_millis(-DAY_MS).as_millis();
     let missed = missed
         .tasks
         .into_iter()
         .filter(|task| task.missed_at_unix_ms > Some(since));
-    items.extend(missed.map(|task| missed_item(task, now)));
+    items.extend(missed.map(|task| missed_task_row(task, now)));
     let mut running: Vec<_> = running
         .runs
         .into_iter()
@@ -152,12 +156,12 @@ async fn load(client: &Client) -> Result<ScreenData, ClientError> {
         .collect();
     running.sort_by_key(|(ran, _)| std::cmp::Reverse(*ran));
     running.truncate(ROWS_MAX as usize);
-    items.extend(running.into_iter().map(|(ran, run)| running_item(ran, run)));
+    items.extend(running.into_iter().map(|(ran, run)| running_run_row(ran, run)));
     Ok((status, items))
 }
 
 /// Returns the newest occurrences as characters, oldest first.
-fn format_history_strip(marks: &[i32]) -> String {
+fn format_recent_outcomes(marks: &[i32]) -> String {
     let character = |mark: &i32| match Mark::try_from(*mark) {
         Ok(Mark::Finished) => '▄',
         Ok(Mark::Failed) => 'X',
@@ -174,37 +178,37 @@ fn strip_controls(text: &str) -> String {
     text.chars().filter(|c| is_safe_to_display(*c)).collect()
 }
 
-fn task_item(kind: &'static str, task: &v1::Task, text: String) -> Item {
+fn task_row(kind: &'static str, task: &v1::Task, text: String) -> AttentionRow {
     let name = task.spec.as_ref().and_then(|spec| spec.name.clone());
-    Item {
+    AttentionRow {
         kind,
         task: TaskId(task.id),
         run: None,
         name: strip_controls(&name.unwrap_or_else(|| format!("task {}", task.id))),
-        strip: format_history_strip(&task.recent),
+        strip: format_recent_outcomes(&task.recent),
         text: strip_controls(&text),
         is_paused: task.pause.is_some(),
     }
 }
 
-fn failing_item(task: v1::Task, now: Timestamp) -> Item {
+fn failing_task_row(task: v1::Task, now: Timestamp) -> AttentionRow {
     let since = task.failing_since_unix_ms.unwrap_or_default();
     let since = format_duration(now.as_millis().abs_diff(since));
     let run = task.last_failure.clone().unwrap_or_default();
     let text = format!("for {since}: {} {}", run.reason, run.last_line);
-    Item {
+    AttentionRow {
         run: run.id.map(to_core_run_id),
-        ..task_item("FAILING", &task, text)
+        ..task_row("FAILING", &task, text)
     }
 }
 
-fn missed_item(task: v1::Task, now: Timestamp) -> Item {
+fn missed_task_row(task: v1::Task, now: Timestamp) -> AttentionRow {
     let at = task.missed_at_unix_ms.unwrap_or_default();
     let text = format!("a start, {} ago", format_duration(now.as_millis().abs_diff(at)));
-    task_item("MISSED", &task, text)
+    task_row("MISSED", &task, text)
 }
 
-fn running_item(ran: u64, run: v1::Run) -> Item {
+fn running_run_row(ran: u64, run: v1::Run) -> AttentionRow {
     let id = to_core_run_id(run.id.unwrap_or_default());
     let usual = run
         .usual_ms
@@ -213,7 +217,7 @@ fn running_item(ran: u64, run: v1::Run) -> Item {
     let progress = run.progress.as_ref().and_then(|progress| progress.percent);
     let progress = progress.map(|percent| format!(", {percent} %")).unwrap_or_default();
     let is_long = run.usual_ms.is_some_and(|usual| is_much_longer_than_usual(ran, usual));
-    Item {
+    AttentionRow {
         kind: if is_long { "TOO LONG" } else { "RUNNING" },
         task: id.task,
         run: Some(id),
@@ -272,7 +276,7 @@ impl Screen {
         }
     }
 
-    fn selected(&self) -> Option<&Item> {
+    fn selected(&self) -> Option<&AttentionRow> {
         self.items.get(self.table.selected()?)
     }
 
@@ -372,7 +376,7 @@ fn draw(frame: &mut Frame<'_>, screen: &mut Screen) {
         frame.render_widget(Paragraph::new("Nothing needs attention, and nothing runs."), middle);
         return;
     }
-    let row = |item: &Item| {
+    let row = |item: &AttentionRow| {
         let style = match item.kind {
             "RUNNING" => Style::new(),
             _ => Style::new().fg(Color::Red),
@@ -436,7 +440,10 @@ mod tests {
             ..v1::StatusReply::default()
         };
         let mut screen = Screen::default();
-        screen.update(Ok((status, vec![failing_item(task, now), missed_item(other, now)])));
+        screen.update(Ok((
+            status,
+            vec![failing_task_row(task, now), missed_task_row(other, now)],
+        )));
         screen
     }
 

@@ -1,7 +1,7 @@
 //! Verbs on the cluster key.
 
-use super::{Cluster, ask_yes_no, contexts, require_terminal};
-use crate::args::access::{Rotate, TrustVerb};
+use super::{CommandContext, ask_yes_no, contexts, require_terminal};
+use crate::args::access::{ClusterKeyVerb, RotateClusterKeyArgs};
 use crate::error::{CliError, REFUSED};
 use crate::output;
 use crate::view::access as view;
@@ -9,18 +9,18 @@ use sched_client::{ClientError, v1};
 use sched_document::view::TrustView;
 use sched_trust::Fingerprint;
 
-pub(super) async fn trust(cluster: &Cluster, verb: &TrustVerb) -> Result<(), CliError> {
+pub(super) async fn run_cluster_key_command(cluster: &CommandContext, verb: &ClusterKeyVerb) -> Result<(), CliError> {
     match verb {
-        TrustVerb::Show => show(cluster, cluster.client.call(v1::GetTrustRequest {}).await?),
-        TrustVerb::Rotate(args) => rotate(cluster, args).await,
+        ClusterKeyVerb::Show => show_cluster_keys(cluster, cluster.client.call(v1::GetTrustRequest {}).await?),
+        ClusterKeyVerb::Rotate(args) => rotate_cluster_key(cluster, args).await,
     }
 }
 
-fn show(cluster: &Cluster, reply: v1::TrustReply) -> Result<(), CliError> {
-    cluster.print(&TrustView::from(reply), view::trust)
+fn show_cluster_keys(cluster: &CommandContext, reply: v1::TrustReply) -> Result<(), CliError> {
+    cluster.print(&TrustView::from(reply), view::format_cluster_keys)
 }
 
-async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
+async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateClusterKeyArgs) -> Result<(), CliError> {
     if args.now && !args.yes && !confirm_rotation()? {
         output::print_message("schedcli: the key is the same as before");
         return Err(CliError::Said(REFUSED));
@@ -32,7 +32,7 @@ async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
     };
     let reply = cluster.client.call(request).await?;
     let newest = reply.keys.last().map(|key| key.fingerprint.clone()).unwrap_or_default();
-    show(cluster, reply)?;
+    show_cluster_keys(cluster, reply)?;
     if !args.now {
         output::print_message(
             "copies of the old key keep working; replace them when convenient: the file of --cluster-key-file, the key of your user, \

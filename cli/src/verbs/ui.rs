@@ -5,7 +5,7 @@
 //! other sites' pages itself, and passes on only the headers that pages need.
 
 use super::tokens::{ONE_TIME_TOKEN_LIFETIME_MS, role_name};
-use super::{Cluster, validate_names};
+use super::{CommandContext, validate_names};
 use crate::args::GlobalOptions;
 use crate::args::dashboard::DashboardArgs;
 use crate::error::CliError;
@@ -67,7 +67,7 @@ struct Proxy {
     problem: Mutex<String>,
 }
 
-pub(super) async fn ui(cluster: &Cluster, args: &DashboardArgs) -> Result<(), CliError> {
+pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArgs) -> Result<(), CliError> {
     if args.print {
         return print_login_token(cluster, args).await;
     }
@@ -265,7 +265,7 @@ struct Login {
 }
 
 /// Prints a one-time token for `/login`.
-async fn print_login_token(cluster: &Cluster, args: &DashboardArgs) -> Result<(), CliError> {
+async fn print_login_token(cluster: &CommandContext, args: &DashboardArgs) -> Result<(), CliError> {
     validate_names("--name", std::slice::from_ref(&args.name))?;
     let token = v1::CreateTokenRequest {
         name: args.name.clone(),

@@ -1,7 +1,7 @@
 //! `update`: reads a task, changes the given fields, and writes it back, unless it has changed in between.
 
-use super::{Cluster, current_folder, document_context, tasks};
-use crate::args::Update;
+use super::{CommandContext, current_folder, document_context, tasks};
+use crate::args::UpdateTaskArgs;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, usage_error};
 use crate::view;
@@ -12,9 +12,9 @@ use sched_document::apply_changes;
 use sched_document::view::decode_task_spec;
 
 /// How often it is read again because it changed in between.
-const CONFLICTS_MAX: usize = 5;
+const CONFLICT_RETRIES_MAX: usize = 5;
 
-pub(super) async fn update(cluster: &Cluster, args: &Update) -> Result<(), CliError> {
+pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> Result<(), CliError> {
     let (zones, folder) = (SystemZones::open(), current_folder()?);
     let given = expand_file_references(&args.task.0, &folder)?;
     let named = cluster.task_ref(&args.id);
@@ -36,10 +36,12 @@ pub(super) async fn update(cluster: &Cluster, args: &Update) -> Result<(), CliEr
             starts_when_accepted: changed.starts_when_accepted,
         };
         match cluster.client.update(update, given.text("request_id")).await {
-            Err(error) if args.generation.is_none() && attempt < CONFLICTS_MAX && is_conflict(&error) => {}
+            Err(error) if args.generation.is_none() && attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
             reply => {
                 let handle = tasks::fetch_detailed_handle(cluster, reply?).await;
-                return cluster.print(&handle, |handle| view::handles(std::slice::from_ref(handle)));
+                return cluster.print(&handle, |handle| {
+                    view::format_task_handles(std::slice::from_ref(handle))
+                });
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Warnings about tasks that are accepted, but will not do what their owner expects.
 
-use super::Cluster;
+use super::CommandContext;
 use crate::output;
 use crate::view::time::format_in_zone;
 use sched_client::zones::SystemZones;
@@ -21,7 +21,7 @@ const CALENDAR_LOOKUPS_MAX: usize = 100;
 const NAMES_PER_WARNING_MAX: usize = 3;
 
 /// Makes checks and prints their warnings, if the output is for people.
-pub(super) async fn print(cluster: &Cluster, checks: impl Future<Output = Vec<String>>) {
+pub(super) async fn print(cluster: &CommandContext, checks: impl Future<Output = Vec<String>>) {
     if cluster.global.output.is_human_readable() {
         for warning in checks.await {
             output::print_message(&format!("schedcli: warning: {warning}"));
@@ -30,7 +30,7 @@ pub(super) async fn print(cluster: &Cluster, checks: impl Future<Output = Vec<St
 }
 
 /// Checks a task that was just accepted. A check that cannot be made gives no warning.
-pub(super) async fn check_task(cluster: &Cluster, id: u64, spec: &TaskSpec, document: &Document) -> Vec<String> {
+pub(super) async fn check_task(cluster: &CommandContext, id: u64, spec: &TaskSpec, document: &Document) -> Vec<String> {
     let mut warnings = Vec::new();
     if let [word] = document.list(name::ACTION_COMMAND)
         && word.contains(char::is_whitespace)
@@ -41,7 +41,7 @@ pub(super) async fn check_task(cluster: &Cluster, id: u64, spec: &TaskSpec, docu
         ));
     }
     if !spec.bounds.calendars.is_empty() {
-        warnings.extend(check_closed_next_run(cluster, id, spec).await);
+        warnings.extend(check_next_run_blocked_by_calendar(cluster, id, spec).await);
     }
     warnings.extend(check_specs(cluster, std::iter::once(spec)).await);
     warnings
@@ -49,7 +49,7 @@ pub(super) async fn check_task(cluster: &Cluster, id: u64, spec: &TaskSpec, docu
 
 /// Checks definitions alone: for skipped months, and for missing workers.
 pub(super) async fn check_specs<'a>(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     specs: impl Iterator<Item = &'a TaskSpec> + Clone,
 ) -> Vec<String> {
     let mut warnings = check_skipped_months(specs.clone());
@@ -85,7 +85,7 @@ fn check_skipped_months<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<St
 }
 
 /// Warns that a calendar closes the next occurrence.
-async fn check_closed_next_run(cluster: &Cluster, id: u64, spec: &TaskSpec) -> Option<String> {
+async fn check_next_run_blocked_by_calendar(cluster: &CommandContext, id: u64, spec: &TaskSpec) -> Option<String> {
     let task = cluster.client.task(&TaskRef::Id(TaskId(id))).await.ok()?.task?;
     let calendar = task.closed_by.as_ref()?;
     let zone = spec.time_zone().unwrap_or_default();
@@ -153,7 +153,7 @@ impl WorkerRequirements {
 
 /// Warns of tasks without a suitable worker, once for each set of requirements.
 pub(super) async fn check_missing_workers<'a>(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     specs: impl Iterator<Item = &'a TaskSpec>,
 ) -> Vec<String> {
     let needs: BTreeSet<WorkerRequirements> = specs
@@ -180,7 +180,7 @@ pub(super) async fn check_missing_workers<'a>(
 
 /// Checks the tasks of a file that were just accepted. If a calendar closes a task's next run, adds the time at which it does run.
 pub(super) async fn check_file_tasks(
-    cluster: &Cluster,
+    cluster: &CommandContext,
     accepted: &mut [(&Submission, AppliedTaskView)],
 ) -> Vec<String> {
     let with_calendars = accepted

@@ -1,7 +1,7 @@
 //! Verbs on workers.
 
-use super::{Cluster, fetch_list};
-use crate::args::{Workers, WorkersVerb};
+use super::{CommandContext, fetch_list};
+use crate::args::{WorkersArgs, WorkersVerb};
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::v1;
@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Pause between two looks at a worker that is being drained.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn workers(cluster: &Cluster, args: &Workers) -> Result<(), CliError> {
+pub(super) async fn run_workers_command(cluster: &CommandContext, args: &WorkersArgs) -> Result<(), CliError> {
     match &args.what {
         None => list(cluster, args).await,
         Some(WorkersVerb::Drain { worker, note, wait }) => {
@@ -29,7 +29,7 @@ pub(super) async fn workers(cluster: &Cluster, args: &Workers) -> Result<(), Cli
 }
 
 /// Waits until a drained worker holds no runs.
-async fn wait_until_drained(cluster: &Cluster, name: &str) -> Result<(), CliError> {
+async fn wait_until_drained(cluster: &CommandContext, name: &str) -> Result<(), CliError> {
     let mut told = 0;
     loop {
         let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
@@ -49,7 +49,7 @@ async fn wait_until_drained(cluster: &Cluster, name: &str) -> Result<(), CliErro
     }
 }
 
-fn print_drain_state(cluster: &Cluster, worker: &str, drained: bool) -> Result<(), CliError> {
+fn print_drain_state(cluster: &CommandContext, worker: &str, drained: bool) -> Result<(), CliError> {
     let worker = worker.to_owned();
     cluster.print(&WorkerDrainView { worker, drained }, |now| {
         let what = if now.drained { "drained" } else { "gets runs again" };
@@ -57,8 +57,8 @@ fn print_drain_state(cluster: &Cluster, worker: &str, drained: bool) -> Result<(
     })
 }
 
-async fn list(cluster: &Cluster, args: &Workers) -> Result<(), CliError> {
+async fn list(cluster: &CommandContext, args: &WorkersArgs) -> Result<(), CliError> {
     let workers = fetch_list(cluster, v1::WorkersRequest::default(), &args.paging, |_| true).await?;
     let workers: Vec<_> = workers.into_iter().map(WorkerView::new).collect();
-    cluster.print(&workers, |workers| view::workers(workers))
+    cluster.print(&workers, |workers| view::format_worker_table(workers))
 }

@@ -17,7 +17,7 @@ pub(crate) struct ContextView {
 }
 
 /// Lists contexts.
-pub(crate) fn contexts(contexts: &[ContextView]) -> String {
+pub(crate) fn format_context_table(contexts: &[ContextView]) -> String {
     let mut table = Table::new(&["NAME", "CURRENT", "CLUSTER", "TOKEN", "ENDPOINTS"]);
     for context in contexts {
         table.add_row([
@@ -41,7 +41,7 @@ fn format_allow_list(names: Option<&Vec<String>>) -> String {
 }
 
 /// Lists tokens.
-pub(crate) fn tokens(tokens: &[TokenView]) -> String {
+pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
     let mut table = Table::new(&[
         "ID",
         "NAME",
@@ -81,7 +81,7 @@ pub(crate) fn tokens(tokens: &[TokenView]) -> String {
 }
 
 /// Lists rules of namespaces.
-pub(crate) fn namespaces(namespaces: &[NamespaceView]) -> String {
+pub(crate) fn format_namespace_table(namespaces: &[NamespaceView]) -> String {
     let mut table = Table::new(&[
         "NAME",
         "ACTIONS",
@@ -110,7 +110,7 @@ pub(crate) fn namespaces(namespaces: &[NamespaceView]) -> String {
 }
 
 /// Lists secrets.
-pub(crate) fn secrets(secrets: &[SecretView]) -> String {
+pub(crate) fn format_secret_table(secrets: &[SecretView]) -> String {
     let mut table = Table::new(&["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"]);
     for secret in secrets {
         let state = if secret.locked { "LOCKED: set it again" } else { "ok" };
@@ -128,7 +128,7 @@ pub(crate) fn secrets(secrets: &[SecretView]) -> String {
 }
 
 /// Shows the cluster keys.
-pub(crate) fn trust(trust: &TrustView) -> String {
+pub(crate) fn format_cluster_keys(trust: &TrustView) -> String {
     let mut table = Table::new(&["KEY", "FINGERPRINT"]);
     for key in &trust.keys {
         table.add_row([key.epoch.to_string(), key.fingerprint.clone()]);
@@ -165,7 +165,7 @@ fn audit_cells(line: &AuditLineView) -> [String; 5] {
 }
 
 /// Lists lines of the audit log.
-pub(crate) fn audit(lines: &[AuditLineView]) -> String {
+pub(crate) fn format_audit_table(lines: &[AuditLineView]) -> String {
     let mut table = Table::new(&["AT", "WHO", "FROM", "CALL", "WHAT"]);
     for line in lines {
         table.add_row(audit_cells(line));

@@ -5,7 +5,7 @@ use crate::table::Table;
 use sched_document::view::{CalendarSummary, CalendarView, ChangedCalendarView, Instant, SourceView};
 
 /// Shows a calendar after a change.
-pub(crate) fn format_handle(handle: &ChangedCalendarView) -> String {
+pub(crate) fn format_changed_calendar(handle: &ChangedCalendarView) -> String {
     let mut table = Table::new(&["NAME", "GENERATION", "DAYS", "INTERVALS"]);
     table.add_row([
         handle.name.clone(),
@@ -17,7 +17,7 @@ pub(crate) fn format_handle(handle: &ChangedCalendarView) -> String {
 }
 
 /// Shows one calendar.
-pub(crate) fn calendar(view: &CalendarView) -> String {
+pub(crate) fn format_calendar_details(view: &CalendarView) -> String {
     let some = |text: &str| Some(text.to_owned());
     let users: Vec<String> = view.used_by.iter().map(u64::to_string).collect();
     let of_source = |part: fn(&SourceView) -> String| view.source.as_ref().map(part);
@@ -57,7 +57,7 @@ pub(crate) fn calendar(view: &CalendarView) -> String {
 }
 
 /// Lists calendars.
-pub(crate) fn list(calendars: &[CalendarSummary]) -> String {
+pub(crate) fn format_calendar_table(calendars: &[CalendarSummary]) -> String {
     let mut table = Table::new(&[
         "NAME",
         "GENERATION",
@@ -88,7 +88,7 @@ fn format_source_status(calendar: &CalendarSummary) -> String {
     let Some(source) = &calendar.source else {
         return "-".to_owned();
     };
-    let read = time::format_short(source.read_at, &calendar.tz);
+    let read = time::format_instant_without_weekday(source.read_at, &calendar.tz);
     match source.failures {
         0 => format!("read {read}"),
         _ => format!("FAILING, read {read}"),

@@ -32,7 +32,7 @@ fn format_counts(counts: &[(Option<u64>, &str)]) -> Option<String> {
 }
 
 /// Shows the status of the cluster.
-pub(crate) fn status(status: &StatusView) -> String {
+pub(crate) fn format_cluster_status(status: &StatusView) -> String {
     let leader = status.leader.as_deref().unwrap_or("none");
     let state = match status.confirmed {
         true => status.state.clone(),
@@ -79,12 +79,12 @@ pub(crate) fn status(status: &StatusView) -> String {
     ]);
     let mut text = format_key_values(&rows);
     text.push('\n');
-    text.push_str(&nodes(&status.nodes));
+    text.push_str(&format_node_table(&status.nodes));
     text
 }
 
 /// Lists nodes.
-pub(crate) fn nodes(nodes: &[NodeView]) -> String {
+pub(crate) fn format_node_table(nodes: &[NodeView]) -> String {
     let mut table = Table::new(&[
         "NAME",
         "NODE",
@@ -115,7 +115,7 @@ pub(crate) fn nodes(nodes: &[NodeView]) -> String {
 }
 
 /// Lists the spool.
-pub(crate) fn spool(ops: &[SpoolView]) -> String {
+pub(crate) fn format_spool_table(ops: &[SpoolView]) -> String {
     let mut table = Table::new(&["SEQ", "OPERATION", "TASK", "NAME", "ACCEPTED"]);
     for op in ops {
         let (seq, task) = (op.seq.to_string(), op.task.to_string());

@@ -39,11 +39,11 @@ fn format_progress(progress: &ProgressView) -> String {
     }
 }
 
-/// Place of the name among the columns of [`runs`].
+/// Place of the name among the columns of [`format_run_table`].
 const NAME_COLUMN: usize = 1;
 
 /// Lists runs so that the usual ones fit 100 columns. `is_of_one_task` leaves out the name, which all of them share.
-pub(crate) fn runs(runs: &[RunView], is_of_one_task: bool) -> String {
+pub(crate) fn format_run_table(runs: &[RunView], is_of_one_task: bool) -> String {
     // The reason of a failure has the exit code.
     let mut header = vec!["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "REASON"];
     if is_of_one_task {
@@ -57,7 +57,7 @@ pub(crate) fn runs(runs: &[RunView], is_of_one_task: bool) -> String {
             run.run.clone(),
             or_dash(run.name.as_deref()),
             format_run_state(run),
-            time::format_short(run.scheduled_at, &run.time_zone),
+            time::format_instant_without_weekday(run.scheduled_at, &run.time_zone),
             or_dash(started.as_deref()),
             or_dash(format_run_duration(run).as_deref()),
             time::localize_instants(&reason_or_progress(run), &run.time_zone),
@@ -71,7 +71,7 @@ pub(crate) fn runs(runs: &[RunView], is_of_one_task: bool) -> String {
 }
 
 /// Lists runs with more columns, and instants in UTC.
-pub(crate) fn wide_runs(runs: &[RunView]) -> String {
+pub(crate) fn format_wide_run_table(runs: &[RunView]) -> String {
     let header = [
         "RUN",
         "STATE",
@@ -125,7 +125,7 @@ pub(crate) fn run_details(details: &RunDetails) -> String {
                 format!(
                     "{} (at {})",
                     format_progress(last),
-                    time::format_short(last.reported_at, &run.time_zone)
+                    time::format_instant_without_weekday(last.reported_at, &run.time_zone)
                 )
             }),
         ),

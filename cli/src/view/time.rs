@@ -49,7 +49,7 @@ pub(crate) fn format_instant(at: Option<Instant>, zone: &str) -> Option<String> 
 }
 
 /// The same without the weekday, where columns are narrow: `2026-12-18 03:00 CET`.
-pub(crate) fn format_short(at: Instant, zone: &str) -> String {
+pub(crate) fn format_instant_without_weekday(at: Instant, zone: &str) -> String {
     let text = format_in_zone(at.0, zone);
     match text.split_once(' ') {
         Some((_, rest)) => rest.to_owned(),
@@ -63,7 +63,7 @@ pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone
         (Some(at), Some(earlier)) if at.date() == earlier.date() && at.offset() == earlier.offset() => {
             at.strftime("%H:%M:%S").to_string()
         }
-        _ => format_short(instant, zone),
+        _ => format_instant_without_weekday(instant, zone),
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
     fn start_time_omits_date_when_same_as_scheduled() {
         let scheduled = "2026-12-18T02:00:00.000Z";
         assert_eq!(
-            format_short(instant(scheduled), "Europe/Zurich"),
+            format_instant_without_weekday(instant(scheduled), "Europe/Zurich"),
             "2026-12-18 03:00 CET"
         );
         for (started, expected) in [

@@ -6,7 +6,7 @@ use sched_document::view::WorkerView;
 use std::fmt::Write as _;
 
 /// Lists workers.
-pub(crate) fn workers(workers: &[WorkerView]) -> String {
+pub(crate) fn format_worker_table(workers: &[WorkerView]) -> String {
     let mut table = Table::new(&[
         "WORKER", "STATE", "DRAINED", "RUNNING", "SLOTS", "NODE", "CONTACT", "SESSION", "LABELS",
     ]);

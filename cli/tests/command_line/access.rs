@@ -97,7 +97,7 @@ async fn the_admin_of_a_node_logs_in_with_its_key() {
 }
 
 #[tokio::test]
-async fn login_to_another_cluster_gets_advice_to_log_in_here() {
+async fn context_of_another_cluster_gets_login_advice() {
     let (cluster, ann) = (Fixture::start(), User::new());
     ann.add_context("work", &ClusterKey::generate().expect("random numbers"));
     let there = ann.run(&cluster.endpoints().remove(0), "list", "").await;

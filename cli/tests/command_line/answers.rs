@@ -125,7 +125,7 @@ async fn list_state_filter_matches_displayed_state() {
 }
 
 #[tokio::test]
-async fn skipped_months_are_warned_of() {
+async fn schedule_that_skips_months_prints_a_warning() {
     let cluster = start_node().await;
     let warning = "months without day 31 are skipped";
     let flags = "enqueue --cron '0 0 31 * *' --sample ok";
@@ -279,7 +279,7 @@ async fn errors_suggest_similar_verb_or_task_name() {
 }
 
 #[tokio::test]
-async fn passwords_are_masked_and_bounds_are_shown() {
+async fn get_masks_passwords_and_shows_run_count_limit() {
     let cluster = Fixture::start();
     let flags = "enqueue --name x --every 5m --count 7 --http https://ann:pass@x.org/ --header Authorization:abc";
     run_ok(&cluster, flags).await;

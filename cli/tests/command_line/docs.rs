@@ -112,7 +112,7 @@ fn collect_sources(folder: &Path, text: &mut String) {
 }
 
 #[test]
-fn every_test_that_a_page_names_exists() {
+fn every_test_named_in_the_docs_exists() {
     let mut tests = String::new();
     for folder in ["core/tests", "cli/tests", "tests/tests", "worker/src/tests"] {
         collect_sources(&Path::new(REPO_ROOT).join(folder), &mut tests);

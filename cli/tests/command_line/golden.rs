@@ -83,7 +83,7 @@ async fn completion_scripts_contain_the_verbs() {
 }
 
 #[tokio::test]
-async fn the_schema_needs_no_cluster() {
+async fn task_file_schema_is_printed_without_a_cluster() {
     let schema: serde_json::Value =
         serde_json::from_str(&run_without_cluster("schema").await.expect_success()).expect("JSON");
     assert_eq!(schema["definitions"]["task"]["required"][0], "action");

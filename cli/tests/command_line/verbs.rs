@@ -94,7 +94,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
 }
 
 #[tokio::test]
-async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
+async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     let cluster = Fixture::start();
     let schedule = async |flags: &str| {
         enqueue_and_read_spec(&cluster, &format!("{flags} --sample ok"))

@@ -12,15 +12,15 @@ use serde::Serialize;
 pub enum EventView {
     Task(Box<TaskView>),
     Run(Box<RunView>),
-    Missed(MissedView),
-    Gone(GoneView),
+    Missed(MissedOccurrencesView),
+    Gone(DeletedTaskOrRunView),
     /// Events were lost: list again.
     Reset {},
 }
 
 /// Occurrences that got no run.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct MissedView {
+pub struct MissedOccurrencesView {
     pub task: u64,
     pub name: Option<String>,
     pub namespace: String,
@@ -30,7 +30,7 @@ pub struct MissedView {
 
 /// A deleted task or run.
 #[derive(Serialize, JsonSchema, Debug)]
-pub struct GoneView {
+pub struct DeletedTaskOrRunView {
     pub task: u64,
     /// Absent for the task itself.
     pub run: Option<String>,
@@ -43,7 +43,7 @@ impl EventView {
             Event::Task(task) => ("task", Self::Task(Box::new(TaskView::new(task)))),
             Event::Run(run) => ("run", Self::Run(Box::new(RunView::new(run)))),
             Event::Missed(missed) => {
-                let view = MissedView {
+                let view = MissedOccurrencesView {
                     task: missed.task,
                     name: missed.name,
                     namespace: missed.namespace,
@@ -53,7 +53,7 @@ impl EventView {
             }
             Event::Gone(v1::WatchGone { task, run }) => {
                 let run = (run > 0).then(|| format_run_id(v1::RunId { task, number: run }));
-                ("gone", Self::Gone(GoneView { task, run }))
+                ("gone", Self::Gone(DeletedTaskOrRunView { task, run }))
             }
             Event::Reset(_) => ("reset", Self::Reset {}),
         }

@@ -108,7 +108,7 @@ fn occurrence_from_run(run: RunView) -> OccurrenceView {
         v1::RunState::Assigned | v1::RunState::Running => "running",
         v1::RunState::Lost => "lost",
         _ if run.attempts > 0 => "ran",
-        _ => fact_unless_expired("not_run", &run.reason),
+        _ => expired_or_given_outcome("not_run", &run.reason),
     };
     OccurrenceView {
         scheduled_at: run.scheduled_at,
@@ -128,7 +128,7 @@ fn occurrence_from_ledger_line(line: LedgerView) -> OccurrenceView {
         last: line.last.filter(|_| line.count > 1),
         count: line.count,
         fact: match line.fact {
-            "missed" => fact_unless_expired("missed", &line.reason),
+            "missed" => expired_or_given_outcome("missed", &line.reason),
             fact => fact,
         },
         late_ms: None,
@@ -139,6 +139,6 @@ fn occurrence_from_ledger_line(line: LedgerView) -> OccurrenceView {
 }
 
 /// An occurrence that did not start before its expiry has that in its reason.
-fn fact_unless_expired(fact: &'static str, reason: &str) -> &'static str {
+fn expired_or_given_outcome(fact: &'static str, reason: &str) -> &'static str {
     if reason.starts_with("expired") { "expired" } else { fact }
 }

@@ -18,7 +18,7 @@ pub struct ChangedTaskView {
     pub id: u64,
     pub name: Option<String>,
     /// Empty for a task that a dry run would create.
-    #[serde(serialize_with = "state_or_empty")]
+    #[serde(serialize_with = "serialize_state_or_empty")]
     #[schemars(with = "State<v1::TaskState>")]
     pub state: Option<State<v1::TaskState>>,
     pub paused: bool,
@@ -34,7 +34,10 @@ pub struct ChangedTaskView {
     pub next_open_run: Option<Instant>,
 }
 
-fn state_or_empty<S: Serializer>(state: &Option<State<v1::TaskState>>, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_state_or_empty<S: Serializer>(
+    state: &Option<State<v1::TaskState>>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     state
         .map(|state| state.to_string())
         .unwrap_or_default()

@@ -48,7 +48,7 @@ impl Event {
             "RDATE" => return self.dates.push(line),
             "EXDATE" => return self.exceptions.push(line),
             "EXRULE" => {
-                self.problem = Some(line.problem("is not supported; expected EXDATE for each exception"));
+                self.problem = Some(line.problem_at_line("is not supported; expected EXDATE for each exception"));
                 return;
             }
             "STATUS" => {
@@ -80,7 +80,7 @@ impl Event {
         match slot {
             Some(first) => {
                 let what = format!("is given twice, first in line {}", first.number);
-                self.problem = Some(line.problem(what));
+                self.problem = Some(line.problem_at_line(what));
             }
             None => *slot = Some(line),
         }

@@ -19,7 +19,7 @@ const TIME_PROPERTIES: [&str; 8] = [
 /// Parameters of one line; real ones have up to ten. Each item of a list checks all of them: without a limit, one line could take hours.
 const PARAMETERS_MAX: usize = 32;
 /// Longest date or time, with spaces around it. It is read again for each event that it is compared with, so no longer text is searched.
-const MOMENT_BYTES_MAX: usize = 32;
+const DATE_TIME_BYTES_MAX: usize = 32;
 
 /// A problem in a file, with its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,7 +45,7 @@ impl fmt::Display for Problem {
 
 /// How a moment is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum MomentKind {
+pub(super) enum DateOrTimeKind {
     /// A date.
     Day,
     /// A local time.
@@ -56,9 +56,9 @@ pub(super) enum MomentKind {
 
 /// A date or a time, as written. A date is its midnight.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moment {
+pub(super) struct DateOrTime {
     pub(super) local: DateTime,
-    pub(super) form: MomentKind,
+    pub(super) form: DateOrTimeKind,
 }
 
 /// One content line.
@@ -114,7 +114,7 @@ impl Line {
     }
 
     /// Returns a problem in this line.
-    pub(super) fn problem(&self, what: impl fmt::Display) -> Problem {
+    pub(super) fn problem_at_line(&self, what: impl fmt::Display) -> Problem {
         Problem::new(self.number, format!("{} {what}", self.name))
     }
 
@@ -148,14 +148,14 @@ impl Line {
     }
 
     /// Reads a date or a time of this line. Dates are recognized with and without `VALUE=DATE`.
-    pub(super) fn parse_moment(&self, text: &str) -> Result<Moment, Problem> {
+    pub(super) fn parse_date_or_time(&self, text: &str) -> Result<DateOrTime, Problem> {
         let bad = || {
             let shown = truncate_for_message(text);
-            self.problem(format!(
+            self.problem_at_line(format!(
                 "{shown:?} is not a date or a time; expected for example 20270101 or 20270101T090000Z"
             ))
         };
-        if text.len() > MOMENT_BYTES_MAX {
+        if text.len() > DATE_TIME_BYTES_MAX {
             return Err(bad());
         }
         let (plain, is_utc) = match text.trim().strip_suffix('Z') {
@@ -170,13 +170,17 @@ impl Line {
             .parameter("VALUE")
             .is_some_and(|kind| kind.eq_ignore_ascii_case("DATE"));
         Ok(match clock {
-            Some(clock) if !is_day => Moment {
+            Some(clock) if !is_day => DateOrTime {
                 local: day.to_datetime(parse_time(clock).ok_or_else(bad)?),
-                form: if is_utc { MomentKind::Utc } else { MomentKind::Local },
+                form: if is_utc {
+                    DateOrTimeKind::Utc
+                } else {
+                    DateOrTimeKind::Local
+                },
             },
-            _ => Moment {
+            _ => DateOrTime {
                 local: day.to_datetime(Time::midnight()),
-                form: MomentKind::Day,
+                form: DateOrTimeKind::Day,
             },
         })
     }

@@ -1,6 +1,6 @@
 //! When a series occurs, within limits: a small file can describe billions of times.
 
-use super::line::{Line, Moment, MomentKind, Problem};
+use super::line::{DateOrTime, DateOrTimeKind, Line, Problem};
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
@@ -11,9 +11,9 @@ use sched_core::schedule::{
 use std::cell::Cell;
 
 /// Times of one file: far more than a calendar can hold, because many of them overlap.
-pub(super) const TIMES_MAX: usize = 100_000;
+pub(super) const EVENT_OCCURRENCES_MAX: usize = 100_000;
 /// Steps charged for each rule, for its tables.
-const RULE_STEPS: u64 = 1_000;
+const STEPS_CHARGED_PER_RULE: u64 = 1_000;
 /// Steps charged for a rule whose search found nothing: the limit of one search.
 const FAILED_SEARCH_STEPS: u64 = 100_000;
 
@@ -43,11 +43,11 @@ pub(super) struct Series {
 
 impl Series {
     /// Returns the instant of a moment, if it is within the supported years. Without a zone of its own it is one of this clock.
-    pub(super) fn to_instant(&self, moment: Moment) -> Option<Timestamp> {
+    pub(super) fn to_instant(&self, moment: DateOrTime) -> Option<Timestamp> {
         match moment.form {
             _ if self.is_day => local_to_instant(moment.local.date().to_datetime(Time::midnight()), &TimeZone::UTC),
-            MomentKind::Utc => local_to_instant(moment.local, &TimeZone::UTC),
-            MomentKind::Day | MomentKind::Local => local_to_instant(moment.local, &self.clock),
+            DateOrTimeKind::Utc => local_to_instant(moment.local, &TimeZone::UTC),
+            DateOrTimeKind::Day | DateOrTimeKind::Local => local_to_instant(moment.local, &self.clock),
         }
     }
 }
@@ -88,7 +88,7 @@ impl Rule {
                 "COUNT" => {
                     let count: i64 = value.trim().parse().map_err(|_| {
                         let what = format!("COUNT {value:?} is not a number; expected for example 10");
-                        line.problem(what)
+                        line.problem_at_line(what)
                     })?;
                     // Some programs write -1 for a rule without an end.
                     rule.count = u64::try_from(count).ok().filter(|count| *count > 0);
@@ -106,9 +106,9 @@ impl Rule {
 }
 
 /// The clock of an event, under any name.
-struct SingleZone(TimeZone);
+struct FixedZoneLookup(TimeZone);
 
-impl Zones for SingleZone {
+impl Zones for FixedZoneLookup {
     fn zone(&self, _: &str) -> Option<TimeZone> {
         Some(self.0.clone())
     }
@@ -133,7 +133,7 @@ impl StepBudget {
                 self.0.set(left);
                 Ok(())
             }
-            None => Err(Failure::File(line.problem(
+            None => Err(Failure::File(line.problem_at_line(
                 "and the recurring events before it take too long to evaluate; split the file into several calendars",
             ))),
         }
@@ -176,7 +176,7 @@ impl StepBudget {
         (from, until): (Timestamp, Timestamp),
         times: &mut Vec<Timestamp>,
     ) -> Result<(), Failure> {
-        self.spend(line, RULE_STEPS)?;
+        self.spend(line, STEPS_CHARGED_PER_RULE)?;
         let schedule = Schedule::Rrule {
             rules: vec![rule.text.clone()],
             dtstart: series.first,
@@ -185,7 +185,7 @@ impl StepBudget {
             zone: "event".to_owned(),
             dst: DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First),
         };
-        let recurrence = match Recurrence::compile(&schedule, "", &SingleZone(series.clock.clone())) {
+        let recurrence = match Recurrence::compile(&schedule, "", &FixedZoneLookup(series.clock.clone())) {
             Ok(recurrence) => recurrence,
             Err(error) => {
                 if matches!(
@@ -194,7 +194,9 @@ impl StepBudget {
                 ) {
                     self.spend(line, FAILED_SEARCH_STEPS)?;
                 }
-                return Err(line.problem(error.to_string().trim_start_matches("rrule: ")).into());
+                return Err(line
+                    .problem_at_line(error.to_string().trim_start_matches("rrule: "))
+                    .into());
             }
         };
         let calendars = Calendars::default();
@@ -223,11 +225,11 @@ impl StepBudget {
                 NextOccurrence::Exhausted => break,
                 NextOccurrence::GaveUp { searched_until } => {
                     return Err(line
-                        .problem(format!("takes too long to evaluate after {searched_until}"))
+                        .problem_at_line(format!("takes too long to evaluate after {searched_until}"))
                         .into());
                 }
             }
-            if times.len() > TIMES_MAX {
+            if times.len() > EVENT_OCCURRENCES_MAX {
                 return Err(too_many_times_error(line));
             }
         }
@@ -237,7 +239,7 @@ impl StepBudget {
 
 /// Returns the refusal of a file with too many times.
 pub(super) fn too_many_times_error(line: &Line) -> Failure {
-    Failure::File(line.problem(format!(
-        "leads to more than {TIMES_MAX} times; choose fewer events, or an earlier end"
+    Failure::File(line.problem_at_line(format!(
+        "leads to more than {EVENT_OCCURRENCES_MAX} times; choose fewer events, or an earlier end"
     )))
 }

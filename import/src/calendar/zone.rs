@@ -1,6 +1,6 @@
 //! Time zones by the names that files use: IANA names, also behind a prefix, Windows names, and definitions in the file.
 
-use super::line::{Line, MomentKind, Problem};
+use super::line::{DateOrTimeKind, Line, Problem};
 use super::times::{Failure, Series, StepBudget, local_to_instant};
 use jiff::tz::{Offset, TimeZone};
 use sched_core::Timestamp;
@@ -151,10 +151,10 @@ impl ZoneDefinition {
             let (before, after) = (parse_offset(before)?, parse_offset(after)?);
             let clock = TimeZone::fixed(before);
             let read = |line: &Line, text: &str| -> Result<Timestamp, Failure> {
-                let moment = line.parse_moment(text)?;
+                let moment = line.parse_date_or_time(text)?;
                 let zone = match moment.form {
-                    MomentKind::Utc => TimeZone::UTC,
-                    MomentKind::Day | MomentKind::Local => clock.clone(),
+                    DateOrTimeKind::Utc => TimeZone::UTC,
+                    DateOrTimeKind::Day | DateOrTimeKind::Local => clock.clone(),
                 };
                 local_to_instant(moment.local, &zone).ok_or_else(|| incomplete().into())
             };
@@ -204,7 +204,7 @@ fn parse_offset(line: &Line) -> Result<Offset, Problem> {
     };
     read().ok_or_else(|| {
         let text = truncate_for_message(&line.value);
-        line.problem(format!(
+        line.problem_at_line(format!(
             "{text:?} is not an offset from UTC; expected for example +0100"
         ))
     })

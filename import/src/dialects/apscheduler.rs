@@ -9,7 +9,7 @@ use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use sched_core::Timestamp;
 
 /// Steps of one search. A trigger that never matches would search to the end of the calendar.
-const STEPS_MAX: usize = 20_000;
+const SEARCH_STEPS_MAX: usize = 20_000;
 
 /// Where the search looks at the weekday: between the day and the hour.
 const WEEKDAY_POSITION: usize = 3;
@@ -109,7 +109,7 @@ impl Trigger {
     pub(crate) fn next_after(&self, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
         let mut at = LocalTime::from_instant(zone, to_unix_second(after) + 1);
         let mut look = 0;
-        for _ in 0..STEPS_MAX {
+        for _ in 0..SEARCH_STEPS_MAX {
             if look == FIELD_COUNT {
                 return at.to_instant(zone).map(from_unix_second);
             }

@@ -1,11 +1,11 @@
 //! cron-parser, cron, croner and node-cron.
 
 use super::{COMMON_MACROS, expand_macro, split_fields};
-use crate::clock::{self, next_fold};
+use crate::clock::{self, next_backward_clock_change};
 use crate::expression::{Context, SearchBehavior, Translation, TranslationError, cron_translation};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
-    WEEKDAY_TO_7,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
+    WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
@@ -22,14 +22,14 @@ struct LibraryRules {
     large_steps: bool,
 }
 
-const OPEN_STEP_ALLOWED: SyntaxRules = SyntaxRules {
+const SYNTAX_ALLOWING_STEP_WITHOUT_END: SyntaxRules = SyntaxRules {
     open: "*?",
-    start: OpenStep::ToEnd,
+    start: StepWithoutEndRule::ToEnd,
     reversed: ReversedRange::Refused,
 };
-const OPEN_STEP_REFUSED: SyntaxRules = SyntaxRules {
-    start: OpenStep::Refused,
-    ..OPEN_STEP_ALLOWED
+const SYNTAX_REFUSING_STEP_WITHOUT_END: SyntaxRules = SyntaxRules {
+    start: StepWithoutEndRule::Refused,
+    ..SYNTAX_ALLOWING_STEP_WITHOUT_END
 };
 
 impl LibraryRules {
@@ -49,7 +49,7 @@ impl LibraryRules {
                 field(&HOUR, hour)?,
                 field(&MONTH_DAY, day)?,
                 field(&MONTH, month)?,
-                field(&WEEKDAY_TO_7, weekday)?,
+                field(&WEEKDAY_WILDCARD_INCLUDES_7, weekday)?,
             )
         };
         Ok((fields, day.to_owned(), weekday.to_owned()))
@@ -58,13 +58,14 @@ impl LibraryRules {
     fn parse_field(&self, unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
         let mut field = unit.field_from_bits("", 0);
         for item in text.split(',') {
-            let size = u32::from(unit.end.min(unit.least + 59) - unit.least) + u32::from(*unit != WEEKDAY_TO_7);
+            let size =
+                u32::from(unit.end.min(unit.least + 59) - unit.least) + u32::from(*unit != WEEKDAY_WILDCARD_INCLUDES_7);
             let step = item.split_once('/').and_then(|(_, step)| step.parse::<u32>().ok());
             if !self.large_steps && step.is_some_and(|step| step > size) {
                 return Err(unit.invalid_value_error(item));
             }
             let item = match self.parse_special_day(unit, item)? {
-                Some(special) => Field::special(special),
+                Some(special) => Field::from_special_forms(special),
                 None => unit.parse_field(item, self.forms)?,
             };
             if !self.repeats && field.numbers & item.numbers != 0 {
@@ -86,10 +87,10 @@ impl LibraryRules {
             (MONTH_DAY, day) if self.workdays && day.ends_with('W') => {
                 Some(format!("{}W", number(day.trim_end_matches('W'))?))
             }
-            (WEEKDAY_TO_7, day) if self.last && day.len() > 1 && day.ends_with('L') => {
+            (WEEKDAY_WILDCARD_INCLUDES_7, day) if self.last && day.len() > 1 && day.ends_with('L') => {
                 Some(format!("{}L", number(&day[..day.len() - 1])?))
             }
-            (WEEKDAY_TO_7, day) if self.last && day.contains('#') => {
+            (WEEKDAY_WILDCARD_INCLUDES_7, day) if self.last && day.contains('#') => {
                 let (day, nth) = day.split_once('#').unwrap_or_default();
                 let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
                 Some(format!(
@@ -110,7 +111,7 @@ fn is_wildcard(text: &str) -> bool {
 /// Reads an expression of cron-parser.
 pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, TranslationError> {
     let library = LibraryRules {
-        forms: OPEN_STEP_ALLOWED,
+        forms: SYNTAX_ALLOWING_STEP_WITHOUT_END,
         last: true,
         workdays: false,
         repeats: false,
@@ -136,7 +137,7 @@ pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, Translati
 /// Reads an expression of the package `cron`.
 pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let library = LibraryRules {
-        forms: OPEN_STEP_ALLOWED,
+        forms: SYNTAX_ALLOWING_STEP_WITHOUT_END,
         last: false,
         workdays: false,
         repeats: true,
@@ -147,9 +148,9 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
         fields.days.numbers == MONTH_DAY.wildcard_bits() || fields.weekdays.numbers == WEEKDAY.wildcard_bits();
     // A repeated time runs again only if the job also runs in the hour after it, which can be on the next day.
     let again = context.zones.zone(context.zone).is_some_and(|zone| {
-        next_fold(&zone, context.now).is_some_and(|fold| {
+        next_backward_clock_change(&zone, context.now).is_some_and(|fold| {
             let after = clock::to_local_time(&zone, clock::from_unix_second(fold.at + fold.before - fold.after));
-            fields.hours.numbers >> after.hour() & 1 == 1 && (after.hour() != 0 || fields.has_day(after.date()))
+            fields.hours.numbers >> after.hour() & 1 == 1 && (after.hour() != 0 || fields.runs_on_day(after.date()))
         })
     });
     let first_second = i64::from(fields.seconds.numbers.trailing_zeros());
@@ -175,7 +176,7 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
 /// Reads an expression of croner.
 pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationError> {
     let library = LibraryRules {
-        forms: OPEN_STEP_REFUSED,
+        forms: SYNTAX_REFUSING_STEP_WITHOUT_END,
         last: true,
         workdays: true,
         repeats: true,
@@ -209,7 +210,7 @@ pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<T
     let library = LibraryRules {
         forms: SyntaxRules {
             reversed: ReversedRange::Round,
-            ..OPEN_STEP_REFUSED
+            ..SYNTAX_REFUSING_STEP_WITHOUT_END
         },
         last: true,
         workdays: true,
@@ -221,7 +222,7 @@ pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<T
     let fold = context
         .zones
         .zone(context.zone)
-        .and_then(|zone| next_fold(&zone, context.now));
+        .and_then(|zone| next_backward_clock_change(&zone, context.now));
     let fold = match fold.is_some_and(|fold| fold.after >= 0) {
         true => RepeatedTimePolicy::Second,
         false => RepeatedTimePolicy::First,

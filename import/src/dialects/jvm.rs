@@ -3,8 +3,8 @@
 use super::split_fields;
 use crate::expression::{ScheduleForm, SearchBehavior, Translation, TranslationError, cron_translation};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
-    WEEKDAY_TO_7,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
+    WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
@@ -12,7 +12,7 @@ const DST_HANDLING: (SkippedTimePolicy, RepeatedTimePolicy) = (SkippedTimePolicy
 
 const QUARTZ_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*?",
-    start: OpenStep::ToEnd,
+    start: StepWithoutEndRule::ToEnd,
     reversed: ReversedRange::Round,
 };
 
@@ -27,17 +27,17 @@ pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationErr
         return Err(TranslationError::Refused(what.to_owned()));
     }
     let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
-        Ok(unit.field_from_bits(text, quartz_list(unit, text)?))
+        Ok(unit.field_from_bits(text, parse_quartz_list(unit, text)?))
     };
     let mut fields = Fields {
         seconds: field(&SECOND, second)?,
-        years: quartz_years(year)?,
+        years: check_quartz_years(year)?,
         ..Fields::from_five_fields(
             field(&MINUTE, minute)?,
             field(&HOUR, hour)?,
-            quartz_days(day)?,
+            parse_quartz_days(day)?,
             field(&MONTH, month)?,
-            quartz_weekdays(weekday)?,
+            parse_quartz_weekdays(weekday)?,
         )
     };
     let mut written = vec![fields.to_native_cron()?];
@@ -64,13 +64,13 @@ pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationErr
     })
 }
 
-fn quartz_list(unit: &FieldSpec, text: &str) -> Result<u64, TranslationError> {
-    let mut items = text.split(',').map(|item| quartz_item(unit, item));
+fn parse_quartz_list(unit: &FieldSpec, text: &str) -> Result<u64, TranslationError> {
+    let mut items = text.split(',').map(|item| parse_quartz_list_item(unit, item));
     items.try_fold(0, |bits, item| Ok(bits | item?))
 }
 
 /// Reads an item of a list. Text after a name, or a range of names, is ignored. A range has two names or two numbers.
-fn quartz_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
+fn parse_quartz_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
         let names: Vec<&str> = item.splitn(3, |c: char| !is_letter(c)).collect();
@@ -92,7 +92,7 @@ fn quartz_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     }
 }
 
-fn quartz_days(text: &str) -> Result<Field, TranslationError> {
+fn parse_quartz_days(text: &str) -> Result<Field, TranslationError> {
     if let Some(back) = text.strip_prefix('L') {
         let back = back.trim_end_matches('W').strip_prefix('-');
         let valid = match back {
@@ -100,21 +100,21 @@ fn quartz_days(text: &str) -> Result<Field, TranslationError> {
             None => matches!(text, "L" | "LW"),
         };
         return if valid {
-            Ok(Field::special(text))
+            Ok(Field::from_special_forms(text))
         } else {
             Err(MONTH_DAY.invalid_value_error(text))
         };
     }
-    let days = quartz_list(&MONTH_DAY, &text.replace('W', ""))?;
+    let days = parse_quartz_list(&MONTH_DAY, &text.replace('W', ""))?;
     Ok(match text.contains('W') {
         // Of several days, only the first one counts.
-        true => Field::special(format!("{}W", days.trailing_zeros())),
+        true => Field::from_special_forms(format!("{}W", days.trailing_zeros())),
         false => MONTH_DAY.field_from_bits(text, days),
     })
 }
 
 /// Reads the weekdays. They count from 1, which is Sunday.
-fn quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
+fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     let weekdays = FieldSpec {
         least: 1,
         most: 7,
@@ -129,11 +129,14 @@ fn quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
         let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
         let nth = nth.ok_or_else(|| WEEKDAY.invalid_value_error(text))?;
         // Of several days, only the first one counts.
-        let days = quartz_list(&weekdays, [before, others].join(",").trim_matches(','))? >> 1;
-        return Ok(Field::special(format!("{}#{nth}", days.trailing_zeros())));
+        let days = parse_quartz_list(&weekdays, [before, others].join(",").trim_matches(','))? >> 1;
+        return Ok(Field::from_special_forms(format!("{}#{nth}", days.trailing_zeros())));
     }
     if let Some(day) = text.strip_suffix('L') {
-        return Ok(Field::special(format!("{}L", weekdays.parse_number(day)? - 1)));
+        return Ok(Field::from_special_forms(format!(
+            "{}L",
+            weekdays.parse_number(day)? - 1
+        )));
     }
     // Names mean the same here.
     let same = if text.contains(|c: char| c.is_ascii_digit()) {
@@ -141,11 +144,11 @@ fn quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     } else {
         text
     };
-    Ok(WEEKDAY.field_from_bits(same, quartz_list(&weekdays, text)? >> 1))
+    Ok(WEEKDAY.field_from_bits(same, parse_quartz_list(&weekdays, text)? >> 1))
 }
 
 /// Checks the year field, which means the same here.
-fn quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
+fn check_quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
     let valid = text
         .split([',', '-', '/'])
         .all(|year| year == "*" || year.parse::<u16>().is_ok());
@@ -158,25 +161,28 @@ fn quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
 
 /// Reads an expression of Spring: six fields from the second on.
 pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationError> {
-    const FORMS: SyntaxRules = SyntaxRules {
+    const SPRING_SYNTAX: SyntaxRules = SyntaxRules {
         open: "*",
-        start: OpenStep::ToEnd,
+        start: StepWithoutEndRule::ToEnd,
         reversed: ReversedRange::Refused,
     };
-    const DAYS: SyntaxRules = SyntaxRules { open: "*?", ..FORMS };
+    const SPRING_DAY_SYNTAX: SyntaxRules = SyntaxRules {
+        open: "*?",
+        ..SPRING_SYNTAX
+    };
     // Days count from 0, which no month has.
     let from_0 = FieldSpec { least: 0, ..MONTH_DAY };
     let [second, minute, hour, day, month, weekday] = split_fields(text)?;
-    let mut days = from_0.parse_field(day, DAYS)?;
+    let mut days = from_0.parse_field(day, SPRING_DAY_SYNTAX)?;
     days.numbers &= MONTH_DAY.wildcard_bits();
     let fields = Fields {
-        seconds: SECOND.parse_field(second, FORMS)?,
+        seconds: SECOND.parse_field(second, SPRING_SYNTAX)?,
         ..Fields::from_five_fields(
-            MINUTE.parse_field(minute, FORMS)?,
-            HOUR.parse_field(hour, FORMS)?,
+            MINUTE.parse_field(minute, SPRING_SYNTAX)?,
+            HOUR.parse_field(hour, SPRING_SYNTAX)?,
             days,
-            MONTH.parse_field(month, FORMS)?,
-            WEEKDAY_TO_7.parse_field(weekday, DAYS)?,
+            MONTH.parse_field(month, SPRING_SYNTAX)?,
+            WEEKDAY_WILDCARD_INCLUDES_7.parse_field(weekday, SPRING_DAY_SYNTAX)?,
         )
     };
     Ok(Translation {

@@ -4,8 +4,8 @@ use super::apscheduler::Trigger;
 use super::{COMMON_MACROS, expand_macro, split_fields};
 use crate::expression::{SearchBehavior, Translation, TranslationError, cron_translation};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
-    WEEKDAY_7, range_bits,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
+    WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, range_bits,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
@@ -18,7 +18,7 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
         ..WEEKDAY
     };
     let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
-        let items = text.split(',').map(|item| apscheduler_item(unit, item));
+        let items = text.split(',').map(|item| parse_apscheduler_list_item(unit, item));
         let numbers = items.into_iter().try_fold(0, |bits, item| Ok(bits | item?))?;
         Ok(unit.field_from_bits(text, numbers))
     };
@@ -32,7 +32,7 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
         some => field(&MONTH_DAY, &some.join(","))?,
     };
     if last_day {
-        days.add(Field::special("L"));
+        days.add(Field::from_special_forms("L"));
     }
     let from_monday = field(&monday, weekday)?.numbers;
     let names = if weekday.contains(|c: char| c.is_ascii_digit()) {
@@ -66,10 +66,10 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
 }
 
 /// Reads an item of a list. Text after a range of names is ignored, and any step must fit its range.
-fn apscheduler_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
-    const FORMS: SyntaxRules = SyntaxRules {
+fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
+    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
         open: "*",
-        start: OpenStep::ToEnd,
+        start: StepWithoutEndRule::ToEnd,
         reversed: ReversedRange::Refused,
     };
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
@@ -78,16 +78,16 @@ fn apscheduler_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationErro
         let names: Vec<&str> = item.splitn(3, |c: char| !is_letter(c)).take(2).collect();
         return match names[..] {
             [first, last] if !last.is_empty() && item[first.len()..].starts_with('-') => {
-                unit.parse_item(&format!("{first}-{last}"), FORMS)
+                unit.parse_item(&format!("{first}-{last}"), SYNTAX_RULES)
             }
-            _ => unit.parse_item(names[0], FORMS),
+            _ => unit.parse_item(names[0], SYNTAX_RULES),
         };
     }
     if item.contains(is_letter) {
         return Err(unit.invalid_value_error(item));
     }
-    let numbers = unit.parse_item(item, FORMS)?;
-    let whole = unit.parse_item(&format!("{range}/1"), FORMS)?;
+    let numbers = unit.parse_item(item, SYNTAX_RULES)?;
+    let whole = unit.parse_item(&format!("{range}/1"), SYNTAX_RULES)?;
     let length = 63 - whole.leading_zeros() - whole.trailing_zeros();
     match step.parse::<u32>() {
         Ok(step) if item.contains('/') && step > length => Err(unit.invalid_value_error(item)),
@@ -97,9 +97,9 @@ fn apscheduler_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationErro
 
 /// Reads the arguments of `crontab(…)`, such as `crontab(minute=0, hour='*/3')`. Those left out are `*`.
 pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationError> {
-    const FORMS: SyntaxRules = SyntaxRules {
+    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
         open: "*",
-        start: OpenStep::Refused,
+        start: StepWithoutEndRule::Refused,
         reversed: ReversedRange::Round,
     };
     let mut fields = Fields::from_five_fields(
@@ -112,11 +112,11 @@ pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationErr
     let inner = text.strip_prefix("crontab(").and_then(|rest| rest.strip_suffix(')'));
     for (name, value) in parse_keyword_arguments(inner.unwrap_or(text))? {
         match name {
-            "minute" => fields.minutes = MINUTE.parse_field(value, FORMS)?,
-            "hour" => fields.hours = HOUR.parse_field(value, FORMS)?,
-            "day_of_month" => fields.days = MONTH_DAY.parse_field(value, FORMS)?,
-            "month_of_year" => fields.months = MONTH.parse_field(value, FORMS)?,
-            "day_of_week" => fields.weekdays = WEEKDAY.parse_field(&abbreviate_weekdays(value), FORMS)?,
+            "minute" => fields.minutes = MINUTE.parse_field(value, SYNTAX_RULES)?,
+            "hour" => fields.hours = HOUR.parse_field(value, SYNTAX_RULES)?,
+            "day_of_month" => fields.days = MONTH_DAY.parse_field(value, SYNTAX_RULES)?,
+            "month_of_year" => fields.months = MONTH.parse_field(value, SYNTAX_RULES)?,
+            "day_of_week" => fields.weekdays = WEEKDAY.parse_field(&abbreviate_weekdays(value), SYNTAX_RULES)?,
             _ => {
                 return Err(TranslationError::Refused(format!(
                     "{name:?} is not an argument of crontab() there"
@@ -178,7 +178,7 @@ pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationE
     let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
         let mut field = unit.field_from_bits("", 0);
         for item in text.split(',') {
-            field.add(croniter_item(unit, item, text)?);
+            field.add(parse_croniter_list_item(unit, item, text)?);
         }
         Ok(field)
     };
@@ -205,28 +205,31 @@ pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationE
     ))
 }
 
-fn croniter_item(unit: &FieldSpec, item: &str, list: &str) -> Result<Field, TranslationError> {
+fn parse_croniter_list_item(unit: &FieldSpec, item: &str, list: &str) -> Result<Field, TranslationError> {
     // Sunday is 0, also when it is written as 7.
     let number = |text: &str| match *unit {
-        WEEKDAY => Ok(WEEKDAY_7.parse_number(text)? % 7),
+        WEEKDAY => Ok(WEEKDAY_SUNDAY_0_OR_7.parse_number(text)? % 7),
         _ => unit.parse_number(text),
     };
     match *unit {
         MONTH_DAY | WEEKDAY if list == "?" => return Ok(unit.field_from_bits("*", unit.wildcard_bits())),
-        MONTH_DAY if item == "l" => return Ok(Field::special("L")),
+        MONTH_DAY if item == "l" => return Ok(Field::from_special_forms("L")),
         MONTH_DAY if list == item && item.len() > 1 && (item.starts_with('w') || item.ends_with('w')) => {
-            return Ok(Field::special(format!("{}W", number(item.trim_matches('w'))?)));
+            return Ok(Field::from_special_forms(format!(
+                "{}W",
+                number(item.trim_matches('w'))?
+            )));
         }
         WEEKDAY if item.contains('#') => {
             let (day, nth) = item.split_once('#').unwrap_or_default();
             let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
-            return Ok(Field::special(format!(
+            return Ok(Field::from_special_forms(format!(
                 "{}#{}",
                 number(day)?,
                 nth.ok_or_else(|| unit.invalid_value_error(item))?
             )));
         }
-        WEEKDAY if item.starts_with('l') => return Ok(Field::special(format!("{}L", number(&item[1..])?))),
+        WEEKDAY if item.starts_with('l') => return Ok(Field::from_special_forms(format!("{}L", number(&item[1..])?))),
         _ => {}
     }
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));

@@ -2,12 +2,14 @@
 
 use super::{COMMON_MACROS, expand_macro, split_fields};
 use crate::expression::{Context, Translation, TranslationError, cron_translation, non_cron_translation};
-use crate::fields::{Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY};
+use crate::fields::{
+    Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules, WEEKDAY,
+};
 use sched_core::schedule::{RepeatedTimePolicy, Schedule, SkippedTimePolicy, parse_duration};
 
-const FORMS: SyntaxRules = SyntaxRules {
+const ROBFIG_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*?",
-    start: OpenStep::ToEnd,
+    start: StepWithoutEndRule::ToEnd,
     reversed: ReversedRange::Refused,
 };
 
@@ -53,14 +55,14 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
     // A wildcard with a step above 1 restricts.
     let is_open = |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
     let fields = Fields {
-        seconds: SECOND.parse_field(second, FORMS)?,
+        seconds: SECOND.parse_field(second, ROBFIG_SYNTAX)?,
         both: is_open(day) || is_open(weekday),
         ..Fields::from_five_fields(
-            MINUTE.parse_field(minute, FORMS)?,
-            HOUR.parse_field(hour, FORMS)?,
-            MONTH_DAY.parse_field(day, FORMS)?,
-            MONTH.parse_field(month, FORMS)?,
-            WEEKDAY.parse_field(weekday, FORMS)?,
+            MINUTE.parse_field(minute, ROBFIG_SYNTAX)?,
+            HOUR.parse_field(hour, ROBFIG_SYNTAX)?,
+            MONTH_DAY.parse_field(day, ROBFIG_SYNTAX)?,
+            MONTH.parse_field(month, ROBFIG_SYNTAX)?,
+            WEEKDAY.parse_field(weekday, ROBFIG_SYNTAX)?,
         )
     };
     Ok(cron_translation(

@@ -1,21 +1,21 @@
 //! fugit for Ruby and cron-expression for PHP.
 
 use super::{COMMON_MACROS, expand_macro, split_fields};
-use crate::clock::{next_fold, next_gap};
+use crate::clock::{next_backward_clock_change, next_forward_clock_change};
 use crate::expression::{
     Context, FUGIT_FIRST_WEEK, ScheduleForm, SearchBehavior, Translation, TranslationError, WeekFilter,
     cron_translation,
 };
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
-    WEEKDAY_7, WEEKDAY_TO_7, range_bits,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
+    WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, WEEKDAY_WILDCARD_INCLUDES_7, range_bits,
 };
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy};
 
 const FUGIT_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*",
-    start: OpenStep::ToEnd,
+    start: StepWithoutEndRule::ToEnd,
     reversed: ReversedRange::Round,
 };
 
@@ -49,9 +49,9 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
     let [second, minute, hour, day, month, weekday] = split_fields(&words)?;
     let mut days = MONTH_DAY.field_from_bits("", 0);
     for item in day.split(',') {
-        days.add(fugit_day(item)?);
+        days.add(parse_fugit_month_day(item)?);
     }
-    let months = fugit_field(&MONTH, month)?;
+    let months = parse_fugit_field(&MONTH, month)?;
     // Only months that have one of the days remain, even if a weekday is enough.
     let longest = |month: u8| match month {
         2 => 29,
@@ -67,22 +67,22 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
         return Err(TranslationError::Refused("no month has the day there".to_owned()));
     }
     // Hour 24 is hour 0.
-    let mut hours = fugit_field(&FieldSpec { most: 24, ..HOUR }, hour)?;
+    let mut hours = parse_fugit_field(&FieldSpec { most: 24, ..HOUR }, hour)?;
     hours.numbers = (hours.numbers | hours.numbers >> 24) & HOUR.wildcard_bits();
     let is_open = day.split(',').any(|item| matches!(item, "*" | "*/1"));
-    let Weekdays { field, back, weeks } = fugit_weekdays(weekday)?;
+    let Weekdays { field, back, weeks } = parse_fugit_weekdays(weekday)?;
     let fields = Fields {
-        seconds: fugit_field(&SECOND, second)?,
+        seconds: parse_fugit_field(&SECOND, second)?,
         both: is_open || field.is_none(),
         ..Fields::from_five_fields(
-            fugit_field(&MINUTE, minute)?,
+            parse_fugit_field(&MINUTE, minute)?,
             hours,
             days,
             months,
             field.unwrap_or_else(|| WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits())),
         )
     };
-    let fold = fugit_fold(&fields, zone.as_deref(), context);
+    let fold = fugit_repeated_time_policy(&fields, zone.as_deref(), context);
     let mut written = Vec::new();
     if back.is_empty() || !is_open || !fields.weekdays.is_empty() {
         written.push(fields.to_native_cron()?);
@@ -118,7 +118,7 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
     })
 }
 
-fn fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
+fn parse_fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
     // A step of 1 after a start has no effect.
     let items = text.split(',').map(|item| match item.strip_suffix("/1") {
         Some(start) if start.bytes().all(|byte| byte.is_ascii_alphanumeric()) => start,
@@ -128,7 +128,7 @@ fn fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> 
 }
 
 /// Reads a day of the month: `-1` and `L` are the last one.
-fn fugit_day(item: &str) -> Result<Field, TranslationError> {
+fn parse_fugit_month_day(item: &str) -> Result<Field, TranslationError> {
     let back = match item.to_ascii_lowercase().as_str() {
         "l" | "last" => Some(1),
         day => day
@@ -137,9 +137,9 @@ fn fugit_day(item: &str) -> Result<Field, TranslationError> {
             .transpose()?,
     };
     Ok(match back {
-        None => fugit_field(&MONTH_DAY, item)?,
-        Some(1) => Field::special("L"),
-        Some(back) => Field::special(format!("L-{}", back - 1)),
+        None => parse_fugit_field(&MONTH_DAY, item)?,
+        Some(1) => Field::from_special_forms("L"),
+        Some(back) => Field::from_special_forms(format!("L-{}", back - 1)),
     })
 }
 
@@ -152,7 +152,7 @@ struct Weekdays {
     weeks: Option<WeekFilter>,
 }
 
-fn fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
+fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
     let mut field = WEEKDAY.field_from_bits("", 0);
     let mut nths: Vec<(u8, i8)> = Vec::new();
     let mut weeks = Vec::new();
@@ -160,7 +160,7 @@ fn fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
     for item in text.split(',').filter(|item| *item != "*") {
         let refused = || WEEKDAY.invalid_value_error(item);
         let (day, week) = match item.split_once('%') {
-            Some((day, week)) => (day, Some(read_weeks(week).ok_or_else(refused)?)),
+            Some((day, week)) => (day, Some(parse_week_filter(week).ok_or_else(refused)?)),
             None => (item, None),
         };
         weeks.push(week);
@@ -169,19 +169,27 @@ fn fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
                 "l" | "last" => Some(-1),
                 nth => nth.parse().ok().filter(|nth| *nth != 0 && (-5..=5).contains(nth)),
             };
-            nths.push((WEEKDAY_7.parse_number(day)? % 7, nth.ok_or_else(refused)?));
+            nths.push((WEEKDAY_SUNDAY_0_OR_7.parse_number(day)? % 7, nth.ok_or_else(refused)?));
             continue;
         }
         let (range, step) = day.split_once('/').unwrap_or((day, ""));
         field.add(match range.split_once('-') {
             // With a step, a range that ends before it starts is empty.
             Some((first, last)) if !step.is_empty() => {
-                let (first, last) = (WEEKDAY_7.parse_number(first)?, WEEKDAY_7.parse_number(last)?);
-                WEEKDAY_7.field_from_bits(day, range_bits(first, last, WEEKDAY_7.parse_step(step, day)?))
+                let (first, last) = (
+                    WEEKDAY_SUNDAY_0_OR_7.parse_number(first)?,
+                    WEEKDAY_SUNDAY_0_OR_7.parse_number(last)?,
+                );
+                WEEKDAY_SUNDAY_0_OR_7.field_from_bits(
+                    day,
+                    range_bits(first, last, WEEKDAY_SUNDAY_0_OR_7.parse_step(step, day)?),
+                )
             }
             // Without an end, a step has no effect.
-            None if range != "*" => WEEKDAY_7.field_from_bits(range, 1 << WEEKDAY_7.parse_number(range)?),
-            _ => WEEKDAY_7.parse_field(day, FUGIT_SYNTAX)?,
+            None if range != "*" => {
+                WEEKDAY_SUNDAY_0_OR_7.field_from_bits(range, 1 << WEEKDAY_SUNDAY_0_OR_7.parse_number(range)?)
+            }
+            _ => WEEKDAY_SUNDAY_0_OR_7.parse_field(day, FUGIT_SYNTAX)?,
         });
     }
     // Of several entries for a weekday, only the smallest counts.
@@ -210,7 +218,7 @@ fn fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
 }
 
 /// Reads `2` or `2+1`.
-fn read_weeks(text: &str) -> Option<WeekFilter> {
+fn parse_week_filter(text: &str) -> Option<WeekFilter> {
     let (every, plus) = text.split_once('+').unwrap_or((text, "0"));
     let every = every.parse::<u16>().ok().filter(|every| *every > 0)?;
     Some(WeekFilter {
@@ -221,9 +229,9 @@ fn read_weeks(text: &str) -> Option<WeekFilter> {
 }
 
 /// Returns when repeated times run: a run is left out if its local time is that of the run before, as if only one time is repeated.
-fn fugit_fold(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> RepeatedTimePolicy {
+fn fugit_repeated_time_policy(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> RepeatedTimePolicy {
     let zone = context.zones.zone(zone.unwrap_or(context.zone));
-    let Some(fold) = zone.and_then(|zone| next_fold(&zone, context.now)) else {
+    let Some(fold) = zone.and_then(|zone| next_backward_clock_change(&zone, context.now)) else {
         return RepeatedTimePolicy::First;
     };
     let (first, length) = fold.affected_local_seconds();
@@ -248,7 +256,7 @@ fn nth_week_schedule(
     zone: Option<&str>,
     context: &Context<'_>,
 ) -> Result<Schedule, TranslationError> {
-    const DAYS: [&str; 7] = ["SU", "MO", "TU", "WE", "TH", "FR", "SA"];
+    const WEEKDAY_CODES: [&str; 7] = ["SU", "MO", "TU", "WE", "TH", "FR", "SA"];
     if !fields.days.special.is_empty() {
         let what = "every nth week together with the last days of the month has no counterpart here";
         return Err(TranslationError::Unsupported(what.to_owned()));
@@ -261,7 +269,7 @@ fn nth_week_schedule(
             .join(",")
     };
     let days: Vec<&str> = numbers(fields.weekdays.numbers)
-        .map(|day| DAYS[usize::from(day)])
+        .map(|day| WEEKDAY_CODES[usize::from(day)])
         .collect();
     let mut times = format!(
         ";BYHOUR={};BYMINUTE={};BYSECOND={}",
@@ -303,9 +311,9 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
     if day.contains(',') && day.contains(['L', 'W']) {
         return Err(MONTH_DAY.invalid_value_error(day));
     }
-    let field = |unit: &FieldSpec, text: &str| php_field(unit, text).map(|(field, _)| field);
-    let (mut days, days_fail) = php_field(&MONTH_DAY, day)?;
-    let (mut weekdays, weekdays_fail) = php_field(&PHP_WEEKDAY, weekday)?;
+    let field = |unit: &FieldSpec, text: &str| parse_php_field(unit, text).map(|(field, _)| field);
+    let (mut days, days_fail) = parse_php_field(&MONTH_DAY, day)?;
+    let (mut weekdays, weekdays_fail) = parse_php_field(&PHP_WEEKDAY, weekday)?;
     let is_open = |text: &str| matches!(text, "*" | "?");
     let mut both = is_open(day) || is_open(weekday);
     // Where one day field fails, the other one is not enough.
@@ -332,7 +340,7 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
     let gap = context
         .zones
         .zone(context.zone)
-        .and_then(|zone| next_gap(&zone, context.now));
+        .and_then(|zone| next_forward_clock_change(&zone, context.now));
     let gap = match gap.is_some_and(|gap| gap.affected_local_seconds().1 < 3600) {
         true => SkippedTimePolicy::Skip,
         false => SkippedTimePolicy::Later,
@@ -346,18 +354,18 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
 /// Sunday is 0 or 7, and 7 as a name.
 const PHP_WEEKDAY: FieldSpec = FieldSpec {
     names: &["-", "mon", "tue", "wed", "thu", "fri", "sat", "sun"],
-    ..WEEKDAY_TO_7
+    ..WEEKDAY_WILDCARD_INCLUDES_7
 };
 
 /// Reads a field. The library fails when it looks at some items, and finds nothing behind them; also returns whether there is one.
-fn php_field(unit: &FieldSpec, text: &str) -> Result<(Field, bool), TranslationError> {
+fn parse_php_field(unit: &FieldSpec, text: &str) -> Result<(Field, bool), TranslationError> {
     let (mut numbers, mut special, mut fails) = (0, Vec::new(), false);
     for item in text.split(',') {
-        if let Some(form) = php_special(unit, item)? {
+        if let Some(form) = parse_php_special_day(unit, item)? {
             special.push(form);
             continue;
         }
-        match php_numbers(unit, item)? {
+        match parse_php_list_item(unit, item)? {
             Some(more) => numbers |= more,
             None => {
                 fails = true;
@@ -371,7 +379,7 @@ fn php_field(unit: &FieldSpec, text: &str) -> Result<(Field, bool), TranslationE
 }
 
 /// Reads a day that is not a fixed number.
-fn php_special(unit: &FieldSpec, item: &str) -> Result<Option<String>, TranslationError> {
+fn parse_php_special_day(unit: &FieldSpec, item: &str) -> Result<Option<String>, TranslationError> {
     let weekday = |day: &str| Ok(PHP_WEEKDAY.parse_number(day)? % 7);
     Ok(match (*unit, item.split_once('#')) {
         (PHP_WEEKDAY, Some((day, nth @ ("1" | "2" | "3" | "4" | "5")))) => Some(format!("{}#{nth}", weekday(day)?)),
@@ -385,7 +393,7 @@ fn php_special(unit: &FieldSpec, item: &str) -> Result<Option<String>, Translati
 }
 
 /// Reads an item; `None` if the library fails whenever it looks at it.
-fn php_numbers(unit: &FieldSpec, item: &str) -> Result<Option<u64>, TranslationError> {
+fn parse_php_list_item(unit: &FieldSpec, item: &str) -> Result<Option<u64>, TranslationError> {
     let is_weekday = *unit == PHP_WEEKDAY;
     if item == "*" || item == "?" && (is_weekday || *unit == MONTH_DAY) {
         return Ok(Some(
@@ -398,7 +406,7 @@ fn php_numbers(unit: &FieldSpec, item: &str) -> Result<Option<u64>, TranslationE
         Some((first, "0")) if is_weekday => format!("{first}-7"),
         _ => item.to_owned(),
     };
-    let Some(numbers) = php_range(unit, &range)? else {
+    let Some(numbers) = parse_php_range(unit, &range)? else {
         return Ok(None);
     };
     if !is_weekday {
@@ -410,7 +418,7 @@ fn php_numbers(unit: &FieldSpec, item: &str) -> Result<Option<u64>, TranslationE
     Ok(Some(numbers & 0b111_1110 | sunday))
 }
 
-fn php_range(unit: &FieldSpec, text: &str) -> Result<Option<u64>, TranslationError> {
+fn parse_php_range(unit: &FieldSpec, text: &str) -> Result<Option<u64>, TranslationError> {
     let (range, step) = match text.split_once('/') {
         Some((range, step)) => (range, Some(step)),
         None => (text, None),

@@ -2,13 +2,14 @@
 
 use crate::expression::{Context, SearchBehavior, Translation, TranslationError, cron_translation};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
+    WEEKDAY,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
-const FORMS: SyntaxRules = SyntaxRules {
+const SYSTEMD_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*",
-    start: OpenStep::ToEnd,
+    start: StepWithoutEndRule::ToEnd,
     reversed: ReversedRange::Refused,
 };
 
@@ -162,7 +163,7 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
             return Err(unit.invalid_value_error(item));
         }
     }
-    unit.parse_field(&text, FORMS)
+    unit.parse_field(&text, SYSTEMD_SYNTAX)
 }
 
 /// Reads days that count from the end of the month: `1` is the last one. A step without an end goes on to the last day.
@@ -186,7 +187,13 @@ fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
                     .step_by(step.into())
                     .fold(0, |bits, day| bits | 1u64 << day)
             }
-            _ => back.parse_item(item, SyntaxRules { open: "", ..FORMS })?,
+            _ => back.parse_item(
+                item,
+                SyntaxRules {
+                    open: "",
+                    ..SYSTEMD_SYNTAX
+                },
+            )?,
         };
     }
     let back = (0..28).filter(|back| days >> (back + 1) & 1 == 1);

@@ -3,7 +3,8 @@
 use super::{COMMON_MACROS, expand_macro, split_fields};
 use crate::expression::{ScheduleForm, Translation, TranslationError, cron_translation};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SyntaxRules, WEEKDAY, WEEKDAY_7,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
+    WEEKDAY_SUNDAY_0_OR_7,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
@@ -27,7 +28,7 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
     let field = |unit: &FieldSpec, text: &str| {
         let mut field: Option<Field> = None;
         for item in text.split(',') {
-            let item = vixie_item(unit, item, is_debian)?;
+            let item = parse_vixie_list_item(unit, item, is_debian)?;
             match &mut field {
                 Some(field) => field.add(item),
                 None => field = Some(item),
@@ -44,7 +45,7 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
             hours,
             field(&MONTH_DAY, day)?,
             field(&MONTH, month)?,
-            field(&WEEKDAY_7, weekday)?,
+            field(&WEEKDAY_SUNDAY_0_OR_7, weekday)?,
         )
     };
     let clock = if minute.starts_with('*') || hour.starts_with('*') {
@@ -55,17 +56,17 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
     Ok(cron_translation(fields.to_native_cron()?, clock))
 }
 
-fn vixie_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Result<Field, TranslationError> {
-    const FORMS: SyntaxRules = SyntaxRules {
+fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Result<Field, TranslationError> {
+    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
         open: "*",
-        start: OpenStep::Refused,
+        start: StepWithoutEndRule::Refused,
         reversed: ReversedRange::Empty,
     };
     if let Some((first, last)) = item.split_once('~')
         && !is_debian
     {
         let (first, last) = (unit.parse_number(first)?, unit.parse_number(last)?);
-        return Ok(Field::special(format!("H({first}-{last})")));
+        return Ok(Field::from_special_forms(format!("H({first}-{last})")));
     }
     // Debian's cron ignores what follows a number.
     let end = item.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(item.len());
@@ -73,7 +74,7 @@ fn vixie_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Result<Field, Tr
         Some(c) if is_debian && end > 0 && !"-/".contains(c) => &item[..end],
         _ => item,
     };
-    unit.parse_field(item, FORMS)
+    unit.parse_field(item, SYNTAX_RULES)
 }
 
 /// Reads an expression of BusyBox. Its fields are rings: a range that ends before it starts goes round.
@@ -83,7 +84,7 @@ pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationEr
     // Days count from 0, which no month has.
     let days = FieldSpec { least: 0, ..MONTH_DAY };
     let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
-        let mut items = text.split(',').map(|item| busybox_item(unit, item));
+        let mut items = text.split(',').map(|item| parse_busybox_list_item(unit, item));
         let numbers = items.try_fold(0, |bits, item| item.map(|item| bits | item))?;
         Ok(unit.field_from_bits(text, numbers))
     };
@@ -106,11 +107,11 @@ pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationEr
     ))
 }
 
-fn busybox_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
+fn parse_busybox_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     // A start without an end stands alone, whatever its step.
-    const FORMS: SyntaxRules = SyntaxRules {
+    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
         open: "*",
-        start: OpenStep::Alone,
+        start: StepWithoutEndRule::Alone,
         reversed: ReversedRange::Round,
     };
     let range = item.split('/').next().unwrap_or_default();
@@ -119,5 +120,5 @@ fn busybox_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     if range.split('-').any(beyond) {
         return Ok(unit.wildcard_bits());
     }
-    unit.parse_item(item, FORMS)
+    unit.parse_item(item, SYNTAX_RULES)
 }

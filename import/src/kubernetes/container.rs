@@ -47,10 +47,10 @@ pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result
         draft.left_out.extend(others.map(|(name, _)| name.clone()));
     }
     let mut action = ContainerAction {
-        image: text(&container["image"]).unwrap_or_default(),
+        image: as_owned_string(&container["image"]).unwrap_or_default(),
         entrypoint: command_words(&container["command"]),
         command: command_words(&container["args"]),
-        dir: text(&container["workingDir"]),
+        dir: as_owned_string(&container["workingDir"]),
         network: (pod["hostNetwork"] == true).then(|| HOST_NETWORK.to_owned()),
         ..ContainerAction::default()
     };
@@ -70,7 +70,7 @@ pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result
     Ok(Action::Container(action))
 }
 
-fn text(value: &Value) -> Option<String> {
+fn as_owned_string(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
@@ -109,7 +109,7 @@ fn pull_policy(container: &Value, image: &str) -> PullPolicy {
 
 fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     for variable in container["env"].as_array().into_iter().flatten() {
-        let name = text(&variable["name"]).unwrap_or_default();
+        let name = as_owned_string(&variable["name"]).unwrap_or_default();
         let from = &variable["valueFrom"];
         if from.is_null() {
             let value = unescape_dollars(&variable["value"]).unwrap_or_default();
@@ -154,7 +154,7 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
 fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     let known = pod["volumes"].as_array().map_or(&[][..], Vec::as_slice);
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
-        let target = text(&mount["mountPath"]).unwrap_or_default();
+        let target = as_owned_string(&mount["mountPath"]).unwrap_or_default();
         let volume = known.iter().find(|volume| volume["name"] == mount["name"]);
         let source = volume.and_then(|volume| volume["hostPath"]["path"].as_str());
         match (source, mount["subPath"].as_str()) {
