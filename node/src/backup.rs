@@ -13,7 +13,7 @@
 pub(crate) mod store;
 pub(crate) mod task;
 
-use crate::shared::{OrStop, Shared, cluster_id_hex, offload};
+use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex, offload};
 use crate::{state, status};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
@@ -87,8 +87,8 @@ fn backup_error(problem: impl std::fmt::Display) -> Status {
 }
 
 /// Returns a backup. A leader lets another node make it, unless the call was already forwarded.
-pub(crate) async fn open(
-    shared: &Arc<Shared>,
+pub(crate) async fn open_backup_stream(
+    shared: &Arc<SharedNodeState>,
     call: Request<BackupRequest>,
     passed_on: bool,
 ) -> Result<ChunkStream, Status> {
@@ -107,7 +107,7 @@ pub(crate) async fn open(
 }
 
 /// Asks the members that are up to date, one after the other.
-async fn request_from_follower(shared: &Shared, call: Request<BackupRequest>) -> Option<ChunkStream> {
+async fn request_from_follower(shared: &SharedNodeState, call: Request<BackupRequest>) -> Option<ChunkStream> {
     let this = shared.replica.node();
     let is_fit = |member: &Member| {
         let is_near = member.lag_entries.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
@@ -147,14 +147,14 @@ enum StreamPosition {
 }
 
 impl StateCopy {
-    async fn create(shared: &Shared, call: &BackupRequest) -> Result<Self, Status> {
+    async fn create(shared: &SharedNodeState, call: &BackupRequest) -> Result<Self, Status> {
         // With a quorum, the copy has everything that was acknowledged before the call. Without one, it has this node's current state.
         if let Err(error) = shared.replica.read_barrier().await {
             tracing::warn!(%error, "backup without a quorum: it can lack the newest changes");
         }
         let reader = shared.replica.snapshot_now().await.map_err(backup_error)?;
         let reader = reader.ok_or_else(|| backup_error("the node has no state yet"))?;
-        let meta = state::meta(&shared.replica.view()).or_stop();
+        let meta = state::read_counters_and_flags(&shared.replica.view()).or_stop();
         let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
         let head = BackupHeader {
             release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -231,7 +231,7 @@ pub(crate) fn encode_preamble(head: &BackupHeader, manifest: &Manifest) -> Vec<u
 }
 
 /// Returns the cluster keys as the caller wants them.
-async fn export_keys(shared: &Shared, call: &BackupRequest) -> Result<StoredKeys, Status> {
+async fn export_keys(shared: &SharedNodeState, call: &BackupRequest) -> Result<StoredKeys, Status> {
     if call.without_key {
         return Ok(StoredKeys::None);
     }

@@ -29,7 +29,7 @@ const REDIRECTS_MAX: usize = 5;
 /// Steps for the recurrence rules of a file: a tenth of what the command line takes, because the leader has other work.
 const RECURRENCE_STEPS_MAX: u64 = calendar::RECURRENCE_STEPS_MAX / 10;
 /// The times of a calendar begin and end at multiples of this, so that a file that stays the same changes the calendar only once a month.
-const WINDOW_STEP_MS: i64 = 30 * 86_400_000;
+const TIME_RANGE_ROUNDING_MS: i64 = 30 * 86_400_000;
 /// Maximum number of left-out entries that the warnings name.
 const SKIPPED_ENTRY_WARNINGS_MAX: usize = 20;
 
@@ -133,7 +133,10 @@ fn parse_calendar(
     zones: &SystemZones,
     now: Timestamp,
 ) -> Result<FetchedCalendar, String> {
-    let (from, until) = (window_edge(now, -RETENTION_MS), window_edge(now, HORIZON_MS));
+    let (from, until) = (
+        rounded_time_range_bound(now, -RETENTION_MS),
+        rounded_time_range_bound(now, HORIZON_MS),
+    );
     let options = Options {
         zones,
         zone: Some(source.zone.as_str()).filter(|zone| !zone.is_empty()),
@@ -176,9 +179,9 @@ fn parse_calendar(
     Ok(FetchedCalendar { calendar, warnings })
 }
 
-fn window_edge(now: Timestamp, away_ms: i64) -> Timestamp {
+fn rounded_time_range_bound(now: Timestamp, away_ms: i64) -> Timestamp {
     let at = now.plus_millis(away_ms).as_millis();
-    Timestamp::from_millis(at.div_euclid(WINDOW_STEP_MS) * WINDOW_STEP_MS)
+    Timestamp::from_millis(at.div_euclid(TIME_RANGE_ROUNDING_MS) * TIME_RANGE_ROUNDING_MS)
 }
 
 #[cfg(test)]

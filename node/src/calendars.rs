@@ -33,7 +33,7 @@ impl CalendarCache {
         if names.is_empty() {
             return Ok(Calendars::default());
         }
-        let generation = state::meta(view)?.calendar_generation;
+        let generation = state::read_counters_and_flags(view)?.calendar_generation;
         if generation != self.generation || self.kept.len() + names.len() > CACHED_CALENDARS_MAX {
             self.kept.clear();
             self.generation = generation;

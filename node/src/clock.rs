@@ -28,7 +28,7 @@ pub struct Clock {
 impl Default for Clock {
     /// Returns a clock that follows this machine's wall clock.
     fn default() -> Self {
-        Self::new(time_since_boot, wall)
+        Self::new(time_since_boot, wall_clock_now)
     }
 }
 
@@ -134,7 +134,7 @@ impl Clock {
 }
 
 /// Returns the wall clock time. Reads the clock through the C library, so that a test can replace it for one process.
-pub fn wall() -> Timestamp {
+pub fn wall_clock_now() -> Timestamp {
     Timestamp::from_millis(match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
         Ok(since) => i64::try_from(since.as_millis()).unwrap_or(i64::MAX),
         Err(before) => i64::try_from(before.duration().as_millis()).map_or(i64::MIN, |ms| -ms),
@@ -142,8 +142,8 @@ pub fn wall() -> Timestamp {
 }
 
 /// Returns the wall clock time in seconds since 1970, for certificates.
-pub(crate) fn unix_s() -> u64 {
-    wall().as_millis().max(0).unsigned_abs() / 1000
+pub(crate) fn unix_seconds_now() -> u64 {
+    wall_clock_now().as_millis().max(0).unsigned_abs() / 1000
 }
 
 #[cfg(test)]
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn leader_time_starts_at_the_wall_clock_and_advances_with_boot_time() {
         let clock = Clock::default();
-        assert!(clock.now().millis_since(wall()).abs() < 1000);
+        assert!(clock.now().millis_since(wall_clock_now()).abs() < 1000);
         let start = clock.begin_term();
         let boot_before = clock.boot_ns();
         clock
@@ -165,11 +165,11 @@ mod tests {
             "{now}, started at {start}"
         );
         clock.end_term();
-        assert!(clock.now().millis_since(wall()).abs() < 1000);
+        assert!(clock.now().millis_since(wall_clock_now()).abs() < 1000);
     }
 
     #[test]
-    fn slewing_is_bounded_and_limited_to_terms() {
+    fn clock_correction_is_rate_limited_and_applies_only_while_leading() {
         let clock = Clock::default();
         clock.slew(1000, Duration::from_secs(10));
         assert_eq!(clock.offset_ns.load(Ordering::Relaxed), FOLLOW_WALL_CLOCK);

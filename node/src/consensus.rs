@@ -15,7 +15,7 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(250);
 /// Precision of the measurement. The processor time of a thread costs a system call, so it is read at most this often.
 const MEASUREMENT_PRECISION: Duration = Duration::from_millis(1);
 /// Steps of tasks between two looks at sockets and timers.
-const EVENT_INTERVAL: u32 = 16;
+const TASK_POLLS_BETWEEN_IO_CHECKS: u32 = 16;
 
 /// How long single steps have kept the thread. Only processor time counts, so the figures do not depend on the load of the machine.
 #[derive(Default)]
@@ -27,9 +27,9 @@ pub(crate) struct StallMonitor {
 
 thread_local! {
     /// When the current step began.
-    static BEGAN: Cell<Option<Instant>> = const { Cell::new(None) };
+    static CURRENT_STEP_START: Cell<Option<Instant>> = const { Cell::new(None) };
     /// When the processor time was last read, and its value.
-    static READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+    static LAST_CPU_TIME_READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
 }
 
 fn processor_time() -> Duration {
@@ -49,15 +49,20 @@ impl StallMonitor {
 
     fn begin_step() {
         let now = Instant::now();
-        BEGAN.set(Some(now));
-        if READING.get().is_none_or(|(at, _)| now - at > MEASUREMENT_PRECISION) {
-            READING.set(Some((now, processor_time())));
+        CURRENT_STEP_START.set(Some(now));
+        if LAST_CPU_TIME_READING
+            .get()
+            .is_none_or(|(at, _)| now - at > MEASUREMENT_PRECISION)
+        {
+            LAST_CPU_TIME_READING.set(Some((now, processor_time())));
         }
     }
 
     fn end_step(&self) {
-        let is_long = BEGAN.get().is_some_and(|began| began.elapsed() > MEASUREMENT_PRECISION);
-        let Some((_, before)) = READING
+        let is_long = CURRENT_STEP_START
+            .get()
+            .is_some_and(|began| began.elapsed() > MEASUREMENT_PRECISION);
+        let Some((_, before)) = LAST_CPU_TIME_READING
             .get()
             .filter(|_| is_long && self.is_measuring.load(Ordering::Relaxed))
         else {
@@ -91,7 +96,7 @@ impl ConsensusThread {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("consensus")
-            .event_interval(EVENT_INTERVAL)
+            .event_interval(TASK_POLLS_BETWEEN_IO_CHECKS)
             .on_before_task_poll(|_| StallMonitor::begin_step())
             .on_after_task_poll(move |_| measured.end_step())
             .enable_all()

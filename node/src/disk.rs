@@ -73,12 +73,12 @@ pub(crate) fn free_bytes(folder: &Path) -> std::io::Result<u64> {
 }
 
 /// Monitors the disk until the node stops.
-pub(crate) async fn watch(disk: Arc<Disk>, folder: PathBuf) {
+pub(crate) async fn monitor_free_space(disk: Arc<Disk>, folder: PathBuf) {
     loop {
         // Offload the check, because a hanging disk would block the thread.
         let path = folder.clone();
         match offload(move || free_bytes(&path)).await {
-            Ok(Ok(free)) => update(&disk, free, &folder),
+            Ok(Ok(free)) => record_and_log_free_space(&disk, free, &folder),
             Ok(Err(e)) => {
                 tracing::warn!(error = %e, folder = %folder.display(), "free disk space unknown")
             }
@@ -88,7 +88,7 @@ pub(crate) async fn watch(disk: Arc<Disk>, folder: PathBuf) {
     }
 }
 
-fn update(disk: &Disk, free_bytes: u64, folder: &Path) {
+fn record_and_log_free_space(disk: &Disk, free_bytes: u64, folder: &Path) {
     let (free_mib, reserve_mib) = (free_bytes >> 20, disk.reserve_bytes >> 20);
     let folder = folder.display();
     match disk.record_free_bytes(free_bytes) {

@@ -1,6 +1,6 @@
 //! The worker inside this node: it uses the same stream as a remote one, dialled to whichever node leads.
 
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use crate::{backup, clock};
 use sched_raft::Role;
 use sched_storage::DataDir;
@@ -28,7 +28,11 @@ pub(crate) struct EmbeddedWorker {
 
 impl EmbeddedWorker {
     /// Starts the worker.
-    pub(crate) fn start(shared: &Arc<Shared>, data: &DataDir, supervisor: PathBuf) -> Result<Self, WorkerError> {
+    pub(crate) fn start(
+        shared: &Arc<SharedNodeState>,
+        data: &DataDir,
+        supervisor: PathBuf,
+    ) -> Result<Self, WorkerError> {
         let (tx, nodes) = watch::channel(Vec::new());
         let options = WorkerOptions {
             name: shared.config.name.clone(),
@@ -37,7 +41,7 @@ impl EmbeddedWorker {
             node: Some(shared.replica.node()),
             dir: data.worker_dir(),
             nodes,
-            clock: WorkerClock::new(clock::time_since_boot, clock::wall),
+            clock: WorkerClock::new(clock::time_since_boot, clock::wall_clock_now),
             output: OutputLimits::default(),
             grace: GRACE_DEFAULT,
             supervisor: Some(supervisor),
@@ -45,14 +49,14 @@ impl EmbeddedWorker {
             mail: shared.mail_options(),
             tasks: task_options(shared),
             tracer: shared.tracer.clone(),
-            node_tasks: Some(NodeQueueExecutor(Arc::new(backup::task::NodeQueueExecutor(
+            node_tasks: Some(NodeQueueExecutor(Arc::new(backup::task::ClusterTaskExecutor(
                 Arc::downgrade(shared),
             )))),
         };
         let keys = shared.keys.clone();
         let credentials = WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
         let handle = Worker::start(options, credentials)?;
-        let leader = tokio::spawn(follow_leader(shared.clone(), tx));
+        let leader = tokio::spawn(keep_leader_address_updated(shared.clone(), tx));
         tokio::spawn(watch_journal_failure(shared.clone(), handle.status()));
         Ok(Self { handle, leader })
     }
@@ -76,7 +80,7 @@ impl EmbeddedWorker {
     }
 }
 
-fn task_options(shared: &Shared) -> TaskOptions {
+fn task_options(shared: &SharedNodeState) -> TaskOptions {
     let config = &shared.config;
     TaskOptions {
         rules: config.owner.clone(),
@@ -87,7 +91,7 @@ fn task_options(shared: &Shared) -> TaskOptions {
 }
 
 /// Passes the leader's address to the worker. It reaches this node by loopback, whatever the node advertises to others.
-async fn follow_leader(shared: Arc<Shared>, to: watch::Sender<Vec<String>>) {
+async fn keep_leader_address_updated(shared: Arc<SharedNodeState>, to: watch::Sender<Vec<String>>) {
     let this = shared.replica.node();
     let own = own_address(shared.config.listen);
     let mut roles = shared.replica.watch_role();
@@ -107,7 +111,7 @@ async fn follow_leader(shared: Arc<Shared>, to: watch::Sender<Vec<String>>) {
 }
 
 /// Records a fault when the journal can no longer be written.
-async fn watch_journal_failure(shared: Arc<Shared>, mut status: watch::Receiver<WorkerStatus>) {
+async fn watch_journal_failure(shared: Arc<SharedNodeState>, mut status: watch::Receiver<WorkerStatus>) {
     let failed = status
         .wait_for(|status| status.journal_failure.is_some() || status.gone)
         .await;

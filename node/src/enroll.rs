@@ -2,7 +2,7 @@
 
 use crate::auth::authenticate;
 use crate::keys::Keys;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use sched_core::NodeId;
 use sched_core::command::{AccessChange, Command, CommandWithOrigin};
 use sched_core::ids::RequestKey;
@@ -17,7 +17,7 @@ use tonic::Status;
 pub(crate) struct EnrollmentService {
     keys: Arc<Keys>,
     /// Set once the services run. Weak, because they own the replica, which owns this.
-    shared: OnceLock<Weak<Shared>>,
+    shared: OnceLock<Weak<SharedNodeState>>,
 }
 
 impl EnrollmentService {
@@ -28,7 +28,7 @@ impl EnrollmentService {
     }
 
     /// Lets new nodes in.
-    pub(crate) fn open(&self, shared: &Arc<Shared>) {
+    pub(crate) fn start_admitting_nodes(&self, shared: &Arc<SharedNodeState>) {
         // Called once.
         let _ = self.shared.set(Arc::downgrade(shared));
     }

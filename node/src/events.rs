@@ -23,7 +23,7 @@ pub(crate) struct EventId {
 
 impl EventId {
     /// Returns the place behind all events of an entry.
-    fn end_of(index: u64) -> Self {
+    fn after_log_entry(index: u64) -> Self {
         let number = u32::MAX;
         Self { index, number }
     }
@@ -110,7 +110,7 @@ impl Events {
     pub(crate) fn new(applied: u64) -> Self {
         let kept = EventBuffer {
             events: VecDeque::new(),
-            complete_after: EventId::end_of(applied),
+            complete_after: EventId::after_log_entry(applied),
             last: applied,
         };
         Self {
@@ -150,14 +150,14 @@ impl Events {
         let events: Vec<_> = kept.events.range(from..).take(limit).copied().collect();
         let upto = match events.last() {
             Some((last, _)) if from + events.len() < kept.events.len() => *last,
-            _ => place.max(EventId::end_of(kept.last)),
+            _ => place.max(EventId::after_log_entry(kept.last)),
         };
         Some((events, upto))
     }
 
     /// Returns the place after all events.
     pub(crate) fn newest_id(&self) -> EventId {
-        EventId::end_of(self.lock().last)
+        EventId::after_log_entry(self.lock().last)
     }
 
     /// Returns a receiver that is notified after each entry.
@@ -182,7 +182,7 @@ impl EventBuffer {
         if index != self.last + 1 {
             // A snapshot has replaced the entries between, or this node was too slow.
             self.events.clear();
-            self.complete_after = EventId::end_of(index - 1);
+            self.complete_after = EventId::after_log_entry(index - 1);
         }
         self.last = index;
         let numbered = (0..u32::MAX).zip(changes);

@@ -18,7 +18,7 @@ pub struct Report {
 ///
 /// # Errors
 /// The path is not a data folder, or the folder is in use or damaged.
-pub fn inspect(path: &Path) -> Result<Report, StorageError> {
+pub fn inspect_data_folder(path: &Path) -> Result<Report, StorageError> {
     let data = DataDir::open(path)?;
     let identity = data.identity();
     let mut text = String::new();
@@ -32,7 +32,7 @@ pub fn inspect(path: &Path) -> Result<Report, StorageError> {
         Ok(findings) => findings,
         Err(fault) => vec![fault.to_string()],
     };
-    if let Ok(meta) = crate::state::meta(&view) {
+    if let Ok(meta) = crate::state::read_counters_and_flags(&view) {
         let _ = writeln!(text, "time         {}", meta.now);
         let _ = writeln!(text, "tasks        {} ({} waiting)", meta.tasks, meta.waiting);
         let live = format!(

@@ -2,7 +2,7 @@
 
 use crate::clock;
 use crate::keys::Keys;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use sched_core::access::ClusterKeyRecord;
 use sched_core::codec::Kind;
 use sched_core::tables::{Key, View, read_record};
@@ -22,7 +22,7 @@ const WEB_CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps the keys up to date, until it is aborted. `plain` shows the cluster's certificate.
-pub(crate) async fn maintain_keys(shared: Arc<Shared>, web: Arc<WebCertificate>, plain: PlaintextHandler) {
+pub(crate) async fn maintain_keys(shared: Arc<SharedNodeState>, web: Arc<WebCertificate>, plain: PlaintextHandler) {
     let mut changes = shared.watchers.access_changes();
     let (mut web_from, mut fetch_from) = (Instant::now(), Instant::now());
     let (mut web_problem, mut key_problem, mut members) = (LogOnce::default(), LogOnce::default(), Vec::new());
@@ -33,7 +33,7 @@ pub(crate) async fn maintain_keys(shared: Arc<Shared>, web: Arc<WebCertificate>,
         if Instant::now() >= web_from {
             web_from = Instant::now() + WEB_CERTIFICATE_CHECK_INTERVAL;
             let web = web.clone();
-            let refreshed = offload(move || web.refresh(clock::unix_s())).await;
+            let refreshed = offload(move || web.refresh(clock::unix_seconds_now())).await;
             web_problem.log_if_new("the certificate for browsers is not up to date", refreshed);
         }
         members = store_members_if_changed(&shared, members).await;
@@ -78,19 +78,19 @@ impl LogOnce {
 }
 
 /// Brings the cluster keys in line with the record of the valid ones. Returns whether the newest is missing.
-async fn sync_keys(shared: &Arc<Shared>) -> Result<io::Result<bool>, tonic::Status> {
-    let (owner, valid) = (shared.clone(), read_trust(&shared.replica.view()));
-    offload(move || owner.keys.sync_with_trust(&valid)).await
+async fn sync_keys(shared: &Arc<SharedNodeState>) -> Result<io::Result<bool>, tonic::Status> {
+    let (owner, valid) = (shared.clone(), read_valid_keys_record(&shared.replica.view()));
+    offload(move || owner.keys.sync_with_valid_keys_record(&valid)).await
 }
 
-fn read_trust(view: &impl View) -> ClusterKeyRecord {
+fn read_valid_keys_record(view: &impl View) -> ClusterKeyRecord {
     read_record(view, &Key::Trust, Kind::Trust)
         .or_stop()
         .unwrap_or_default()
 }
 
 /// Gets the cluster keys from the leader, which knows this node by its own key.
-async fn fetch_keys_from_leader(shared: &Arc<Shared>) {
+async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
     let Some(leader) = shared.replica.watch_role().borrow().leader.clone() else {
         return;
     };
@@ -119,7 +119,10 @@ fn add_pem_key(keys: &Keys, epoch: u32, pem: &str) -> io::Result<()> {
 }
 
 /// Stores the addresses and keys of the other members when they have changed. Returns what is stored.
-async fn store_members_if_changed(shared: &Arc<Shared>, known: Vec<(String, KeyHash)>) -> Vec<(String, KeyHash)> {
+async fn store_members_if_changed(
+    shared: &Arc<SharedNodeState>,
+    known: Vec<(String, KeyHash)>,
+) -> Vec<(String, KeyHash)> {
     let members = shared.replica.peers();
     if members.is_empty() || members == known {
         return known;

@@ -194,7 +194,7 @@ impl Keys {
     ///
     /// # Errors
     /// As [`add`](Self::add).
-    pub(crate) fn sync_with_trust(&self, trust: &ClusterKeyRecord) -> io::Result<bool> {
+    pub(crate) fn sync_with_valid_keys_record(&self, trust: &ClusterKeyRecord) -> io::Result<bool> {
         let Some(newest) = trust.keys.get(&trust.epoch()) else {
             return Ok(false);
         };

@@ -23,7 +23,7 @@ pub(crate) struct Api {
     namespace: String,
 }
 
-fn read_account(name: &str) -> Result<String, String> {
+fn read_service_account_file(name: &str) -> Result<String, String> {
     let path = Path::new(SERVICE_ACCOUNT_DIR).join(name);
     let text = fs::read_to_string(&path).map_err(|e| format!("{}: {e}", path.display()))?;
     Ok(text.trim().to_owned())
@@ -38,7 +38,7 @@ impl Api {
             variable("KUBERNETES_SERVICE_PORT")?,
         );
         let host = if host.contains(':') { format!("[{host}]") } else { host };
-        let authorities = Certificate::from_pem_bundle(read_account("ca.crt")?.as_bytes());
+        let authorities = Certificate::from_pem_bundle(read_service_account_file("ca.crt")?.as_bytes());
         let client = Client::builder().tls_certs_only(authorities.map_err(|e| format_error_chain(&e))?);
         Ok(Self {
             client: client
@@ -47,7 +47,7 @@ impl Api {
                 .build()
                 .map_err(|e| format_error_chain(&e))?,
             url: format!("https://{host}:{port}"),
-            namespace: read_account("namespace")?,
+            namespace: read_service_account_file("namespace")?,
         })
     }
 
@@ -97,7 +97,7 @@ impl Api {
     ) -> Result<(StatusCode, Value), String> {
         // The kubelet replaces the token before it expires.
         let request = self.client.request(method, format!("{}{path}", self.url));
-        let request = request.bearer_auth(read_account("token")?);
+        let request = request.bearer_auth(read_service_account_file("token")?);
         let request = request.header("content-type", "application/json").body(body);
         let response = request.send().await.map_err(|e| format_error_chain(&e))?;
         let status = response.status();

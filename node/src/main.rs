@@ -165,7 +165,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             print(&key.to_pem())?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Check { data_dir } => check(&data_dir),
+        Command::Check { data_dir } => check_data_folder(&data_dir),
         Command::Restore {
             file,
             data_dir,
@@ -200,14 +200,14 @@ fn keep_output_private() {
     }
 }
 
-fn check(data_dir: &Path) -> Result<ExitCode, Failure> {
+fn check_data_folder(data_dir: &Path) -> Result<ExitCode, Failure> {
     if !data_dir.join("IDENTITY").exists() {
         return Err(Failure(
             EXIT_USAGE,
             format!("{} is not a data folder: it has no IDENTITY file", data_dir.display()),
         ));
     }
-    let report = inspect::inspect(data_dir).map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
+    let report = inspect::inspect_data_folder(data_dir).map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
     print(&report.text)?;
     Ok(if report.sound {
         ExitCode::SUCCESS
@@ -221,7 +221,7 @@ fn run_restore(file: &Path, data_dir: &Path, passphrase_file: Option<&Path>) -> 
     let read = |path: &Path| std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())));
     let passphrase = passphrase_file.map(read).transpose()?;
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
-    let restored = runtime()?.block_on(restore(file, data_dir, passphrase));
+    let restored = build_async_runtime()?.block_on(restore(file, data_dir, passphrase));
     let restored = restored.map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
     let (folder, key) = (
         data_dir.display(),
@@ -273,13 +273,13 @@ fn free_address(first: u16) -> String {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string()
 }
 
-fn runtime() -> Result<Runtime, Failure> {
+fn build_async_runtime() -> Result<Runtime, Failure> {
     daemon::runtime().map_err(|e| Failure(EXIT_FAILED, format!("the runtime could not be started: {e}")))
 }
 
 fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Failure> {
     init_logging(&config.log, config.log_format);
-    runtime()?.block_on(async {
+    build_async_runtime()?.block_on(async {
         let mut signals =
             Signals::install().map_err(|e| Failure(EXIT_FAILED, format!("signals cannot be received: {e}")))?;
         umask::keep_files_private();

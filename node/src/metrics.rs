@@ -7,8 +7,8 @@
 mod monitored;
 mod text;
 
-use crate::leader::Term;
-use crate::shared::{OrStop, Shared, offload};
+use crate::leader::LeaderTerm;
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -27,7 +27,11 @@ use text::TextFormat;
 type Labels = Vec<(&'static str, String)>;
 
 /// Returns the page, in the form that the caller accepts.
-pub(crate) async fn handle_scrape(shared: Arc<Shared>, term: Option<Arc<Term>>, headers: &HeaderMap) -> Response {
+pub(crate) async fn handle_scrape(
+    shared: Arc<SharedNodeState>,
+    term: Option<Arc<LeaderTerm>>,
+    headers: &HeaderMap,
+) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     let form = TextFormat::from_accept_header(accepted.unwrap_or_default());
     // It reads tasks, and can wait for the disk.
@@ -41,7 +45,7 @@ pub(crate) async fn handle_scrape(shared: Arc<Shared>, term: Option<Arc<Term>>, 
 }
 
 /// Collects all metrics.
-fn collect_metrics(shared: &Shared, term: Option<&Term>) -> Registry {
+fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Registry {
     let mut page = MetricsPage(Registry::with_prefix("sched"));
     add_node_metrics(shared, &mut page);
     add_cluster_metrics(shared, &mut page);
@@ -72,16 +76,16 @@ impl MetricsPage {
         self.0.register(name, help, ConstGauge::new(value));
     }
 
-    fn flag(&mut self, name: &str, help: &str, value: bool) {
+    fn add_bool_gauge(&mut self, name: &str, help: &str, value: bool) {
         self.gauge(name, help, value.into());
     }
 
-    fn bytes(&mut self, name: &str, help: &str, value: u64) {
+    fn add_bytes_gauge(&mut self, name: &str, help: &str, value: u64) {
         self.0
             .register_with_unit(name, help, Unit::Bytes, ConstGauge::new(value));
     }
 
-    fn seconds(&mut self, name: &str, help: &str, value: Duration) {
+    fn add_seconds_gauge(&mut self, name: &str, help: &str, value: Duration) {
         self.0
             .register_with_unit(name, help, Unit::Seconds, ConstGauge::new(value.as_secs_f64()));
     }
@@ -91,7 +95,7 @@ impl MetricsPage {
     }
 
     /// Adds gauges that differ by their labels.
-    fn series<N: GaugeValue>(&mut self, name: &str, help: &str, values: Vec<(Labels, N)>) {
+    fn add_labeled_gauges<N: GaugeValue>(&mut self, name: &str, help: &str, values: Vec<(Labels, N)>) {
         self.0.register(name, help, Series(values));
     }
 }
@@ -122,7 +126,7 @@ impl<N: GaugeValue> EncodeMetric for Series<N> {
     }
 }
 
-fn add_node_metrics(shared: &Shared, page: &mut MetricsPage) {
+fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let identity: Labels = vec![
         ("node", shared.replica.node().to_string()),
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
@@ -130,23 +134,23 @@ fn add_node_metrics(shared: &Shared, page: &mut MetricsPage) {
     page.0
         .register("node", "Identity and version of this node", Info::new(identity));
     let role = shared.replica.watch_role().borrow().clone();
-    page.flag("leader", "1 while this node leads", role.leading);
-    page.flag(
+    page.add_bool_gauge("leader", "1 while this node leads", role.leading);
+    page.add_bool_gauge(
         "leader_known",
         "1 while this node knows a leader",
         role.leader.is_some(),
     );
     page.gauge("term", "Newest known term", role.term);
     if let Some(free) = shared.disk.free_bytes() {
-        page.bytes("disk_free", "Free space on the disk of the data folder", free);
+        page.add_bytes_gauge("disk_free", "Free space on the disk of the data folder", free);
     }
-    page.bytes("disk_reserve", "Disk space to keep free", shared.disk.reserve_bytes());
-    page.flag(
+    page.add_bytes_gauge("disk_reserve", "Disk space to keep free", shared.disk.reserve_bytes());
+    page.add_bool_gauge(
         "disk_low",
         "1 while free disk space is below the reserve",
         shared.disk.is_low(),
     );
-    page.flag(
+    page.add_bool_gauge(
         "worker_faulty",
         "1 while this node's own worker takes no runs because its journal cannot be read or written",
         shared.worker_fault.get().is_some(),
@@ -154,9 +158,9 @@ fn add_node_metrics(shared: &Shared, page: &mut MetricsPage) {
 }
 
 /// Adds the cluster's metrics from this node's tables.
-fn add_cluster_metrics(shared: &Shared, page: &mut MetricsPage) {
+fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
-    let meta = state::meta(&view).or_stop();
+    let meta = state::read_counters_and_flags(&view).or_stop();
     page.gauge("tasks", "Tasks kept", meta.tasks);
     page.gauge("tasks_ended", "Ended tasks kept", meta.ended_tasks);
     page.gauge(
@@ -175,7 +179,7 @@ fn add_cluster_metrics(shared: &Shared, page: &mut MetricsPage) {
         meta.waiting,
     );
     page.gauge("spool_operations", "Operations in the spool", meta.spool_len());
-    page.flag(
+    page.add_bool_gauge(
         "scheduler_shut_down",
         "1 while the scheduler is shut down",
         meta.shutdown.is_some(),
@@ -190,17 +194,17 @@ fn add_cluster_metrics(shared: &Shared, page: &mut MetricsPage) {
     ];
     let runs = runs.map(|(state, runs)| (vec![("state", state.to_owned())], runs));
     let help = "Runs kept: ready for a worker, running, waiting for a delay or another run, with unknown outcome, finished, failed";
-    page.series("runs", help, runs.into());
+    page.add_labeled_gauges("runs", help, runs.into());
 }
 
 /// Adds the metrics that only the leader knows.
-fn add_leader_metrics(term: &Term, page: &mut MetricsPage) {
-    page.flag(
+fn add_leader_metrics(term: &LeaderTerm, page: &mut MetricsPage) {
+    page.add_bool_gauge(
         "clocks_apart",
         "1 while this leader fires nothing because no majority's clocks confirm its own",
         term.has_clock_skew(),
     );
-    page.flag(
+    page.add_bool_gauge(
         "work_refused",
         "1 while this leader rejects new work because too few voters have free disk space",
         term.refuses_work(),
@@ -214,10 +218,10 @@ fn add_leader_metrics(term: &Term, page: &mut MetricsPage) {
         .iter()
         .map(|clock| (vec![("node", clock.node.to_string())], clock.ahead_ms as f64 / 1000.0));
     let help = "How far a voter's clock is ahead of leader time, negative when behind";
-    page.series("voter_clock_ahead_seconds", help, ahead.collect());
+    page.add_labeled_gauges("voter_clock_ahead_seconds", help, ahead.collect());
 }
 
-fn add_replica_metrics(shared: &Shared, page: &mut MetricsPage) {
+fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let m = shared.replica.metrics();
     for (name, help, value) in [
         ("log_last_index", "Newest entry of the log", m.last_log_index),
@@ -279,14 +283,14 @@ fn add_replica_metrics(shared: &Shared, page: &mut MetricsPage) {
     ] {
         page.counter(name, help, value);
     }
-    page.seconds(
+    page.add_seconds_gauge(
         "election_lease",
         "Time for which this node trusts a silent leader; it grows on a busy machine",
         Duration::from_millis(m.lease_ms),
     );
     if let Some(holds) = shared.holds.get() {
         let help = "Most processor time that the thread of consensus has spent without a break";
-        page.seconds("consensus_longest_hold", help, holds.longest_step());
+        page.add_seconds_gauge("consensus_longest_hold", help, holds.longest_step());
         let help = "Times that the thread of consensus computed for 250 ms or more without a break";
         page.counter("consensus_stalls", help, holds.stalls());
     }

@@ -9,7 +9,7 @@ use crate::key_upkeep::maintain_keys;
 use crate::keys::{KeyError, Keys};
 use crate::open_files::SocketLimits;
 use crate::services::Services;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use crate::stateful_set::StatefulSet;
 use crate::zones::SystemZones;
 use crate::{channels, disk, server};
@@ -32,11 +32,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Time for the worker to leave before leadership is handed over. One whose runs take longer says goodbye to the next leader.
-const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
+const WORKER_STOP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for calls in progress to finish.
-const SERVE_TIMEOUT: Duration = Duration::from_secs(2);
+const OPEN_CALLS_FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for stopping the duties, closing the log and releasing the data folder.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -209,14 +209,17 @@ impl Node {
         if let Some(set) = set {
             shared.stateful_set.get_or_init(|| set);
         }
-        entrance.open(shared);
+        entrance.start_admitting_nodes(shared);
         let plain = server::plaintext_responder(shared);
         let tls = shared.keys.tls().with_web_certificate(web.clone());
         let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
-        let disk = tokio::spawn(disk::watch(shared.disk.clone(), shared.config.data_dir.clone()));
+        let disk = tokio::spawn(disk::monitor_free_space(
+            shared.disk.clone(),
+            shared.config.data_dir.clone(),
+        ));
         let upkeep = tokio::spawn(maintain_keys(shared.clone(), web, plain));
-        let catch_up = tokio::spawn(catch_up(shared.clone()));
+        let catch_up = tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone()));
         let server = tokio::spawn({
             let (api, stop) = (services.api.clone(), server_stop.clone());
             async move {
@@ -335,7 +338,7 @@ impl Node {
         let mut worker = self.worker.map(|worker| tokio::spawn(worker.stop(patience)));
         // A goodbye during a hand-over would be lost, and the runs that were assigned meanwhile would wait for the lease.
         if let Some(leaving) = &mut worker
-            && timeout(GOODBYE_TIMEOUT, leaving).await.is_ok()
+            && timeout(WORKER_STOP_TIMEOUT, leaving).await.is_ok()
         {
             worker = None;
         }
@@ -357,7 +360,7 @@ impl Node {
         join_or_abort("the duties", CLOSE_TIMEOUT, self.services.duties).await;
         shared.tracer.flush().await;
         self.server_stop.cancel();
-        join_or_abort("the client port", SERVE_TIMEOUT, self.server).await;
+        join_or_abort("the client port", OPEN_CALLS_FINISH_TIMEOUT, self.server).await;
         if timeout(CLOSE_TIMEOUT, shared.replica.shutdown()).await.is_err() {
             tracing::warn!("log not closed in time");
         }
@@ -374,7 +377,7 @@ impl Node {
     }
 }
 
-async fn catch_up(shared: Arc<Shared>) {
+async fn wait_caught_up_and_ensure_key_secret(shared: Arc<SharedNodeState>) {
     shared.replica.wait_caught_up().await;
     shared.has_caught_up.store(true, Ordering::Relaxed);
     if let Some(set) = shared.stateful_set.get() {
@@ -391,13 +394,18 @@ fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, Trust
     names.extend(config.web_names.iter().cloned());
     names.sort();
     names.dedup();
-    WebCertificate::new(keys.issuer(), names, config.web_files(), clock::unix_s())
+    WebCertificate::new(
+        keys.issuer(),
+        names,
+        config.web_certificate_files(),
+        clock::unix_seconds_now(),
+    )
 }
 
 /// Starts the worker. If it cannot read its journal, the node runs without it, because the cluster relies on the node's vote and its copy
 /// of the data.
 fn start_worker(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedNodeState>,
     data: &DataDir,
     supervisor: PathBuf,
 ) -> Result<Option<EmbeddedWorker>, WorkerError> {

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_leave_files_for_the_tables() {
+    fn socket_limits_leave_file_descriptors_for_storage() {
         for (files, setting, connections_max, handshakes_max) in [
             (0, 16_384, 4, 1),
             (1024, 16_384, 340, 85),

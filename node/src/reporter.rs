@@ -2,7 +2,7 @@
 //! stored.
 
 use crate::auth::{Authenticator, internal_request};
-use crate::shared::{OrStop, Shared};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use sched_core::NodeId;
 use sched_core::access::Refusal;
@@ -49,7 +49,7 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
             tokens_used: tokens_used.clone(),
             refused: refused.iter().map(refusal_to_wire).collect(),
         };
-        match deliver(shared, report).await {
+        match send_report_to_leader(shared, report).await {
             Ok(()) => notes = UsageReport::default(),
             Err(problem) => tracing::debug!(problem, "report not delivered, retrying"),
         }
@@ -57,17 +57,17 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
 }
 
 /// Returns the epoch of the newest cluster key if this node has stored it and the state does not know that.
-fn unreported_key_epoch(shared: &Shared) -> Option<u32> {
-    let trust = state::trust(&shared.replica.view()).or_stop();
+fn unreported_key_epoch(shared: &SharedNodeState) -> Option<u32> {
+    let trust = state::read_cluster_key_record(&shared.replica.view()).or_stop();
     let (epoch, newest) = trust.keys.last_key_value()?;
     let is_new = shared.keys.fingerprint().0 == *newest && !trust.stored_by.contains(&shared.replica.node());
     is_new.then_some(*epoch)
 }
 
-async fn deliver(shared: &Shared, report: ReportRequest) -> Result<(), String> {
+async fn send_report_to_leader(shared: &SharedNodeState, report: ReportRequest) -> Result<(), String> {
     let is_leading = shared.replica.watch_role().borrow().leading;
     if is_leading {
-        return record(shared, &report).await.map_err(|e| e.to_string());
+        return record_node_report(shared, &report).await.map_err(|e| e.to_string());
     }
     let leader = shared.remote_leader_address().ok_or("no leader is known")?;
     let channel = shared.channels.get(&leader).ok_or("the leader's address is invalid")?;
@@ -84,7 +84,7 @@ async fn deliver(shared: &Shared, report: ReportRequest) -> Result<(), String> {
 ///
 /// # Errors
 /// This node does not lead, or the outcome is unknown.
-pub(crate) async fn record(shared: &Shared, report: &ReportRequest) -> Result<(), ProposeError> {
+pub(crate) async fn record_node_report(shared: &SharedNodeState, report: &ReportRequest) -> Result<(), ProposeError> {
     let key = report.key_epoch.map(|epoch| AccessChange::KeyStored {
         node: NodeId(report.node),
         epoch,

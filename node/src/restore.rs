@@ -5,7 +5,7 @@
 //! their policies.
 
 use crate::backup::{BackupHeader, CHUNK_BYTES, MAGIC, StoredKeys, store};
-use crate::clock::wall;
+use crate::clock::wall_clock_now;
 use crate::{keys, state};
 use ring::digest::{Context, SHA256};
 use sched_core::apply::{LogPosition, apply_entry};
@@ -130,9 +130,9 @@ async fn populate_data_dir(
     );
     end_sessions(&group, message)?;
     let key = keys::restore(path, keys)?;
-    let index = first_index(wall().max(backup.head.at));
+    let index = restored_cluster_first_log_index(wall_clock_now().max(backup.head.at));
     sched_raft::create_cluster_from_restore(&data, &group, rand::random(), index, key).await?;
-    let meta = state::meta(&group.state.view())?;
+    let meta = state::read_counters_and_flags(&group.state.view())?;
     data.finish_restore()?;
     Ok(RestoreSummary {
         node: data.identity().node,
@@ -148,7 +148,7 @@ async fn populate_data_dir(
 /// No log grows by an entry per microsecond. So the index is larger than all indexes of the old cluster, which may have continued since the
 /// backup, and of clusters restored before. Attempt tokens contain it: they never repeat, and a system that compares them refuses the old
 /// cluster.
-fn first_index(now: Timestamp) -> u64 {
+fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(0).saturating_mul(1000)
 }
 

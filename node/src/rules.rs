@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn actions_and_notifications_follow_the_rules() {
+    fn actions_and_notifications_are_checked_against_namespace_rules() {
         let rules = NamespaceRules {
             actions: AllowList::from_names(["sample"]),
             mail_domains: AllowList::from_names(["example.org"]),

@@ -33,7 +33,11 @@ fn nonce() -> Nonce {
 }
 
 /// Encrypts a value with a cluster key and its epoch. Returns `None` only for values that are far too large.
-pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: SecretId<'_>, value: &[u8]) -> Option<EncryptedValue> {
+pub(crate) fn encrypt(
+    (epoch, cluster): (u32, &ClusterKey),
+    place: SecretId<'_>,
+    value: &[u8],
+) -> Option<EncryptedValue> {
     let salt: [u8; 16] = rand::random();
     let key = place.derive_key(cluster, &salt)?;
     // With capacity for the tag, so that no copy of the value is left behind.
@@ -49,7 +53,11 @@ pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: SecretId<'_>, va
 }
 
 /// Decrypts a value. Returns `None` if it was encrypted with another key, or for another place.
-pub(crate) fn open(cluster: &ClusterKey, place: SecretId<'_>, sealed: &EncryptedValue) -> Option<Zeroizing<Vec<u8>>> {
+pub(crate) fn decrypt(
+    cluster: &ClusterKey,
+    place: SecretId<'_>,
+    sealed: &EncryptedValue,
+) -> Option<Zeroizing<Vec<u8>>> {
     let key = place.derive_key(cluster, &sealed.salt)?;
     let mut value = Zeroizing::new(sealed.ciphertext.clone());
     let length = key.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
@@ -110,11 +118,11 @@ mod tests {
             name: "db",
             version: 1,
         };
-        let sealed = seal((3, &cluster), place, b"canary").unwrap();
+        let sealed = encrypt((3, &cluster), place, b"canary").unwrap();
         assert_eq!(sealed.epoch, 3);
         assert_eq!(sealed.ciphertext.len(), b"canary".len() + 16);
-        assert_eq!(open(&cluster, place, &sealed).unwrap().as_slice(), b"canary");
-        assert!(open(&other, place, &sealed).is_none());
+        assert_eq!(decrypt(&cluster, place, &sealed).unwrap().as_slice(), b"canary");
+        assert!(decrypt(&other, place, &sealed).is_none());
         for moved in [
             SecretId {
                 namespace: "office",
@@ -123,14 +131,14 @@ mod tests {
             SecretId { name: "api", ..place },
             SecretId { version: 2, ..place },
         ] {
-            assert!(open(&cluster, moved, &sealed).is_none(), "{moved:?}");
+            assert!(decrypt(&cluster, moved, &sealed).is_none(), "{moved:?}");
         }
         let mut damaged = sealed.clone();
         damaged.ciphertext[0] ^= 1;
-        assert!(open(&cluster, place, &damaged).is_none());
+        assert!(decrypt(&cluster, place, &damaged).is_none());
         damaged.ciphertext.clear();
-        assert!(open(&cluster, place, &damaged).is_none());
-        let again = seal((3, &cluster), place, b"canary").unwrap();
+        assert!(decrypt(&cluster, place, &damaged).is_none());
+        let again = encrypt((3, &cluster), place, b"canary").unwrap();
         assert_ne!(again.ciphertext, sealed.ciphertext, "each value has its own key");
     }
 }

@@ -13,7 +13,7 @@ use crate::disk::Disk;
 use crate::events::Events;
 use crate::keys::Keys;
 use crate::leader::{self, Leadership};
-use crate::shared::{Shared, WorkerFault};
+use crate::shared::{SharedNodeState, WorkerFault};
 use crate::watchers::Watchers;
 use crate::zones::SystemZones;
 use sched_core::LeaderHint;
@@ -47,7 +47,7 @@ impl Services {
         // Subscribed first, so that no entry is missing in between.
         let changes = replica.subscribe_to_effects();
         let applied = replica.metrics().applied_index;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedNodeState {
             replica,
             clock,
             zones,
@@ -69,7 +69,7 @@ impl Services {
         tokio::spawn(publish_effects(changes, shared.watchers.clone(), shared.events.clone()));
         let duties_stop = CancellationToken::new();
         let leadership = Arc::new(Leadership::new(Arc::new(Authenticator::new(shared))));
-        let duties = tokio::spawn(leader::supervise_duties(leadership.clone(), duties_stop.clone()));
+        let duties = tokio::spawn(leader::supervise_leader_jobs(leadership.clone(), duties_stop.clone()));
         Self {
             api: Arc::new(ApiContext::new(leadership)),
             duties,
@@ -79,7 +79,7 @@ impl Services {
 
     /// Returns the gRPC services for clients and workers.
     pub fn grpc(&self) -> Routes {
-        api::grpc(&self.api)
+        api::in_process_grpc_services(&self.api)
     }
 
     /// Asks the leader's duties to stop. Clients are still answered.

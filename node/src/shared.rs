@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 const CLOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by the leader's duties and the APIs.
-pub(crate) struct Shared {
+pub(crate) struct SharedNodeState {
     pub(crate) config: Config,
     pub(crate) replica: Replica,
     pub(crate) clock: Arc<Clock>,
@@ -77,7 +77,7 @@ fn unconfirmed_clock_error() -> Rejection {
     Rejection::overloaded("the clocks of a majority of nodes do not confirm the leader's", 500)
 }
 
-impl Shared {
+impl SharedNodeState {
     /// Proposes client commands.
     ///
     /// Until a majority's clocks confirm leader time, the state's time stands still. That is harmless if the state's time is recent. After
@@ -89,7 +89,7 @@ impl Shared {
     ) -> Vec<Result<Reply, ProposeError>> {
         let mut confirmed = self.clock.watch_confirmed();
         // Do not check for leadership here: a leader accepts proposals shortly before its duties start.
-        let held = !*confirmed.borrow_and_update() && self.is_state_time_stale();
+        let held = !*confirmed.borrow_and_update() && self.is_replicated_time_stale();
         if held
             && timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes))
                 .await
@@ -122,8 +122,13 @@ impl Shared {
         }
     }
 
-    fn is_state_time_stale(&self) -> bool {
-        is_skew_too_large(self.clock.now(), state::meta(&self.replica.shared_view()).or_stop().now)
+    fn is_replicated_time_stale(&self) -> bool {
+        is_skew_too_large(
+            self.clock.now(),
+            state::read_counters_and_flags(&self.replica.shared_view())
+                .or_stop()
+                .now,
+        )
     }
 
     /// Returns the fault of this node's own worker.
@@ -193,12 +198,12 @@ pub(crate) fn stop_on_fault(fault: &StorageFault) -> ! {
 }
 
 /// Returns the value, or stops the process on a fault.
-pub(crate) trait OrStop<T> {
+pub(crate) trait StopOnFault<T> {
     /// See [`stop_on_fault`].
     fn or_stop(self) -> T;
 }
 
-impl<T> OrStop<T> for Result<T, StorageFault> {
+impl<T> StopOnFault<T> for Result<T, StorageFault> {
     fn or_stop(self) -> T {
         match self {
             Ok(value) => value,

@@ -19,13 +19,13 @@ use sched_core::task::{Task, TaskStatus};
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
 
 /// Scan limit, far above the number of a cluster's workers or of a worker's slots.
-const RECORDS_MAX: usize = 1 << 20;
+const SCANNED_RECORDS_MAX: usize = 1 << 20;
 
 /// Secrets read at once. Each has up to 32 KiB.
 const SECRETS_PER_PAGE: usize = 100;
 
 /// Returns the state's counters and flags.
-pub(crate) fn meta(view: &impl View) -> Result<SchedulerMetadata, StorageFault> {
+pub(crate) fn read_counters_and_flags(view: &impl View) -> Result<SchedulerMetadata, StorageFault> {
     Ok(read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default())
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessTok
 }
 
 /// Returns the record of cluster keys.
-pub(crate) fn trust(view: &impl View) -> Result<ClusterKeyRecord, StorageFault> {
+pub(crate) fn read_cluster_key_record(view: &impl View) -> Result<ClusterKeyRecord, StorageFault> {
     Ok(read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default())
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn task(view: &impl View, id: TaskId) -> Result<Option<Task>, Storage
 }
 
 /// Returns a task's run-time state.
-pub(crate) fn status(view: &impl View, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
+pub(crate) fn read_task_status(view: &impl View, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
     read_record(view, &Key::Status(id), Kind::TaskStatus)
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn session(view: &impl View, id: SessionId) -> Result<Option<Session>
 }
 
 /// Returns a run.
-pub(crate) fn run(view: &impl View, id: RunId) -> Result<Option<Run>, StorageFault> {
+pub(crate) fn read_run(view: &impl View, id: RunId) -> Result<Option<Run>, StorageFault> {
     read_record(view, &Key::Run(id), Kind::Run)
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn resolve_task(view: &impl View, task: &TaskRef) -> Result<Option<Ta
 pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, StorageFault> {
     let (from, to) = Key::sessions_range();
     let mut found = Vec::new();
-    for (key, value) in view.scan(Table::Sessions, &from, &to, RECORDS_MAX)? {
+    for (key, value) in view.scan(Table::Sessions, &from, &to, SCANNED_RECORDS_MAX)? {
         let session = decode_record(Table::Sessions, &key, Kind::Session, &value)?;
         let id = decode_session(&key).ok_or_else(|| StorageFault::Inconsistent("key of a session".into()))?;
         found.push((id, session));
@@ -150,7 +150,7 @@ pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, St
 /// Returns the runs that a session holds, at most one per slot.
 pub(crate) fn runs_held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, StorageFault> {
     let (from, to) = Key::session_runs_range(session);
-    let pairs = view.scan(Table::Running, &from, &to, RECORDS_MAX)?;
+    let pairs = view.scan(Table::Running, &from, &to, SCANNED_RECORDS_MAX)?;
     pairs.iter().map(|(key, _)| decode_run_id(key)).collect()
 }
 

@@ -83,18 +83,18 @@ pub(crate) fn not_found(what: impl Into<String>) -> Status {
 }
 
 /// Returns the status for an invalid field.
-pub(crate) fn invalid(field: &str, problem: impl Into<String>) -> Status {
+pub(crate) fn invalid_field(field: &str, problem: impl Into<String>) -> Status {
     from_reject(&Rejection::invalid(field, problem))
 }
 
 /// Returns the status for an internal error, and logs it.
-pub(crate) fn internal(text: &str) -> Status {
+pub(crate) fn internal_error(text: &str) -> Status {
     tracing::error!(text, "internal error");
     failure(FailureKind::Internal, text)
 }
 
 /// Returns the status for calls to a node that is stopping.
-pub(crate) fn stopping() -> Status {
+pub(crate) fn node_stopping() -> Status {
     from_propose_error(&ProposeError::Stopped)
 }
 

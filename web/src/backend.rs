@@ -65,7 +65,7 @@ pub trait Backend: Send + Sync {
 }
 
 /// Does work that grows with a request on another thread, and returns its result.
-pub(crate) async fn compute<T: Send + 'static>(
+pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
     node: &dyn Backend,
     caller: Principal,
     work: impl FnOnce() -> T + Send + 'static,
@@ -80,13 +80,13 @@ pub(crate) async fn compute<T: Send + 'static>(
 
 /// Carries calls to the node, with the token, trace and connection of a request. Without a token, each is refused.
 #[derive(Clone)]
-pub(crate) struct Transport {
+pub(crate) struct InProcessTransport {
     node: Arc<dyn Backend>,
     headers: HeaderMap,
     extensions: Extensions,
 }
 
-impl Transport {
+impl InProcessTransport {
     pub(crate) fn new(node: &Arc<dyn Backend>, request: &Parts) -> Self {
         let is_passed_on = |name: &header::HeaderName| name == header::AUTHORIZATION || name == TRACEPARENT;
         let headers = request.headers.iter().filter(|(name, _)| is_passed_on(name));
@@ -98,7 +98,7 @@ impl Transport {
     }
 }
 
-impl Service<Request<Body>> for Transport {
+impl Service<Request<Body>> for InProcessTransport {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;

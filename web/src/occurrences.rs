@@ -1,6 +1,6 @@
 //! The next occurrences of a definition, with the calendars that it names.
 
-use crate::backend::{Backend, Transport, compute};
+use crate::backend::{Backend, InProcessTransport, run_blocking_with_result};
 use crate::problem::Problem;
 use sched_core::access::Principal;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, ScheduleError, explain};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Returns up to `count` occurrences after an instant, and a description of the schedule.
 pub(crate) async fn explain_schedule(
     node: &dyn Backend,
-    (caller, transport): (Principal, Transport),
+    (caller, transport): (Principal, InProcessTransport),
     mut spec: TaskSpec,
     after: Timestamp,
     count: u32,
@@ -54,5 +54,5 @@ pub(crate) async fn explain_schedule(
             times,
         ))
     };
-    Ok(compute(node, caller, search).await??)
+    Ok(run_blocking_with_result(node, caller, search).await??)
 }

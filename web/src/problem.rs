@@ -25,7 +25,7 @@ pub(crate) struct Problem {
 /// Why a request failed, as in RFC 9457. Absent fields are left out.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Problem")]
-pub(crate) struct Document<'a> {
+pub(crate) struct ProblemDocument<'a> {
     status: u16,
     /// The status in words.
     title: &'static str,
@@ -87,10 +87,10 @@ impl Problem {
         serde_json::to_value(self.document()).unwrap_or_default()
     }
 
-    fn document(&self) -> Document<'_> {
+    fn document(&self) -> ProblemDocument<'_> {
         let Self { status, failure } = self;
         let code = failure.kind().as_str_name();
-        Document {
+        ProblemDocument {
             status: status.as_u16(),
             title: status.canonical_reason().unwrap_or_default(),
             code: code.strip_prefix("FAILURE_KIND_").unwrap_or(code).to_ascii_lowercase(),

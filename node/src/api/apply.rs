@@ -3,13 +3,13 @@
 //! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
 //! of the tables that is thrown away, so it refuses what the real call refuses.
 
-use super::changes::{CONFLICTS_MAX, TaskSnapshot, key_reused_error, load_task, stored_reply};
+use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, key_reused_error, load_task, stored_reply};
 use super::idempotency::RequestContext;
 use super::{ApiContext, definitions, reads, submit};
 use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::apply::{LogPosition, apply_entry};
@@ -26,7 +26,7 @@ use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
 use sched_raft::ProposeError;
 
 /// What a call comes down to.
-struct Plan {
+struct ApplyPlan {
     result: ApplyResult,
     /// The parts of the definition that differ.
     changed: Vec<String>,
@@ -34,25 +34,29 @@ struct Plan {
     items: Vec<CommandWithOrigin>,
 }
 
-pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
+pub(super) async fn apply_task_definition(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: ApplyRequest,
+) -> Result<ApplyReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
-    for _ in 0..CONFLICTS_MAX {
+    for _ in 0..TRIES_ON_CONFLICT_MAX {
         reads::read_barrier(api).await?;
         // Before any precondition: the first request has changed their subject.
         if let Some(stored) = stored_reply(&api.replica.view(), &asked).filter(|_| !call.dry_run) {
             let first_call = stored.call;
             let reply = stored.into_matching_reply(first_call, asked.content)?;
-            return describe(api, caller, &reply, first_call == Call::Submit, Vec::new()).await;
+            return build_apply_reply(api, caller, &reply, first_call == Call::Submit, Vec::new()).await;
         }
         let now = api.leader_time().await?;
-        let plan = plan(api, caller, &asked, &call, now).await?;
+        let plan = plan_definition_change(api, caller, &asked, &call, now).await?;
         if call.dry_run {
             return dry_run(api, caller, plan, now).await;
         }
         let is_created = plan.result == ApplyResult::Created;
         let outcome = api.propose(origin::current(), plan.items).await.pop();
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
-            Ok(reply) => return describe(api, caller, &reply, is_created, plan.changed).await,
+            Ok(reply) => return build_apply_reply(api, caller, &reply, is_created, plan.changed).await,
             // Another change was faster. The next plan decides.
             Err(ProposeError::Reject(Rejection::Conflict { .. })) => {}
             Err(ProposeError::Reject(Rejection::NameTaken { .. })) if is_created => {}
@@ -62,20 +66,21 @@ pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequ
     Err(status::overloaded("the task changes too often", 100).into())
 }
 
-async fn plan(
+async fn plan_definition_change(
     api: &ApiContext,
     caller: &Caller,
     asked: &RequestContext,
     call: &ApplyRequest,
     now: Timestamp,
-) -> Result<Plan, ApiError> {
-    let (wanted, stored) = wanted_and_stored(api, caller, call, now).await?;
+) -> Result<ApplyPlan, ApiError> {
+    let (wanted, stored) = load_requested_and_stored_task(api, caller, call, now).await?;
     check_preconditions(call, stored.as_ref())?;
-    let is_parent_alive = |parent: &TaskRef| is_created_before(call, parent) || is_alive(api, caller, parent);
+    let is_parent_alive =
+        |parent: &TaskRef| is_created_before(call, parent) || task_exists_and_has_not_ended(api, caller, parent);
     let (mut items, stored) = match stored {
-        Some(ended) if has_outlived_parents(&ended, &wanted.spec, is_parent_alive) => {
+        Some(ended) if has_ended_but_has_live_parents(&ended, &wanted.spec, is_parent_alive) => {
             let task = TaskRef::Id(ended.id);
-            let dequeue = asked.to_item(Command::Dequeue { task, kill: false });
+            let dequeue = asked.to_proposal_item(Command::Dequeue { task, kill: false });
             (
                 vec![CommandWithOrigin {
                     request: None,
@@ -100,22 +105,22 @@ async fn plan(
         spec, next: Some(_), ..
     } = &mut command
     {
-        drop_future_parents(spec, call);
+        drop_parents_not_yet_created(spec, call);
     }
-    items.push(asked.to_item(command));
-    Ok(Plan { result, changed, items })
+    items.push(asked.to_proposal_item(command));
+    Ok(ApplyPlan { result, changed, items })
 }
 
 /// Reads the requested definition, and the task that it is for.
-async fn wanted_and_stored(
+async fn load_requested_and_stored_task(
     api: &ApiContext,
     caller: &Caller,
     call: &ApplyRequest,
     now: Timestamp,
 ) -> Result<(Task, Option<TaskSnapshot>), ApiError> {
     let definition = call.definition.clone();
-    let definition =
-        definition.ok_or_else(|| status::invalid("definition", "is absent; expected a spec, a document or a patch"))?;
+    let definition = definition
+        .ok_or_else(|| status::invalid_field("definition", "is absent; expected a spec, a document or a patch"))?;
     let target = call
         .task
         .clone()
@@ -176,7 +181,11 @@ fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Re
 }
 
 /// Whether a task has ended with the tasks that it followed, and there are runs to follow again.
-fn has_outlived_parents(stored: &TaskSnapshot, wanted: &TaskSpec, is_alive: impl Fn(&TaskRef) -> bool) -> bool {
+fn has_ended_but_has_live_parents(
+    stored: &TaskSnapshot,
+    wanted: &TaskSpec,
+    is_alive: impl Fn(&TaskRef) -> bool,
+) -> bool {
     let Schedule::After {
         parents, each: true, ..
     } = &wanted.schedule
@@ -187,10 +196,10 @@ fn has_outlived_parents(stored: &TaskSnapshot, wanted: &TaskSpec, is_alive: impl
     state.is_ended() && state != TaskState::Terminated && parents.iter().any(is_alive)
 }
 
-fn is_alive(api: &ApiContext, caller: &Caller, task: &TaskRef) -> bool {
+fn task_exists_and_has_not_ended(api: &ApiContext, caller: &Caller, task: &TaskRef) -> bool {
     let view = api.replica.view();
     let id = reads::resolve_task(&view, &caller.access, task).ok();
-    let status = id.and_then(|id| state::status(&view, id).or_stop());
+    let status = id.and_then(|id| state::read_task_status(&view, id).or_stop());
     status.is_some_and(|status| !status.state.is_ended())
 }
 
@@ -199,7 +208,7 @@ fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
 }
 
 /// Lets a dry run pass over parents that do not exist yet.
-fn drop_future_parents(spec: &mut TaskSpec, call: &ApplyRequest) {
+fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
     if let Schedule::After { parents, .. } = &mut spec.schedule {
         parents.retain(|parent| !is_created_before(call, parent));
         if parents.is_empty() {
@@ -215,7 +224,7 @@ async fn submit_command(
     wanted: Task,
     now: Timestamp,
 ) -> Result<Command, ApiError> {
-    disk_guard::check(&api.leadership)?;
+    disk_guard::reject_if_disks_low(&api.leadership)?;
     let (basis, asked) = (
         submit::SubmitContext::new(api, caller, api.replica.view(), now),
         asked.clone(),
@@ -225,7 +234,7 @@ async fn submit_command(
         late_ok: wanted.late_ok,
         ..Default::default()
     };
-    let work = move || basis.command(&mut CalendarCache::default(), &asked, request);
+    let work = move || basis.build_submit_command(&mut CalendarCache::default(), &asked, request);
     Ok(api.auth.effort.run(caller.principal, work).await??)
 }
 
@@ -263,7 +272,7 @@ async fn update_command(
 }
 
 /// Turns the reply to a command into that of the call.
-async fn describe(
+async fn build_apply_reply(
     api: &ApiContext,
     caller: &Caller,
     reply: &Reply,
@@ -285,7 +294,7 @@ async fn describe(
         (false, false) => ApplyResult::Updated,
     };
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
-    let read = move || reads::task_on_wire(&view, &zones, &access, id);
+    let read = move || reads::read_task_with_next_occurrence(&view, &zones, &access, id);
     // The change was made, even if the task is gone by now.
     let task = api.auth.effort.run(caller.principal, read).await?;
     let task = task.unwrap_or_else(|_| v1::Task {
@@ -301,13 +310,13 @@ async fn describe(
     })
 }
 
-async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) -> Result<ApplyReply, ApiError> {
-    let Plan { result, changed, items } = plan;
+async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
+    let ApplyPlan { result, changed, items } = plan;
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
     let work = move || {
         let mut tables = StagedView::new(&view);
-        let id = apply_staged(&mut tables, now, items)?;
-        reads::task_on_wire(&tables, &zones, &access, id)
+        let id = apply_to_staged_tables(&mut tables, now, items)?;
+        reads::read_task_with_next_occurrence(&tables, &zones, &access, id)
     };
     let mut task = api.auth.effort.run(caller.principal, work).await??;
     if result == ApplyResult::Created {
@@ -322,7 +331,7 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) 
 }
 
 /// Applies items without their request keys, and returns the task of the last one.
-fn apply_staged(
+fn apply_to_staged_tables(
     tables: &mut StagedView<impl View>,
     now: Timestamp,
     items: Vec<CommandWithOrigin>,
@@ -340,6 +349,6 @@ fn apply_staged(
     match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
         Some(Ok(Reply::Task { id, .. })) => Ok(id),
         Some(Err(reject)) => Err(reject.into()),
-        _ => Err(status::internal("a dry run without a task").into()),
+        _ => Err(status::internal_error("a dry run without a task").into()),
     }
 }

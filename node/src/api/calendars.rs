@@ -2,14 +2,14 @@
 //!
 //! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong address.
 
-use super::changes::{key_reused_error, propose, remembered};
+use super::changes::{key_reused_error, propose, reply_for_repeated_request};
 use super::idempotency::RequestContext;
 use super::reads::read_barrier;
 use super::{ApiContext, redact};
 use crate::auth::Caller;
 use crate::calendar_fetch::{self, FetchedCalendar};
 use crate::leader::disk_guard;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::status;
 use crate::status::ApiError;
 use sched_core::access::{Access, NamespaceRules};
@@ -29,7 +29,7 @@ use sched_proto::v1::{
 use tokio::sync::Semaphore;
 
 /// Maximum number of a calendar's users in a reply.
-const USERS_MAX: usize = 100;
+const LISTED_CALENDAR_USERS_MAX: usize = 100;
 /// Sources that calls read at the same time, each of up to 16 MiB.
 const CONCURRENT_FETCHES_MAX: usize = 4;
 
@@ -40,13 +40,13 @@ pub(super) async fn set(
     caller: &Caller,
     mut call: SetCalendarRequest,
 ) -> Result<SetCalendarReply, ApiError> {
-    disk_guard::check(&api.leadership)?;
+    disk_guard::reject_if_disks_low(&api.leadership)?;
     let asked = RequestContext::from_request(caller, &mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
     validate::validate_calendar(&calendar)?;
     if let Some(source) = calendar.source.take() {
-        if let Some(reply) = remembered(&api.replica.view(), &asked, Call::SetCalendar)? {
+        if let Some(reply) = reply_for_repeated_request(&api.replica.view(), &asked, Call::SetCalendar)? {
             return build_set_reply(api, (&namespace, &name), &reply, warnings);
         }
         FetchedCalendar { calendar, warnings } = fetch_source(api, caller, &namespace, (calendar, *source)).await?;
@@ -107,7 +107,7 @@ async fn fetch_source(
         return Err(status::overloaded("the leader is reading other calendars", 500).into());
     };
     let reading = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now).await;
-    Ok(reading.map_err(|problem| status::invalid("url", problem))?)
+    Ok(reading.map_err(|problem| status::invalid_field("url", problem))?)
 }
 
 /// Returns the source of a calendar as the caller may see it, if it has one.
@@ -156,7 +156,9 @@ pub(super) async fn get(
     let found: Option<Calendar> = read_record(&view, &key, Kind::Calendar).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
     let (from, to) = Key::calendar_uses_range(&namespace, &name);
-    let users = view.scan(Table::Calendars, &from, &to, USERS_MAX).or_stop();
+    let users = view
+        .scan(Table::Calendars, &from, &to, LISTED_CALENDAR_USERS_MAX)
+        .or_stop();
     let source = visible_source(&view, &access, (&namespace, &name), &calendar.spec);
     Ok(GetCalendarReply {
         calendar: Some(v1::Calendar {

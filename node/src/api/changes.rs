@@ -6,7 +6,7 @@ use super::reads::{self, adjust_reply_for_pause, task_and_status};
 use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::zones::SystemZones;
 use crate::{state, status};
@@ -31,10 +31,10 @@ use sched_proto::v1::{
 use sched_raft::ProposeError;
 
 /// Attempts to compute a change while the task keeps changing.
-pub(super) const CONFLICTS_MAX: usize = 5;
+pub(super) const TRIES_ON_CONFLICT_MAX: usize = 5;
 
 pub(super) async fn propose(api: &ApiContext, asked: &RequestContext, command: Command) -> Result<Reply, ProposeError> {
-    api.propose(origin::current(), vec![asked.to_item(command)])
+    api.propose(origin::current(), vec![asked.to_proposal_item(command)])
         .await
         .pop()
         .unwrap_or(Err(ProposeError::Stopped))
@@ -50,7 +50,11 @@ pub(super) fn stored_reply(view: &impl View, asked: &RequestContext) -> Option<S
 ///
 /// # Errors
 /// The key was used for another call, or for other content.
-pub(super) fn remembered(view: &impl View, asked: &RequestContext, call: Call) -> Result<Option<Reply>, ApiError> {
+pub(super) fn reply_for_repeated_request(
+    view: &impl View,
+    asked: &RequestContext,
+    call: Call,
+) -> Result<Option<Reply>, ApiError> {
     Ok(stored_reply(view, asked)
         .map(|known| known.into_matching_reply(call, asked.content))
         .transpose()?)
@@ -80,7 +84,7 @@ pub(super) async fn dequeue(
 }
 
 pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
-    disk_guard::check(&api.leadership)?;
+    disk_guard::reject_if_disks_low(&api.leadership)?;
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::trigger_params(call.params);
@@ -89,13 +93,17 @@ pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: Trigger
 }
 
 pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, ApiError> {
-    disk_guard::check(&api.leadership)?;
+    disk_guard::reject_if_disks_low(&api.leadership)?;
     let asked = RequestContext::from_request(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
     run_reply(&propose(api, &asked, Command::Retry { run }).await?)
 }
 
-pub(super) async fn resolve(api: &ApiContext, caller: &Caller, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
+pub(super) async fn resolve_lost_run(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: ResolveRequest,
+) -> Result<RunReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
     let resolution = from_wire::lost_run_outcome(call.resolution)?;
@@ -158,7 +166,7 @@ pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequ
     Ok(adjust_reply_for_pause(api, task_reply(&reply)?).await?)
 }
 
-pub(super) async fn shutdown(
+pub(super) async fn shut_down_scheduler(
     api: &ApiContext,
     caller: &Caller,
     mut call: ShutdownRequest,
@@ -169,7 +177,11 @@ pub(super) async fn shutdown(
     Ok(ShutdownReply {})
 }
 
-pub(super) async fn start(api: &ApiContext, caller: &Caller, mut call: StartRequest) -> Result<StartReply, ApiError> {
+pub(super) async fn start_scheduler(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: StartRequest,
+) -> Result<StartReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     propose(api, &asked, Command::Start).await?;
     Ok(StartReply {})
@@ -207,7 +219,7 @@ pub(super) async fn clear_spool(
     mut call: ClearSpoolRequest,
 ) -> Result<ClearSpoolReply, ApiError> {
     let mut asked = RequestContext::from_request(caller, &mut call)?;
-    let upto = state::meta(&api.replica.view()).or_stop().spool_tail;
+    let upto = state::read_counters_and_flags(&api.replica.view()).or_stop().spool_tail;
     let mut removed = 0;
     loop {
         let reply = propose(api, &asked, Command::ClearSpool { upto }).await;
@@ -258,8 +270,8 @@ pub(super) async fn propose_with_retry<T>(
     on_wire: fn(&Reply) -> Result<T, ApiError>,
     compute: impl Fn(&SystemZones, TaskSnapshot, Timestamp) -> Result<Command, Rejection> + Clone + Send + 'static,
 ) -> Result<T, ApiError> {
-    for _ in 0..CONFLICTS_MAX {
-        if let Some(reply) = remembered(&api.replica.view(), asked, call)? {
+    for _ in 0..TRIES_ON_CONFLICT_MAX {
+        if let Some(reply) = reply_for_repeated_request(&api.replica.view(), asked, call)? {
             return on_wire(&reply);
         }
         let seen = load_task(api, caller, &task)?;
@@ -275,12 +287,16 @@ pub(super) async fn propose_with_retry<T>(
     Err(status::overloaded("the task changes too often", 100).into())
 }
 
-pub(super) async fn move_task(api: &ApiContext, caller: &Caller, mut call: MoveRequest) -> Result<TaskReply, ApiError> {
+pub(super) async fn reschedule_task(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: MoveRequest,
+) -> Result<TaskReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let start = call
         .start
-        .ok_or_else(|| status::invalid("start", "is absent; expected an instant or a delay"))?;
+        .ok_or_else(|| status::invalid_field("start", "is absent; expected an instant or a delay"))?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
     let reply = propose_with_retry(
         api,
@@ -405,7 +421,7 @@ pub(super) async fn backfill(
     caller: &Caller,
     mut call: BackfillRequest,
 ) -> Result<BackfillReply, ApiError> {
-    disk_guard::check(&api.leadership)?;
+    disk_guard::reject_if_disks_low(&api.leadership)?;
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let from = from_wire::instant("from", call.from_unix_ms)?;

@@ -5,7 +5,7 @@ use super::members::wait_for_member_contact;
 use super::overview::{self, forwarded_request, remote_leader_client};
 use crate::auth::Caller;
 use crate::leader::{self, clocks};
-use crate::shared::{OrStop, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::status;
 use sched_core::access::Access;
@@ -32,9 +32,9 @@ use tonic::metadata::MetadataMap;
 /// Timeout for the leader's answer, which requires reading its tables.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of records read. More would use too much of the leader's processor and memory.
-const RECORDS_MAX: u64 = 200_000;
+const CHECKED_RECORDS_MAX: u64 = 200_000;
 /// The same for a quick check, which the dashboard repeats after each change.
-const QUICK_RECORDS_MAX: u64 = 4_000;
+const QUICK_CHECK_RECORDS_MAX: u64 = 4_000;
 /// Runs that are ready for longer than this are reported.
 const READY_WAIT_MS_MAX: i64 = 60_000;
 /// Clock differences above this are reported. Above five times this, nothing is fired.
@@ -44,7 +44,7 @@ const LAG_ENTRIES_MAX: u64 = 10_000;
 /// Maximum number of findings per area. Further ones are only counted.
 const FINDINGS_PER_AREA_MAX: usize = 20;
 /// Maximum number of running runs checked.
-const RUNNING_READ_MAX: usize = 20_000;
+const CHECKED_RUNNING_RUNS_MAX: usize = 20_000;
 /// How long a run may exceed its time limit: its process tree must be killed, and its session's lease may have to expire first.
 const OVERTIME_MS_MAX: i64 = 30_000;
 const DAY_MS: i64 = 86_400_000;
@@ -52,7 +52,7 @@ const DAY_MS: i64 = 86_400_000;
 /// Free space below which a warning is given.
 const DISK_WARNING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
-pub(super) async fn check(
+pub(super) async fn check_cluster(
     api: &ApiContext,
     caller: &Caller,
     metadata: &MetadataMap,
@@ -93,7 +93,7 @@ pub(super) async fn check(
     let view = api.replica.view();
     let access = caller.authorize(&view, Call::Check)?;
     let sees_all = access.rights.namespaces.is_any();
-    let meta = state::meta(&view).or_stop();
+    let meta = state::read_counters_and_flags(&view).or_stop();
     check_workers(api, &meta, &mut findings);
     if sees_all {
         report_alarms(&view, &mut findings).or_stop();
@@ -103,7 +103,7 @@ pub(super) async fn check(
         let mut found = Findings::default();
         let seen = (&view, &access);
         let complete = check_runs(seen, &meta, now, &mut found).or_stop();
-        if !call.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_RECORDS_MAX {
+        if !call.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_CHECK_RECORDS_MAX {
             check_schedule_searches(seen, &meta, &mut found).or_stop();
         }
         check_calendars(seen, now, &mut found).or_stop();
@@ -115,7 +115,7 @@ pub(super) async fn check(
     .await?;
     findings.0.extend(runs.0);
     findings.0.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-    let meta = state::meta(&api.replica.view()).or_stop();
+    let meta = state::read_counters_and_flags(&api.replica.view()).or_stop();
     let kept = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
     let nodes = api.replica.members().len();
     let counts = format!(
@@ -371,7 +371,7 @@ fn check_runs(
             let late = now.millis_since(due);
             if late > READY_WAIT_MS_MAX {
                 waiting.extend(
-                    state::run(view, id)?
+                    state::read_run(view, id)?
                         .filter(|run| access.can_access_namespace(&run.namespace))
                         .map(|run| (late, run)),
                 );
@@ -412,13 +412,13 @@ fn check_runs(
         );
     }
     let (from, to) = Key::running_runs_range();
-    let running = view.scan(Table::Running, &from, &to, RUNNING_READ_MAX)?;
-    let complete = running.len() < RUNNING_READ_MAX;
+    let running = view.scan(Table::Running, &from, &to, CHECKED_RUNNING_RUNS_MAX)?;
+    let complete = running.len() < CHECKED_RUNNING_RUNS_MAX;
     let mut stuck = 0;
     for (key, _) in running {
         let id = state::decode_run_id(&key)?;
-        let run = state::run(view, id)?.filter(|run| access.can_access_namespace(&run.namespace));
-        let (Some(run), Some(status)) = (run, state::status(view, id.task)?) else {
+        let run = state::read_run(view, id)?.filter(|run| access.can_access_namespace(&run.namespace));
+        let (Some(run), Some(status)) = (run, state::read_task_status(view, id.task)?) else {
             continue;
         };
         // The start of a prefetched attempt is not known.
@@ -465,7 +465,7 @@ fn check_schedule_searches(
     findings: &mut Findings,
 ) -> Result<(), StorageFault> {
     let waiting = meta.waiting + meta.delayed + meta.lost;
-    if waiting > RECORDS_MAX {
+    if waiting > CHECKED_RECORDS_MAX {
         // There are too many to check. The finding about invariants says so.
         return Ok(());
     }
@@ -475,7 +475,7 @@ fn check_schedule_searches(
         let Some((_, WaitingEntry::Task(id))) = decode_waiting_queue_key(&key) else {
             continue;
         };
-        let status = state::status(view, id)?.filter(|status| access.can_access_namespace(&status.namespace));
+        let status = state::read_task_status(view, id)?.filter(|status| access.can_access_namespace(&status.namespace));
         let Some(NextRun::GaveUp { retry_at, .. }) = status.map(|status| status.next) else {
             continue;
         };
@@ -522,7 +522,7 @@ fn check_calendars(
         // One use of each calendar is enough. Keys end with the task.
         from = [&key[..key.len().saturating_sub(size_of::<u64>())], &[0xff; 9]].concat();
         if let Some(status) = decode_trailing_task_id(&key)
-            .map(|id| state::status(view, id))
+            .map(|id| state::read_task_status(view, id))
             .transpose()?
             .flatten()
         {
@@ -561,8 +561,8 @@ fn check_calendars(
 /// Checks the invariants of the state. Returns false if there are too many records.
 fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut Findings) -> Result<bool, StorageFault> {
     let runs = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
-    if meta.tasks + runs > RECORDS_MAX {
-        let text = format!("the invariants were not checked: more than {RECORDS_MAX} records");
+    if meta.tasks + runs > CHECKED_RECORDS_MAX {
+        let text = format!("the invariants were not checked: more than {CHECKED_RECORDS_MAX} records");
         findings.note(
             "invariant",
             text,
@@ -596,7 +596,7 @@ mod tests {
     use sched_core::task::{EncodedAction, TaskSpec};
 
     #[test]
-    fn a_search_that_gave_up_is_reported_as_an_error() {
+    fn abandoned_next_run_search_is_reported_as_an_error() {
         let mut tables = MemTables::new();
         let every = Schedule::Every {
             every_ms: 1000,
@@ -615,7 +615,12 @@ mod tests {
         let mut findings = Findings::default();
         let admin = Principal::Key { epoch: 0 };
         let access = Access::read(&tables, admin).unwrap().unwrap();
-        check_schedule_searches((&tables, &access), &state::meta(&tables).unwrap(), &mut findings).unwrap();
+        check_schedule_searches(
+            (&tables, &access),
+            &state::read_counters_and_flags(&tables).unwrap(),
+            &mut findings,
+        )
+        .unwrap();
         let [finding] = &findings.0[..] else {
             panic!("{:?}", findings.0);
         };

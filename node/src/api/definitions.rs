@@ -7,7 +7,7 @@ use super::{ApiContext, reads};
 use crate::auth::Caller;
 use crate::calendars::CalendarCache;
 use crate::rules::check_task;
-use crate::shared::{OrStop, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::status::ApiError;
 use crate::zones::SystemZones;
@@ -240,7 +240,7 @@ impl HistoryScan {
             read += 1;
             let number = key.get(10..).and_then(decode_u64);
             let number = number.ok_or_else(|| StorageFault::Inconsistent("key of an ended run of a task".into()))?;
-            let run = state::run(view, RunId::new(self.task, number))?;
+            let run = state::read_run(view, RunId::new(self.task, number))?;
             if run.is_some_and(|run| run.ended_at.is_some_and(|at| at < self.before)) {
                 numbers.push(number);
             }

@@ -61,7 +61,7 @@ async fn admit_and_route(
     api.counters.calls.add(1);
     let extensions = request.extensions();
     let (Some(call), Some(caller)) = (extensions.get::<Call>(), extensions.get::<Caller>()) else {
-        return Err(status::internal("a call that has not passed the gate"));
+        return Err(status::internal_error("a call that has not passed the gate"));
     };
     let mut place = call.answered_by();
     if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(LOCAL_READ) {
@@ -69,7 +69,7 @@ async fn admit_and_route(
     }
     let unconfirmed = request.headers().contains_key(UNCONFIRMED_READ);
     let source = CallSource::from_request(request.headers(), request.extensions().get());
-    let source = source.with_flow(api.auth.flows.flow(caller));
+    let source = source.with_token_connection(api.auth.flows.shared_connection_for_caller(caller));
     let origin = source.origin();
     let _admitted = match call.length() {
         // Long calls are limited where they are answered.
@@ -105,7 +105,7 @@ async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>
     let known = timeout(ELECTION_WAIT_TIMEOUT, roles.wait_for(decided)).await;
     let role = match known {
         Ok(Ok(role)) => role.clone(),
-        Ok(Err(_)) => return Err(status::stopping()),
+        Ok(Err(_)) => return Err(status::node_stopping()),
         Err(_) => {
             let text = "no leader is known: the cluster has no quorum, or an election is in progress";
             return Err(status::failure(FailureKind::NoQuorum, text));

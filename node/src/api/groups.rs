@@ -5,7 +5,7 @@ use super::lists::{Page, page_size};
 use super::reads::read_barrier;
 use super::task_lists::{decode_cursor, encode_cursor};
 use crate::auth::Caller;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use sched_core::StorageFault;
 use sched_core::access::Access;
 use sched_core::call::Call;

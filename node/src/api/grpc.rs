@@ -7,7 +7,7 @@ use super::maintenance::MaintenanceApi;
 use super::service::SchedulerApi;
 use super::{ApiContext, forwarding};
 use crate::auth;
-use crate::leader::Gateway;
+use crate::leader::WorkerGrpcService;
 use axum::Router;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
@@ -73,7 +73,7 @@ pub(crate) struct GrpcServices {
     scheduler: SchedulerServer<SchedulerApi>,
     access: AccessServer<AccessApi>,
     maintenance: MaintenanceServer<MaintenanceApi>,
-    workers: WorkerGatewayServer<Gateway>,
+    workers: WorkerGatewayServer<WorkerGrpcService>,
 }
 
 impl GrpcServices {
@@ -92,7 +92,7 @@ impl GrpcServices {
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
             maintenance: MaintenanceServer::new(MaintenanceApi::new(api.clone(), long)),
-            workers: WorkerGatewayServer::new(Gateway::new(api.leadership.clone()))
+            workers: WorkerGatewayServer::new(WorkerGrpcService::new(api.leadership.clone()))
                 .max_decoding_message_size(WORKER_MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(WORKER_MESSAGE_BYTES_MAX),
         })
@@ -114,7 +114,7 @@ impl GrpcServices {
         };
         match self.callers {
             AuthMode::WithToken => auth::authenticate_request(&self.api.auth, request, admitted).await,
-            AuthMode::WithinProcess => match auth::admit_admin(&self.api, &mut request) {
+            AuthMode::WithinProcess => match auth::attach_internal_admin_caller(&self.api, &mut request) {
                 Ok(()) => Box::pin(admitted(request)).await,
                 Err(status) => status.into_http(),
             },

@@ -40,7 +40,7 @@ impl RequestContext {
     }
 
     /// Returns the command as it is proposed.
-    pub(super) fn to_item(&self, command: Command) -> CommandWithOrigin {
+    pub(super) fn to_proposal_item(&self, command: Command) -> CommandWithOrigin {
         CommandWithOrigin {
             request: self.key.clone(),
             content: self.content,

@@ -5,7 +5,7 @@ use super::task_lists::Filter;
 use super::{ApiContext, redact};
 use crate::auth::Caller;
 use crate::clock::Clock;
-use crate::shared::{OrStop, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::state::{self, decode_run_id};
 use crate::status;
 use sched_core::access::Access;
@@ -38,7 +38,7 @@ pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
     match limit {
         0 => Ok(PAGE_ITEMS_DEFAULT as usize),
         n if n <= PAGE_ITEMS_MAX => Ok(n as usize),
-        n => Err(status::invalid(
+        n => Err(status::invalid_field(
             "limit",
             format!("{n}; expected at most {PAGE_ITEMS_MAX}"),
         )),
@@ -46,7 +46,7 @@ pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
 }
 
 pub(super) fn bad_cursor() -> Status {
-    status::invalid("cursor", "invalid; omit it to get the first page")
+    status::invalid_field("cursor", "invalid; omit it to get the first page")
 }
 
 fn parse_numeric_cursor(cursor: &str) -> Result<Option<u64>, Status> {
@@ -195,11 +195,11 @@ fn scan_latest_runs(
     }
     use RunState::{Assigned, Failed, Finished, Lost, Pending, Running, Terminated};
     let wants = |of: &[RunState]| states.is_empty() || states.iter().any(|state| of.contains(state));
-    let meta = state::meta(view)?;
+    let meta = state::read_counters_and_flags(view)?;
     // They must be found among any number of runs that wait.
     let only_held = !wants(&[Pending]) && meta.running + meta.lost <= READS_PER_PAGE_MAX as u64;
     let mut found = match only_held && wants(&[Assigned, Running, Lost]) {
-        true => scan_held_runs(view, (oldest, below))?,
+        true => scan_runs_held_by_worker(view, (oldest, below))?,
         false => Vec::new(),
     };
     for (is_wanted, table, (prefix, end)) in [
@@ -239,13 +239,16 @@ fn scan_latest_runs(
 }
 
 /// Returns the runs between two positions that a worker has, or had when it was lost.
-fn scan_held_runs(view: &impl View, (oldest, below): (&[u8], &[u8])) -> Result<Vec<(Position, RunId)>, StorageFault> {
+fn scan_runs_held_by_worker(
+    view: &impl View,
+    (oldest, below): (&[u8], &[u8]),
+) -> Result<Vec<(Position, RunId)>, StorageFault> {
     let (prefix, _) = Key::unfinished_runs_range();
     let mut found = Vec::new();
     for (from, to) in [Key::running_runs_range(), Key::lost_runs_range()] {
         for (key, _) in view.scan(Table::Running, &from, &to, READS_PER_PAGE_MAX)? {
             let id = decode_run_id(&key)?;
-            if let Some(run) = state::run(view, id)? {
+            if let Some(run) = state::read_run(view, id)? {
                 let position = Key::Unfinished(run.scheduled_at, id).encode().split_off(prefix.len());
                 if position.as_slice() >= oldest && (below.is_empty() || position.as_slice() < below) {
                     found.push((position, id));
@@ -266,7 +269,7 @@ pub(super) async fn list_runs(
     for number in call.states {
         match RunState::try_from(number) {
             Ok(state) if state != RunState::Unspecified => states.push(state),
-            _ => return Err(status::invalid("states", format!("{number} is not a run state"))),
+            _ => return Err(status::invalid_field("states", format!("{number} is not a run state"))),
         }
     }
     let task = call
@@ -343,7 +346,7 @@ fn list_task_runs(
             let id = decode_run_id(&key)?;
             below = id.number;
             page.read += 1;
-            if let Some(run) = state::run(view, id)?.filter(|run| filter.matches(run))
+            if let Some(run) = state::read_run(view, id)?.filter(|run| filter.matches(run))
                 && let Some(of_task) = of_task
                 && let Some(shown) = shown(&run, of_task)
             {
@@ -382,7 +385,7 @@ fn list_all_runs(
                 });
             }
             page.read += 1;
-            if let Some(run) = state::run(view, id)?.filter(|run| filter.matches(run))
+            if let Some(run) = state::read_run(view, id)?.filter(|run| filter.matches(run))
                 && let Some(of_task) = cached_task_info(view, &mut tasks, id.task, &filter.tasks)?
                 && let Some(shown) = shown(&run, of_task)
             {
@@ -410,7 +413,9 @@ fn cached_task_info<'a>(
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(new) => new.insert(match state::task(view, id)? {
             Some(task) if !filter.matches(&task) => None,
-            Some(task) => Some(RunTaskInfo::from(&task.spec).with_usual_duration(state::status(view, id)?.as_ref())),
+            Some(task) => {
+                Some(RunTaskInfo::from(&task.spec).with_usual_duration(state::read_task_status(view, id)?.as_ref()))
+            }
             None => filter.matches_all().then(RunTaskInfo::default),
         }),
     };
@@ -433,7 +438,7 @@ pub(super) async fn show_spool(
 }
 
 fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Result<ShowSpoolReply, StorageFault> {
-    let meta = state::meta(view)?;
+    let meta = state::read_counters_and_flags(view)?;
     let mut page: Page<v1::SpoolOp> = Page::new(limit);
     for seq in first.max(meta.spool_head)..meta.spool_tail {
         if page.is_full() {

@@ -25,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// How long a worker waits for more output before it answers.
-const FOLLOW_WAIT: Duration = Duration::from_secs(10);
+const NEW_OUTPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a worker's answer, in addition to that wait.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a busy or absent worker is asked again.
@@ -40,7 +40,7 @@ const BUFFERED_CHUNKS_MAX: usize = 4;
 type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 
 /// Reads the output of an attempt. `permit` is held until the reader or the output ends.
-pub(super) async fn stream(
+pub(super) async fn stream_attempt_output(
     api: Arc<ApiContext>,
     caller: Caller,
     call: LogsRequest,
@@ -48,7 +48,7 @@ pub(super) async fn stream(
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
     let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
     if let Some(tail) = call.tail.filter(|tail| *tail > TAIL_BYTES_MAX) {
-        return Err(status::invalid(
+        return Err(status::invalid_field(
             "tail",
             format!("{tail}; expected at most {TAIL_BYTES_MAX}"),
         ));
@@ -226,7 +226,7 @@ impl Reader {
             }
             tokio::select! {
                 () = changed => {}
-                () = self.api.stopping.cancelled() => return Err(status::stopping()),
+                () = self.api.stopping.cancelled() => return Err(status::node_stopping()),
             }
         }
     }
@@ -284,7 +284,7 @@ impl Reader {
         let watch = self.api.watchers.watch(self.id.task);
         tokio::select! {
             _ = timeout(RETRY_DELAY, watch.changed()) => Ok(()),
-            () = self.api.stopping.cancelled() => Err(status::stopping()),
+            () = self.api.stopping.cancelled() => Err(status::node_stopping()),
         }
     }
 
@@ -298,7 +298,7 @@ impl Reader {
         let worker = attempt_worker(run, attempt).ok_or(OutputError::Unreachable)?;
         let term = self.api.leadership.term().ok_or(OutputError::Unreachable)?;
         let link = term.registry.worker_link(worker).ok_or(OutputError::Unreachable)?;
-        let wait = if wait { FOLLOW_WAIT } else { Duration::ZERO };
+        let wait = if wait { NEW_OUTPUT_WAIT_TIMEOUT } else { Duration::ZERO };
         let request = OutputRequest {
             request: 0,
             run: Some(to_wire::run_id(self.id)),

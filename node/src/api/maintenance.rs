@@ -5,10 +5,10 @@ use super::changes::propose;
 use super::idempotency::RequestContext;
 use super::overview::forwarded_request;
 use super::service::{RpcResult, admit_long_call};
-use crate::auth::{Caller, split_request, until_revoked};
+use crate::auth::{Caller, end_stream_on_revocation, split_request};
 use crate::backup::{self, ChunkStream};
-use crate::leader::upgrade::common_supported_level;
-use crate::shared::OrStop;
+use crate::leader::upgrade::highest_common_feature_level;
+use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
 use futures::StreamExt;
@@ -53,8 +53,8 @@ impl Maintenance for MaintenanceApi {
         caller.authorize(&self.api.replica.view(), Call::Backup)?;
         tracing::info!(by = caller.access.name, "backup");
         let call = forwarded_request(&self.api, &metadata, call);
-        let pieces = backup::open(&self.api.shared, call, is_forwarded(&metadata)).await?;
-        let pieces = until_revoked(self.api.shared.clone(), caller.principal, Call::Backup, pieces);
+        let pieces = backup::open_backup_stream(&self.api.shared, call, is_forwarded(&metadata)).await?;
+        let pieces = end_stream_on_revocation(self.api.shared.clone(), caller.principal, Call::Backup, pieces);
         Ok(Response::new(Box::pin(pieces.map(move |piece| {
             // Held until the last piece is sent.
             let _ = (&permit, &only);
@@ -64,17 +64,21 @@ impl Maintenance for MaintenanceApi {
 
     async fn upgrade(&self, request: Request<UpgradeRequest>) -> RpcResult<UpgradeReply> {
         let (caller, call) = split_request(request)?;
-        Ok(Response::new(upgrade(&self.api, &caller, call).await?))
+        Ok(Response::new(raise_feature_level(&self.api, &caller, call).await?))
     }
 }
 
 /// Raises the feature level to the highest one that all members support. Does nothing if the cluster uses it already.
-async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) -> Result<UpgradeReply, ApiError> {
+async fn raise_feature_level(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: UpgradeRequest,
+) -> Result<UpgradeReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let Some(term) = api.leadership.term() else {
         return Err(ProposeError::NotLeader { leader: None }.into());
     };
-    let current = state::meta(&api.replica.view()).or_stop().level;
+    let current = state::read_counters_and_flags(&api.replica.view()).or_stop().level;
     let already = UpgradeReply {
         level: current,
         raised: false,
@@ -83,7 +87,7 @@ async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) ->
     if current >= SUPPORTED_FEATURE_LEVEL_MAX {
         return Ok(already);
     }
-    let level = common_supported_level(api, &term).map_err(|silent| {
+    let level = highest_common_feature_level(api, &term).map_err(|silent| {
         status::from_reject(&Rejection::wrong_state(
             "the cluster",
             format!("waiting for nodes that do not answer: {}", silent.join(", ")),

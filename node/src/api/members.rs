@@ -37,12 +37,16 @@ struct MembershipPlan {
 /// # Errors
 /// The change would cost the quorum or is invalid, or this node no longer leads. In the last case the client repeats the call at the new
 /// leader.
-pub(super) async fn change(api: &ApiContext, caller: &Caller, call: ChangeMembersRequest) -> Result<(), Status> {
+pub(super) async fn change_membership(
+    api: &ApiContext,
+    caller: &Caller,
+    call: ChangeMembersRequest,
+) -> Result<(), Status> {
     // A change of members is no command, so `apply` does not decide about it.
     caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
-    let change = call
-        .change
-        .ok_or_else(|| status::invalid("change", "none; expected promote, demote, remove, replace or hand_over"))?;
+    let change = call.change.ok_or_else(|| {
+        status::invalid_field("change", "none; expected promote, demote, remove, replace or hand_over")
+    })?;
     let replica = &api.replica;
     wait_for_member_contact(api).await;
     let members = replica.members();

@@ -8,7 +8,7 @@ use super::timeline::{parse_range, upcoming_occurrences};
 use crate::auth::Caller;
 use crate::calendars::CalendarCache;
 use crate::clock::Clock;
-use crate::shared::{OrStop, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
 use sched_core::call::Call;
@@ -35,7 +35,7 @@ const SAMPLE_PASSES: usize = 16;
 /// Time for looking at tasks. The rest is estimated.
 const FORECAST_TIME_MAX: Duration = Duration::from_millis(200);
 /// Starts of one task that are counted one by one. Denser ones are assumed to go on at the same rate.
-const STARTS_MAX: usize = 1500;
+const COUNTED_STARTS_PER_TASK_MAX: usize = 1500;
 /// How long the expected starts are kept.
 const FORECAST_TTL: Duration = Duration::from_secs(60);
 
@@ -58,7 +58,11 @@ struct ExpectedStarts {
 }
 
 /// Answers `Minutes`.
-pub(super) async fn list(api: &ApiContext, caller: &Caller, call: MinutesRequest) -> Result<MinutesReply, Status> {
+pub(super) async fn list_minute_totals(
+    api: &ApiContext,
+    caller: &Caller,
+    call: MinutesRequest,
+) -> Result<MinutesReply, Status> {
     let (from, to) = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     read_barrier(api).await?;
     let view = api.replica.view();
@@ -95,7 +99,7 @@ fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result
             &decode_record(Table::Meta, &key, Kind::Minute, &value)?,
         ));
     }
-    let meta = state::meta(view)?;
+    let meta = state::read_counters_and_flags(view)?;
     if meta.minute_began >= start_of_minute(from) && meta.minute_began < to {
         minutes.push(minute_to_wire(meta.minute_began, &meta.minute));
     }
@@ -141,7 +145,7 @@ fn compute_expected_starts(
     (now, to): (Timestamp, Timestamp),
 ) -> Result<ExpectedStarts, StorageFault> {
     let look_until = clock.since_boot() + FORECAST_TIME_MAX;
-    let all = state::meta(view)?.tasks;
+    let all = state::read_counters_and_flags(view)?.tasks;
     let tasks = sample_tasks(view, all)?;
     let mut calendars = CalendarCache::default();
     let (mut starts, mut seen) = (BTreeMap::new(), 0u64);
@@ -157,7 +161,8 @@ fn compute_expected_starts(
             }
             let Some(task) = state::task(view, *id)? else { continue };
             let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
-            let (found, more) = upcoming_occurrences(zones, &closed, (&task, status), (now, to), STARTS_MAX);
+            let (found, more) =
+                upcoming_occurrences(zones, &closed, (&task, status), (now, to), COUNTED_STARTS_PER_TASK_MAX);
             for at in &found {
                 *starts.entry(start_of_minute(*at)).or_default() += 1;
             }
@@ -179,7 +184,9 @@ fn compute_expected_starts(
 /// Adds the starts of a dense schedule after those that were counted, at the same rate.
 fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, last: Timestamp, to: Timestamp) {
     let counted_ms = last.millis_since(now).max(1);
-    let per_minute = (STARTS_MAX as i64 * MINUTE_MS / counted_ms).max(1).unsigned_abs();
+    let per_minute = (COUNTED_STARTS_PER_TASK_MAX as i64 * MINUTE_MS / counted_ms)
+        .max(1)
+        .unsigned_abs();
     let mut begins = start_of_minute(last).plus_millis(MINUTE_MS);
     while begins < to {
         *starts.entry(begins).or_default() += per_minute;
@@ -202,7 +209,7 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
         )?;
         return pairs.iter().map(decode).collect();
     }
-    let last = state::meta(view)?.last_task;
+    let last = state::read_counters_and_flags(view)?.last_task;
     let mut tasks: Vec<(TaskId, TaskStatus)> = Vec::new();
     for n in 0..SAMPLE_SIZE {
         // Ids are far below 2^53, so the product fits.

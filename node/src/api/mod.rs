@@ -31,14 +31,14 @@ pub(crate) use grpc::{AuthMode, GrpcServices, Service};
 
 use crate::auth::Authenticator;
 use crate::leader::Leadership;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use std::ops::Deref;
 use std::sync::Arc;
 use tonic::service::Routes;
 
 /// What the handlers of calls work with. It dereferences to the state that all layers share.
 pub(crate) struct ApiContext {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedNodeState>,
     pub(crate) auth: Arc<Authenticator>,
     pub(crate) leadership: Arc<Leadership>,
     /// Expected starts, for charts.
@@ -57,14 +57,14 @@ impl ApiContext {
 }
 
 impl Deref for ApiContext {
-    type Target = Shared;
+    type Target = SharedNodeState;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &SharedNodeState {
         &self.shared
     }
 }
 
 /// Returns the gRPC services for callers within this process, who are admins.
-pub(crate) fn grpc(api: &Arc<ApiContext>) -> Routes {
+pub(crate) fn in_process_grpc_services(api: &Arc<ApiContext>) -> Routes {
     Routes::from(GrpcServices::new(api, AuthMode::WithinProcess).into_router())
 }

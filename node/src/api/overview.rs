@@ -5,9 +5,9 @@ use super::ApiContext;
 use super::members::wait_for_member_contact;
 use super::problems::find_problems;
 use crate::auth::Caller;
-use crate::auth::origin::is_unconfirmed;
+use crate::auth::origin::reads_skip_quorum_check;
 use crate::channels::Channel;
-use crate::shared::{OrStop, cluster_id_hex};
+use crate::shared::{StopOnFault, cluster_id_hex};
 use crate::state;
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -59,7 +59,7 @@ pub(super) async fn status(api: &ApiContext, caller: &Caller, metadata: &Metadat
 }
 
 async fn read_status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
-    if is_unconfirmed() {
+    if reads_skip_quorum_check() {
         let view = api.replica.view();
         let access = caller.authorize(&view, Call::Status)?;
         return Ok(local_status(api, &view, &access, false));
@@ -73,14 +73,14 @@ async fn read_status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) 
     }
     // A forwarded call asks for this node's own view, so do not wait for a quorum.
     let confirmed = !is_forwarded(metadata) || api.replica.watch_role().borrow().leading;
-    let confirmed = confirmed && is_confirmed(api).await;
+    let confirmed = confirmed && quorum_confirms_read(api).await;
     wait_for_member_contact(api).await;
     let view = api.replica.view();
     let access = caller.authorize(&view, Call::Status)?;
     Ok(local_status(api, &view, &access, confirmed))
 }
 
-async fn is_confirmed(api: &ApiContext) -> bool {
+async fn quorum_confirms_read(api: &ApiContext) -> bool {
     matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())))
 }
 
@@ -101,7 +101,7 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
 
 fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
     let role = api.replica.watch_role().borrow().clone();
-    let meta = state::meta(view).or_stop();
+    let meta = state::read_counters_and_flags(view).or_stop();
     let spooled = meta.spool_len();
     let state = if meta.shutdown.is_some() {
         SchedulerState::Shutdown
@@ -152,12 +152,12 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
     if access.rights.namespaces.is_any() {
         reply
     } else {
-        without_counts(reply)
+        without_cluster_wide_counts(reply)
     }
 }
 
 fn replica_state(view: &impl View) -> ReplicaState {
-    let meta = state::meta(view).or_stop();
+    let meta = state::read_counters_and_flags(view).or_stop();
     let points = meta.compare.iter().filter(|point| point.index > 0);
     let on_wire = |point: &tables::HashCheckpoint| ComparePoint {
         log_index: point.index,
@@ -171,7 +171,7 @@ fn replica_state(view: &impl View) -> ReplicaState {
 }
 
 /// Removes the numbers that also count other namespaces.
-fn without_counts(reply: StatusReply) -> StatusReply {
+fn without_cluster_wide_counts(reply: StatusReply) -> StatusReply {
     StatusReply {
         spooled: 0,
         waiting: 0,
@@ -193,7 +193,7 @@ fn without_counts(reply: StatusReply) -> StatusReply {
     }
 }
 
-pub(super) async fn nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesReply {
+pub(super) async fn list_nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesReply {
     if let Some(mut leader) = remote_leader_client(api, metadata) {
         let request = forwarded_request(api, metadata, NodesRequest {});
         let asked = timeout(ANSWER_TIMEOUT, leader.nodes(request)).await;
@@ -201,7 +201,7 @@ pub(super) async fn nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesRepl
             return reply.into_inner();
         }
     }
-    let confirmed = is_confirmed(api).await;
+    let confirmed = quorum_confirms_read(api).await;
     wait_for_member_contact(api).await;
     let role = api.replica.watch_role().borrow().clone();
     NodesReply {
@@ -284,5 +284,5 @@ fn is_disk_low(api: &ApiContext, node: u64) -> bool {
     }
     api.leadership
         .term()
-        .is_some_and(|term| term.low_disks().contains(&node))
+        .is_some_and(|term| term.voters_with_low_disk().contains(&node))
 }

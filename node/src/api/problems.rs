@@ -4,7 +4,7 @@ use sched_core::schedule::format_approx_duration;
 use sched_proto::v1::{SchedulerState, StatusReply};
 
 /// A clock that is further from leader time than this cannot confirm it.
-const CLOCK_MS_MAX: u64 = 500;
+const CLOCK_SKEW_MS_MAX: u64 = 500;
 
 /// Returns the problems that a status shows, worst first.
 pub(super) fn find_problems(status: &StatusReply) -> Vec<String> {
@@ -41,7 +41,7 @@ pub(super) fn find_problems(status: &StatusReply) -> Vec<String> {
         if node.disk_low {
             problems.push(format!("Free some space: low disk on node {id}."));
         }
-        if let Some(ms) = node.clock_ahead_ms.filter(|ms| ms.unsigned_abs() > CLOCK_MS_MAX) {
+        if let Some(ms) = node.clock_ahead_ms.filter(|ms| ms.unsigned_abs() > CLOCK_SKEW_MS_MAX) {
             let (length, direction) = (
                 format_approx_duration(ms.unsigned_abs()),
                 if ms > 0 { "ahead" } else { "behind" },

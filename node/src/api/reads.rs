@@ -3,11 +3,11 @@
 //! The caller's rights are read from the same tables as the answer. Tasks and runs of other namespaces look like ones that do not exist.
 
 use super::{ApiContext, redact};
-use crate::auth::origin::is_unconfirmed;
+use crate::auth::origin::reads_skip_quorum_check;
 use crate::auth::{Caller, wait_for_revocation};
 use crate::calendars::CalendarCache;
-use crate::leader::Term;
-use crate::shared::{OrStop, offload};
+use crate::leader::LeaderTerm;
+use crate::shared::{StopOnFault, offload};
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
@@ -38,7 +38,7 @@ const EXPLAINED_RUNS_MAX: usize = 10;
 
 /// Waits until this node has applied everything acknowledged before the call, unless the caller takes the tables as they are.
 pub(super) async fn read_barrier(api: &ApiContext) -> Result<(), Status> {
-    if is_unconfirmed() {
+    if reads_skip_quorum_check() {
         return Ok(());
     }
     api.replica.read_barrier().await.map_err(|e| status::no_quorum(&e))
@@ -53,7 +53,7 @@ pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) ->
     }
     let found = state::resolve_task(view, task).or_stop();
     let sees = |id: &TaskId| {
-        let status = state::status(view, *id).or_stop();
+        let status = state::read_task_status(view, *id).or_stop();
         status.is_some_and(|status| access.can_access_namespace(&status.namespace))
     };
     found
@@ -63,7 +63,7 @@ pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) ->
 
 pub(super) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
     let task = state::task(view, id).or_stop();
-    let status = state::status(view, id).or_stop();
+    let status = state::read_task_status(view, id).or_stop();
     task.zip(status).ok_or_else(|| status::not_found(format!("task {id}")))
 }
 
@@ -78,7 +78,7 @@ pub(super) fn task_to_wire(
     if status.state == TaskState::Running {
         shown.waiting = true;
         for number in &status.live {
-            let run = state::run(view, RunId::new(id, *number))?;
+            let run = state::read_run(view, RunId::new(id, *number))?;
             shown.waiting &= run.is_none_or(|run| run.state.current_attempt_and_session().is_none());
         }
     }
@@ -87,14 +87,14 @@ pub(super) fn task_to_wire(
 
 /// Returns a run, or a "not found" error.
 pub(super) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<Run, Status> {
-    let run = state::run(view, id).or_stop();
+    let run = state::read_run(view, id).or_stop();
     run.filter(|run| access.can_access_namespace(&run.namespace))
         .ok_or_else(|| status::not_found(format!("run {id}")))
 }
 
 pub(super) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
     let task = state::task(view, run.id.task).or_stop();
-    let status = state::status(view, run.id.task).or_stop();
+    let status = state::read_task_status(view, run.id.task).or_stop();
     let task = task.map(|task| RunTaskInfo::from(&task.spec)).unwrap_or_default();
     redact::redact_run(
         access,
@@ -117,7 +117,7 @@ pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskI
 }
 
 /// Returns the latest progress of the current attempt, if this node leads.
-pub(super) fn progress(term: Option<&Term>, run: &Run) -> Option<v1::Progress> {
+pub(super) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progress> {
     let (token, session) = run.state.current_attempt_and_session()?;
     term?.registry.progress(run.id, token, session)
 }
@@ -161,7 +161,11 @@ pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunReque
     })
 }
 
-pub(super) async fn explain(api: &ApiContext, caller: &Caller, call: ExplainRequest) -> Result<ExplainReply, Status> {
+pub(super) async fn explain_task_or_run(
+    api: &ApiContext,
+    caller: &Caller,
+    call: ExplainRequest,
+) -> Result<ExplainReply, Status> {
     read_barrier(api).await?;
     let view = api.replica.view();
     let access = caller.authorize(&view, Call::Explain)?;
@@ -182,11 +186,11 @@ pub(super) async fn explain(api: &ApiContext, caller: &Caller, call: ExplainRequ
             let lines = explain::explain_run(&view, id).or_stop();
             (lines.ok_or_else(|| status::not_found(format!("run {id}")))?, vec![id])
         }
-        None => return Err(status::invalid("subject", "is absent; expected a task or a run")),
+        None => return Err(status::invalid_field("subject", "is absent; expected a task or a run")),
     };
     let term = api.leadership.term();
     lines.extend(runs.into_iter().filter_map(|id| {
-        let message = progress(term.as_deref(), &state::run(&view, id).or_stop()?)?.message;
+        let message = progress(term.as_deref(), &state::read_run(&view, id).or_stop()?)?.message;
         (!message.is_empty()).then(|| format!("The worker of run {id} reports: {message}"))
     }));
     Ok(ExplainReply { lines })
@@ -216,7 +220,7 @@ pub(super) fn compute_next_occurrence(
 }
 
 /// Reads a task with what its pause and calendars make of its next occurrence. That is a search, so it blocks.
-pub(super) fn task_on_wire(
+pub(super) fn read_task_with_next_occurrence(
     view: &impl View,
     zones: &SystemZones,
     access: &Access,
@@ -267,9 +271,13 @@ enum WaitTarget {
     Run(RunId),
 }
 
-pub(super) async fn wait(api: &ApiContext, caller: &Caller, call: WaitRequest) -> Result<WaitReply, Status> {
+pub(super) async fn wait_for_task_or_run(
+    api: &ApiContext,
+    caller: &Caller,
+    call: WaitRequest,
+) -> Result<WaitReply, Status> {
     if call.timeout_ms > WAIT_MS_MAX {
-        return Err(status::invalid(
+        return Err(status::invalid_field(
             "timeout_ms",
             format!("{}; expected at most {WAIT_MS_MAX}", call.timeout_ms),
         ));
@@ -285,7 +293,7 @@ pub(super) async fn wait(api: &ApiContext, caller: &Caller, call: WaitRequest) -
         Some(wait_request::Subject::Run(run)) => {
             WaitTarget::Run(from_wire::run_id(Some(run)).map_err(|e| status::from_reject(&e))?)
         }
-        None => return Err(status::invalid("subject", "is absent; expected a task or a run")),
+        None => return Err(status::invalid_field("subject", "is absent; expected a task or a run")),
     };
     let watch = api.watchers.watch(match subject {
         WaitTarget::Task(task) => task,
@@ -307,7 +315,7 @@ pub(super) async fn wait(api: &ApiContext, caller: &Caller, call: WaitRequest) -
             () = &mut changed => {}
             () = &mut timer => return Ok(reply),
             refusal = &mut refused => return Err(refusal),
-            () = api.stopping.cancelled() => return Err(status::stopping()),
+            () = api.stopping.cancelled() => return Err(status::node_stopping()),
         }
     }
 }
@@ -327,7 +335,7 @@ fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> R
         WaitTarget::Task(id) => {
             let (task, status) = task_and_status(view, id)?;
             let newest = RunId::new(id, status.runs_created);
-            let run = state::run(view, newest).or_stop();
+            let run = state::read_run(view, newest).or_stop();
             Ok(WaitReply {
                 ended: status.state.is_ended(),
                 task: Some(task_to_wire(view, &access, id, (&task, &status)).or_stop()),

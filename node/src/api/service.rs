@@ -4,7 +4,7 @@ use super::{
     ApiContext, apply, calendars, changes, check, definitions, groups, lists, logs, members, minutes, overview, reads,
     submit, task_lists, timeline, watch, workers,
 };
-use crate::auth::{split_request, until_revoked};
+use crate::auth::{end_stream_on_revocation, split_request};
 use crate::status;
 use futures::Stream;
 use sched_core::call::Call;
@@ -66,10 +66,10 @@ serve! {
         submit(SubmitRequest) -> SubmitReply = submit::submit_one;
         submit_many(SubmitManyRequest) -> SubmitManyReply = submit::submit_many;
         dequeue(DequeueRequest) -> TaskReply = changes::dequeue;
-        r#move(MoveRequest) -> TaskReply = changes::move_task;
+        r#move(MoveRequest) -> TaskReply = changes::reschedule_task;
         trigger(TriggerRequest) -> RunReply = changes::trigger;
         retry(RetryRequest) -> RunReply = changes::retry;
-        resolve(ResolveRequest) -> RunReply = changes::resolve;
+        resolve(ResolveRequest) -> RunReply = changes::resolve_lost_run;
         reset_clock(ResetClockRequest) -> ResetClockReply = changes::reset_clock;
         cancel(CancelRequest) -> RunReply = changes::cancel;
         cancel_all(CancelAllRequest) -> CancelAllReply = changes::cancel_all;
@@ -77,21 +77,21 @@ serve! {
         resume(ResumeRequest) -> TaskReply = changes::resume;
         backfill(BackfillRequest) -> BackfillReply = changes::backfill;
         update(UpdateRequest) -> TaskReply = definitions::update;
-        apply(ApplyRequest) -> ApplyReply = apply::apply;
+        apply(ApplyRequest) -> ApplyReply = apply::apply_task_definition;
         delete_history(DeleteHistoryRequest) -> DeleteHistoryReply = definitions::delete_history;
         get_config(GetConfigRequest) -> ConfigReply = definitions::get_config;
         set_config(SetConfigRequest) -> ConfigReply = definitions::set_config;
-        explain(ExplainRequest) -> ExplainReply = reads::explain;
+        explain(ExplainRequest) -> ExplainReply = reads::explain_task_or_run;
         get_task(GetTaskRequest) -> GetTaskReply = reads::get_task;
         list_tasks(ListTasksRequest) -> ListTasksReply = task_lists::list;
         get_run(GetRunRequest) -> GetRunReply = reads::get_run;
         list_runs(ListRunsRequest) -> ListRunsReply = lists::list_runs;
-        minutes(MinutesRequest) -> MinutesReply = minutes::list;
-        timeline(TimelineRequest) -> TimelineReply = timeline::read;
+        minutes(MinutesRequest) -> MinutesReply = minutes::list_minute_totals;
+        timeline(TimelineRequest) -> TimelineReply = timeline::read_timeline;
         show_spool(ShowSpoolRequest) -> ShowSpoolReply = lists::show_spool;
         clear_spool(ClearSpoolRequest) -> ClearSpoolReply = changes::clear_spool;
-        shutdown(ShutdownRequest) -> ShutdownReply = changes::shutdown;
-        start(StartRequest) -> StartReply = changes::start;
+        shutdown(ShutdownRequest) -> ShutdownReply = changes::shut_down_scheduler;
+        start(StartRequest) -> StartReply = changes::start_scheduler;
         workers(WorkersRequest) -> WorkersReply = workers::list;
         drain_worker(DrainWorkerRequest) -> DrainWorkerReply = changes::drain_worker;
         undrain_worker(UndrainWorkerRequest) -> UndrainWorkerReply = changes::undrain_worker;
@@ -114,7 +114,7 @@ serve! {
         let (caller, requests) = split_request(request)?;
         let principal = caller.principal;
         let answers = submit::submit_stream(self.api.clone(), caller, requests, permit);
-        let answers = until_revoked(self.api.shared.clone(), principal, Call::SubmitStream, answers);
+        let answers = end_stream_on_revocation(self.api.shared.clone(), principal, Call::SubmitStream, answers);
         Ok(Response::new(Box::pin(answers)))
     }
 
@@ -122,15 +122,15 @@ serve! {
         let permit = self.acquire_long_call_permit()?;
         let (caller, call) = split_request(request)?;
         let principal = caller.principal;
-        let answers = logs::stream(self.api.clone(), caller, call, permit).await?;
-        let answers = until_revoked(self.api.shared.clone(), principal, Call::Logs, answers);
+        let answers = logs::stream_attempt_output(self.api.clone(), caller, call, permit).await?;
+        let answers = end_stream_on_revocation(self.api.shared.clone(), principal, Call::Logs, answers);
         Ok(Response::new(Box::pin(answers)))
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> RpcResult<WaitReply> {
         let _permit = self.acquire_long_call_permit()?;
         let (caller, call) = split_request(request)?;
-        Ok(Response::new(reads::wait(&self.api, &caller, call).await?))
+        Ok(Response::new(reads::wait_for_task_or_run(&self.api, &caller, call).await?))
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusReply> {
@@ -142,30 +142,30 @@ serve! {
     async fn nodes(&self, request: Request<NodesRequest>) -> RpcResult<NodesReply> {
         let metadata = request.metadata().clone();
         split_request(request)?;
-        Ok(Response::new(overview::nodes(&self.api, &metadata).await))
+        Ok(Response::new(overview::list_nodes(&self.api, &metadata).await))
     }
 
     async fn check(&self, request: Request<CheckRequest>) -> RpcResult<CheckReply> {
         let metadata = request.metadata().clone();
         let (caller, call) = split_request(request)?;
-        Ok(Response::new(check::check(&self.api, &caller, &metadata, call).await?))
+        Ok(Response::new(check::check_cluster(&self.api, &caller, &metadata, call).await?))
     }
 
     async fn change_members(&self, request: Request<ChangeMembersRequest>) -> RpcResult<NodesReply> {
         let mut metadata = request.metadata().clone();
         let (caller, call) = split_request(request)?;
-        members::change(&self.api, &caller, call).await?;
+        members::change_membership(&self.api, &caller, call).await?;
         // Another node may lead now, and knows more.
         metadata.remove(FORWARDED_FOR);
-        Ok(Response::new(overview::nodes(&self.api, &metadata).await))
+        Ok(Response::new(overview::list_nodes(&self.api, &metadata).await))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {
         let permit = self.acquire_long_call_permit()?;
         let (caller, call) = split_request(request)?;
         let principal = caller.principal;
-        let events = watch::stream(self.api.clone(), caller, call, permit).await?;
-        let events = until_revoked(self.api.shared.clone(), principal, Call::Watch, events);
+        let events = watch::stream_events(self.api.clone(), caller, call, permit).await?;
+        let events = end_stream_on_revocation(self.api.shared.clone(), principal, Call::Watch, events);
         Ok(Response::new(Box::pin(events)))
     }
 }

@@ -6,7 +6,7 @@ use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
 use crate::rules::check_task;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::status;
 use crate::zones::SystemZones;
 use futures::{Stream, StreamExt, stream};
@@ -55,7 +55,7 @@ pub(super) async fn submit_one(
     match submit_batch(api, caller, vec![request], AssignMode::Now).await.pop() {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(failure)) => Err(convert::status_from_failure(&failure)),
-        None => Err(status::internal("a submit without a result")),
+        None => Err(status::internal_error("a submit without a result")),
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) async fn submit_many(
 ) -> Result<SubmitManyReply, Status> {
     if request.items.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!("{} given, at most {SUBMIT_MANY_ITEMS_MAX}", request.items.len());
-        return Err(status::invalid("items", problem));
+        return Err(status::invalid_field("items", problem));
     }
     let results = submit_batch(api, caller, request.items, AssignMode::Later).await;
     Ok(SubmitManyReply {
@@ -147,11 +147,11 @@ async fn submit_batch(
     assign: AssignMode,
 ) -> Vec<Result<SubmitReply, Failure>> {
     let count = requests.len();
-    if let Err(full) = disk_guard::check(&api.leadership) {
+    if let Err(full) = disk_guard::reject_if_disks_low(&api.leadership) {
         return vec![Err(convert::failure_from_reject(&full)); count];
     }
     let Ok(requests) = read_documents(api, caller, requests).await else {
-        return vec![Err(unprepared()); count];
+        return vec![Err(task_preparation_failure()); count];
     };
     let now = if requests.iter().flatten().any(depends_on_time) {
         match api.leader_time().await {
@@ -163,13 +163,13 @@ async fn submit_batch(
     };
     // The leader's tables contain everything acknowledged.
     let basis = SubmitContext::new(api, caller, api.replica.shared_view(), now);
-    let is_expensive = requests.iter().flatten().any(is_expensive);
+    let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
     let mut calendars = CalendarCache::default();
     let prepare = move |request: Result<_, _>| basis.prepare(&mut calendars, request?);
     let prepared = if is_expensive {
         match api.auth.effort.run_each(caller.principal, requests, prepare).await {
             Ok(prepared) => prepared,
-            Err(_) => return vec![Err(unprepared()); count],
+            Err(_) => return vec![Err(task_preparation_failure()); count],
         }
     } else {
         requests.into_iter().map(prepare).collect()
@@ -187,7 +187,7 @@ async fn submit_batch(
     let term = api.leadership.term().filter(|_| assign == AssignMode::Now);
     let reservation = term
         .as_ref()
-        .and_then(|term| term.registry.reserve(&immediate_run_demands(items.first()?)?));
+        .and_then(|term| term.registry.reserve(&immediate_run_requirements(items.first()?)?));
     let sessions = reservation.iter().map(|reservation| reservation.session);
     items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
     let mut results = if items.is_empty() {
@@ -202,7 +202,7 @@ async fn submit_batch(
         .collect()
 }
 
-fn unprepared() -> Failure {
+fn task_preparation_failure() -> Failure {
     convert::failure(FailureKind::Internal, "a task could not be prepared")
 }
 
@@ -238,7 +238,7 @@ async fn read_documents(
 }
 
 /// Returns the demands of a task whose run is ready as soon as it is accepted.
-fn immediate_run_demands(item: &CommandWithOrigin) -> Option<WorkerRequirements> {
+fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirements> {
     let Command::Submit { spec, policy, .. } = &item.command else {
         return None;
     };
@@ -276,7 +276,7 @@ fn depends_on_time(request: &SubmitRequest) -> bool {
 
 /// Whether the first run time needs a search (rules, calendars), or the action has regular expressions or a template to check. Other tasks
 /// need only arithmetic.
-fn is_expensive(request: &SubmitRequest) -> bool {
+fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
     match request
         .task
         .as_ref()
@@ -325,11 +325,11 @@ impl<V: View> SubmitContext<V> {
         mut request: SubmitRequest,
     ) -> Result<CommandWithOrigin, Rejection> {
         let asked = RequestContext::from_request(&self.caller, &mut request)?;
-        Ok(asked.to_item(self.command(calendars, &asked, request)?))
+        Ok(asked.to_proposal_item(self.build_submit_command(calendars, &asked, request)?))
     }
 
     /// Converts a request into a command: validates it, resolves relative times, and computes the first run time.
-    pub(super) fn command(
+    pub(super) fn build_submit_command(
         &self,
         calendars: &mut CalendarCache,
         asked: &RequestContext,

@@ -6,7 +6,7 @@ use super::reads::{compute_next_occurrence, read_barrier, task_to_wire, with_nex
 use super::{ApiContext, redact};
 use crate::auth::Caller;
 use crate::calendars::CalendarCache;
-use crate::shared::{OrStop, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY, decode_run_id};
 use crate::status;
 use crate::zones::SystemZones;
@@ -63,7 +63,7 @@ impl Filter {
     pub(super) fn new(namespace: Option<String>, labels: BTreeMap<String, String>, text: &str) -> Result<Self, Status> {
         if text.len() > NAME_BYTES_MAX {
             let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
-            return Err(status::invalid("text", problem));
+            return Err(status::invalid_field("text", problem));
         }
         Ok(Self {
             namespace: namespace.filter(|namespace| !namespace.is_empty()),
@@ -104,7 +104,7 @@ impl Filter {
     }
 
     /// Returns the namespaces to read one after the other; `None` stands for all at once.
-    fn scopes(&self, access: &Access) -> Vec<Option<String>> {
+    fn namespaces_to_read(&self, access: &Access) -> Vec<Option<String>> {
         match (&self.namespace, access.rights.namespaces.names()) {
             (Some(namespace), _) => vec![Some(namespace.clone())],
             (None, None) => vec![None],
@@ -265,7 +265,7 @@ impl IndexScan {
 /// Returns the ranges to read, one after the other.
 fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     let (filter, states) = (&wanted.filter, &wanted.states);
-    let scopes = filter.scopes(access);
+    let scopes = filter.namespaces_to_read(access);
     let list = |list: TaskList| {
         let range = |namespace: &Option<String>| Key::task_list_range(list, namespace.as_deref());
         let walk = |namespace| IndexScan::new(Index::List, range(namespace));
@@ -348,7 +348,7 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: ListTasksReque
     let limit = page_size(call.limit)?;
     let position = decode_cursor(&call.cursor)?;
     let order = TaskOrder::try_from(call.order)
-        .map_err(|_| status::invalid("order", format!("{} is not an order that this node knows", call.order)))?;
+        .map_err(|_| status::invalid_field("order", format!("{} is not an order that this node knows", call.order)))?;
     let states = call.states.into_iter().map(from_wire::task_state);
     let mut states: Vec<TaskState> = states
         .collect::<Result<_, _>>()
@@ -446,7 +446,10 @@ fn read_page(
             names += 1;
             let Some(entry) = entry else { continue };
             page.count_read();
-            let (Some(status), Some(task)) = (state::status(view, entry.task)?, state::task(view, entry.task)?) else {
+            let (Some(status), Some(task)) = (
+                state::read_task_status(view, entry.task)?,
+                state::task(view, entry.task)?,
+            ) else {
                 continue;
             };
             if access.can_access_namespace(&status.namespace)
@@ -459,7 +462,8 @@ fn read_page(
                     shown.last_failure = last_failure(view, access, entry.task, (&task, &status))?;
                 }
                 if let Some(pause) = shown.pause.as_mut().filter(|_| order == TaskOrder::Paused) {
-                    pause.missed = missed_in_pause(view, zones, &mut calendars, (&task, &status), wanted.now)?;
+                    pause.missed =
+                        occurrences_missed_during_pause(view, zones, &mut calendars, (&task, &status), wanted.now)?;
                 }
                 page.push(shown);
                 shown_count += 1;
@@ -535,7 +539,7 @@ fn last_failure(
     numbers.sort_unstable_by(|a, b| b.cmp(a));
     let failed = |run: &Run| matches!(run.state, RunState::Failed | RunState::Lost { .. });
     for number in numbers {
-        if let Some(run) = state::run(view, RunId::new(id, number))?.filter(failed) {
+        if let Some(run) = state::read_run(view, RunId::new(id, number))?.filter(failed) {
             let of_task = RunTaskInfo::from(&task.spec).with_usual_duration(Some(status));
             return Ok(Some(redact::redact_run(access, to_wire::run(&run, &of_task))));
         }
@@ -544,7 +548,7 @@ fn last_failure(
 }
 
 /// Returns the occurrences that have fallen into a task's pause so far.
-fn missed_in_pause(
+fn occurrences_missed_during_pause(
     view: &impl View,
     zones: &SystemZones,
     calendars: &mut CalendarCache,

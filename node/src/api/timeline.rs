@@ -6,7 +6,7 @@ use super::reads::{read_barrier, resolve_task};
 use super::task_lists::{Filter, INDEX_PAGE_SIZE, decode_cursor, encode_cursor, find_by_name_prefix};
 use crate::auth::Caller;
 use crate::calendars::CalendarCache;
-use crate::shared::{OrStop, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
@@ -30,11 +30,11 @@ use tonic::Status;
 /// Longest range: a week back and a week ahead.
 const RANGE_MS_MAX: i64 = 14 * 86_400_000;
 /// Index entries read for the past of one answer, from each index. Each is a short key.
-const PAST_READ_MAX: usize = 20_000;
+const PAST_INDEX_ENTRIES_MAX: usize = 20_000;
 /// Tasks read for one answer, however few match the filter.
 const TASKS_READ_MAX: usize = 4000;
 /// Runs and occurrences of one task. More would not be told apart on a screen.
-const MARKS_PER_TASK_MAX: usize = 60;
+const RUNS_AND_OCCURRENCES_PER_TASK_MAX: usize = 60;
 
 /// Returns the instants of a range.
 ///
@@ -45,7 +45,7 @@ pub(super) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timesta
     let (from, to) = (instant("from", from_unix_ms)?, instant("to", to_unix_ms)?);
     match to.millis_since(from) {
         1..=RANGE_MS_MAX => Ok((from, to)),
-        _ => Err(status::invalid(
+        _ => Err(status::invalid_field(
             "to",
             format!("{to} is not at most 14 days after {from}, the beginning of the range"),
         )),
@@ -53,7 +53,11 @@ pub(super) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timesta
 }
 
 /// Answers `Timeline`.
-pub(super) async fn read(api: &ApiContext, caller: &Caller, call: TimelineRequest) -> Result<TimelineReply, Status> {
+pub(super) async fn read_timeline(
+    api: &ApiContext,
+    caller: &Caller,
+    call: TimelineRequest,
+) -> Result<TimelineReply, Status> {
     let range = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let limit = page_size(call.limit)?;
     let task = call.task.map(|task| from_wire::task_ref(Some(task))).transpose();
@@ -125,7 +129,7 @@ impl TimelineRows {
         past.order.push((task, None));
         past.rows.insert(task, Row::default());
         let (first, end) = Key::task_runs_range(task, 0);
-        for (key, value) in view.scan_back(Table::Runs, &first, &end, MARKS_PER_TASK_MAX)? {
+        for (key, value) in view.scan_back(Table::Runs, &first, &end, RUNS_AND_OCCURRENCES_PER_TASK_MAX)? {
             let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
             if run.scheduled_at < from || run.scheduled_at >= to {
                 continue;
@@ -181,7 +185,7 @@ impl TimelineRows {
                 if is_last {
                     break;
                 }
-                if read >= PAST_READ_MAX || search.is_exceeded(read) {
+                if read >= PAST_INDEX_ENTRIES_MAX || search.is_exceeded(read) {
                     past.more = true;
                     break;
                 }
@@ -242,21 +246,27 @@ fn build_reply(
             break;
         }
         read_last = key.or(read_last);
-        let (Some(status), Some(task)) = (state::status(view, id)?, state::task(view, id)?) else {
+        let (Some(status), Some(task)) = (state::read_task_status(view, id)?, state::task(view, id)?) else {
             continue;
         };
         if !access.can_access_namespace(&status.namespace) || !filter.matches(&task) {
             continue;
         }
         let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
-        let (ahead, more_ahead) = upcoming_occurrences(zones, &closed, (&task, &status), range, MARKS_PER_TASK_MAX);
+        let (ahead, more_ahead) = upcoming_occurrences(
+            zones,
+            &closed,
+            (&task, &status),
+            range,
+            RUNS_AND_OCCURRENCES_PER_TASK_MAX,
+        );
         let mut row = past.rows.remove(&id).unwrap_or_default();
         if row.runs.is_empty() && ahead.is_empty() {
             continue;
         }
         row.runs
             .sort_unstable_by_key(|run| std::cmp::Reverse(run.scheduled_at_unix_ms));
-        row.runs.truncate(MARKS_PER_TASK_MAX);
+        row.runs.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
         tasks.push(TimelineTask {
             id: id.0,
             zone: task.spec.time_zone().unwrap_or_default().to_owned(),
@@ -415,7 +425,7 @@ mod tests {
         let b = &all.tasks[1];
         assert_eq!((b.ended, b.failed, b.runs.len()), (1, 1, 1));
         assert_eq!(b.ahead_unix_ms, [200_000, 300_000, 400_000]);
-        assert!(all.tasks[2].more_ahead && all.tasks[2].ahead_unix_ms.len() == MARKS_PER_TASK_MAX);
+        assert!(all.tasks[2].more_ahead && all.tasks[2].ahead_unix_ms.len() == RUNS_AND_OCCURRENCES_PER_TASK_MAX);
         // The range begins after the next occurrence.
         let later = read((at_second(250), at_second(301)), 1);
         assert!(later.more && later.tasks.len() == 1, "{later:?}");
@@ -471,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_bounded() {
+    fn empty_reversed_or_too_long_time_ranges_are_rejected() {
         assert!(parse_range(0, RANGE_MS_MAX).is_ok());
         for (from, to) in [(0, 0), (1, 0), (0, RANGE_MS_MAX + 1), (i64::MIN, i64::MAX)] {
             assert!(parse_range(from, to).is_err(), "{from} {to}");

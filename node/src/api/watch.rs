@@ -7,7 +7,7 @@ use super::reads::{find_run, resolve_task, run_to_wire, task_to_wire};
 use super::{ApiContext, task_lists};
 use crate::auth::Caller;
 use crate::events::{Change, EventId};
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
@@ -54,7 +54,7 @@ struct Watcher {
 }
 
 /// Returns the events after the one that the caller has. `permit` is held until the stream ends.
-pub(super) async fn stream(
+pub(super) async fn stream_events(
     api: Arc<ApiContext>,
     caller: Caller,
     call: WatchRequest,
@@ -67,7 +67,7 @@ pub(super) async fn stream(
                 "{:?} is not the id of an event; omit it to begin now",
                 truncate_for_message(text)
             );
-            status::invalid("after", problem)
+            status::invalid_field("after", problem)
         })?),
     };
     let tasks = task_lists::Filter::new(call.namespace, call.labels, "")?;
@@ -85,7 +85,12 @@ pub(super) async fn stream(
     for number in call.kinds {
         match WatchKind::try_from(number) {
             Ok(kind) if kind != WatchKind::Unspecified => kinds.push(kind),
-            _ => return Err(status::invalid("kinds", format!("{number} is not a kind of event"))),
+            _ => {
+                return Err(status::invalid_field(
+                    "kinds",
+                    format!("{number} is not a kind of event"),
+                ));
+            }
         }
     }
     if let Some(place) = place {
@@ -102,7 +107,7 @@ pub(super) async fn stream(
     };
     let batches = stream::unfold(Some(watcher), |watcher| async move {
         let mut watcher = watcher?;
-        match watcher.next().await {
+        match watcher.next_events().await {
             Ok(events) => Some((events.into_iter().map(Ok).collect::<Vec<_>>(), Some(watcher))),
             Err(status) => Some((vec![Err(status)], None)),
         }
@@ -112,10 +117,10 @@ pub(super) async fn stream(
 
 impl Watcher {
     /// Returns the next events. Waits for one, but at most until the next heartbeat.
-    async fn next(&mut self) -> Result<Vec<WatchEvent>, Status> {
+    async fn next_events(&mut self) -> Result<Vec<WatchEvent>, Status> {
         if std::mem::take(&mut self.is_first) {
             // Says where the watcher can continue, also when nothing happens for long.
-            return Ok(vec![event(self.place, None)]);
+            return Ok(vec![build_watch_event(self.place, None)]);
         }
         let mut changes = self.api.events.subscribe();
         let mut heartbeat = std::pin::pin!(tokio::time::sleep(HEARTBEAT_INTERVAL));
@@ -127,7 +132,7 @@ impl Watcher {
                 _ => {
                     self.place = newest;
                     let reset = Event::Reset(WatchReset {});
-                    return Ok(vec![event(newest, Some(reset))]);
+                    return Ok(vec![build_watch_event(newest, Some(reset))]);
                 }
             };
             let (events, upto) = found;
@@ -144,8 +149,8 @@ impl Watcher {
             tokio::select! {
                 // The sender lives as long as this node, so the wait cannot fail.
                 _ = changes.changed() => {}
-                () = &mut heartbeat => return Ok(vec![event(self.place, None)]),
-                () = self.api.stopping.cancelled() => return Err(status::stopping()),
+                () = &mut heartbeat => return Ok(vec![build_watch_event(self.place, None)]),
+                () = self.api.stopping.cancelled() => return Err(status::node_stopping()),
             }
         }
     }
@@ -159,13 +164,13 @@ impl Watcher {
         let access = self.caller.authorize(&view, Call::Watch)?;
         let seen = changes.iter().filter_map(|(place, change)| {
             let found = self.filter.event_for_change(&view, &access, *change)?;
-            Some(event(*place, Some(found)))
+            Some(build_watch_event(*place, Some(found)))
         });
         Ok(seen.collect())
     }
 }
 
-fn event(place: EventId, event: Option<Event>) -> WatchEvent {
+fn build_watch_event(place: EventId, event: Option<Event>) -> WatchEvent {
     WatchEvent {
         id: place.to_string(),
         event,
@@ -188,7 +193,9 @@ impl Filter {
             return None;
         }
         let id = change.task();
-        let known = state::task(view, id).or_stop().zip(state::status(view, id).or_stop());
+        let known = state::task(view, id)
+            .or_stop()
+            .zip(state::read_task_status(view, id).or_stop());
         // The namespace and the labels of a deleted task are unknown.
         let is_open = access.rights.namespaces.is_any() && self.tasks.matches_all();
         let gone = |run: u64| is_open.then_some(Event::Gone(WatchGone { task: id.0, run }));

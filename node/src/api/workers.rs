@@ -5,7 +5,7 @@ use super::lists::page_size;
 use super::reads::read_barrier;
 use crate::auth::Caller;
 use crate::leader::registry::SessionContact;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::{state, status};
 use sched_core::call::Call;
 use sched_core::ids::SessionId;
@@ -19,7 +19,10 @@ use tonic::Status;
 pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {
-        return Err(status::invalid("cursor", "invalid; omit it to get the first page"));
+        return Err(status::invalid_field(
+            "cursor",
+            "invalid; omit it to get the first page",
+        ));
     }
     read_barrier(api).await?;
     let view = api.replica.view();
@@ -27,7 +30,10 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
     let mut sessions = Vec::new();
     for (id, session) in state::sessions(&view).or_stop() {
-        let contact = api.leadership.term().and_then(|term| term.registry.contact(id));
+        let contact = api
+            .leadership
+            .term()
+            .and_then(|term| term.registry.session_contact_state(id));
         sessions.push((session.worker.clone(), id));
         // If a name has two sessions, the newer one wins, which comes later.
         let worker = session_to_worker(id, session, contact);

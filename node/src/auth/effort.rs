@@ -52,7 +52,7 @@ impl WorkLimiter {
             Principal::Token(id) => CommandOrigin(id),
             _ => CommandOrigin::default(),
         };
-        let permit = FairSemaphore::acquire_with(self.threads.clone(), flow).await;
+        let permit = FairSemaphore::acquire_owned(self.threads.clone(), flow).await;
         offload(move || {
             // The work continues if its caller gives up.
             let _held = permit;

@@ -48,11 +48,11 @@ impl FairSemaphore {
 
     /// Waits for a permit.
     pub(crate) async fn acquire(&self, flow: CommandOrigin) -> Permit<&Self> {
-        Self::acquire_with(self, flow).await
+        Self::acquire_owned(self, flow).await
     }
 
     /// Waits for a permit that lives as long as `this` can.
-    pub(crate) async fn acquire_with<S: Deref<Target = Self>>(this: S, flow: CommandOrigin) -> Permit<S> {
+    pub(crate) async fn acquire_owned<S: Deref<Target = Self>>(this: S, flow: CommandOrigin) -> Permit<S> {
         let (ticket, granted) = {
             let mut state = this.lock();
             if state.free > 0 {
@@ -123,7 +123,7 @@ mod tests {
     const OTHER: CommandOrigin = CommandOrigin(2);
 
     #[tokio::test]
-    async fn single_call_overtakes_a_flood_from_another_origin() {
+    async fn single_call_overtakes_many_queued_calls_of_another_client() {
         let semaphore = FairSemaphore::new(1);
         let held = semaphore.acquire(FLOOD).await;
         let mut flood: Vec<_> = (0..10).map(|_| Box::pin(semaphore.acquire(FLOOD))).collect();

@@ -16,7 +16,7 @@ mod rate_limit;
 mod usage;
 
 use crate::keys::Keys;
-use crate::shared::{OrStop, Shared};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::{state, status};
 use axum::Router;
 use axum::extract::State;
@@ -57,7 +57,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// within 5 s of a revocation.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Number of tokens whose flows are remembered before unused ones are forgotten.
-const FLOW_CLEANUP_THRESHOLD: usize = 1024;
+const TOKEN_CONNECTIONS_CLEANUP_THRESHOLD: usize = 1024;
 
 /// Who has made a call. Each request on the client port has it in its extensions.
 #[derive(Clone, Debug)]
@@ -104,26 +104,26 @@ fn unauthenticated(problem: impl Into<String>) -> Rejection {
 
 /// What the gate remembers between calls. It is lost with the process.
 pub(crate) struct Authenticator {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedNodeState>,
     notes: Mutex<UsageLog>,
     rates: Mutex<RateLimiter>,
     /// Requests of the HTTP API that change something. Each node counts them, also those that never become a call.
     requests: Mutex<RateLimiter>,
     pub(crate) effort: WorkLimiter,
-    pub(crate) flows: Flows,
+    pub(crate) flows: ConnectionsByToken,
     /// Limits how many calls are authenticated, decoded and checked at once.
     working: FairSemaphore,
 }
 
 impl Authenticator {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(shared: Arc<SharedNodeState>) -> Self {
         Self {
             shared,
             notes: Mutex::default(),
             rates: Mutex::default(),
             requests: Mutex::default(),
             effort: WorkLimiter::default(),
-            flows: Flows::default(),
+            flows: ConnectionsByToken::default(),
             working: FairSemaphore::default(),
         }
     }
@@ -136,11 +136,11 @@ impl Authenticator {
 
 /// Calls in progress of each token, whatever connection they came on.
 #[derive(Default)]
-pub(crate) struct Flows(Mutex<HashMap<u64, Weak<Connection>>>);
+pub(crate) struct ConnectionsByToken(Mutex<HashMap<u64, Weak<Connection>>>);
 
-impl Flows {
+impl ConnectionsByToken {
     /// Returns the flow of a caller's token, for fair queuing. Callers with the cluster key are told apart by their connections.
-    pub(crate) fn flow(&self, caller: &Caller) -> Option<Arc<Connection>> {
+    pub(crate) fn shared_connection_for_caller(&self, caller: &Caller) -> Option<Arc<Connection>> {
         let Principal::Token(id) = caller.principal else {
             return None;
         };
@@ -148,7 +148,7 @@ impl Flows {
         if let Some(flow) = flows.get(&id).and_then(Weak::upgrade) {
             return Some(flow);
         }
-        if flows.len() >= FLOW_CLEANUP_THRESHOLD {
+        if flows.len() >= TOKEN_CONNECTIONS_CLEANUP_THRESHOLD {
             flows.retain(|_, flow| flow.strong_count() > 0);
         }
         let flow = Arc::new(Connection::for_token(id));
@@ -168,7 +168,7 @@ struct Identity {
 ///
 /// # Errors
 /// The token is damaged, unknown, revoked or expired.
-pub(crate) fn authenticate(shared: &Shared, bearer: &str) -> Result<Access, Status> {
+pub(crate) fn authenticate(shared: &SharedNodeState, bearer: &str) -> Result<Access, Status> {
     let known = parse_bearer(bearer).and_then(|token| identify(&shared.replica.shared_view(), &shared.keys, &token));
     known
         .map(|known| known.access)
@@ -190,7 +190,7 @@ pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, cal
     };
     let known = async {
         let token = bearer_token(&request.headers)?;
-        identify_with_catch_up(&auth.shared, &token, &sender).await
+        identify_retrying_after_catch_up(&auth.shared, &token, &sender).await
     };
     let refused = |principal, call: Option<&Call>, refusal| {
         if let Some(call) = call {
@@ -261,7 +261,7 @@ fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Princ
         let problem = "the admin token belongs to another cluster key; use the newest one";
         return Err(unauthenticated(problem));
     };
-    let (trust, fingerprint) = (state::trust(view).or_stop(), key.fingerprint().0);
+    let (trust, fingerprint) = (state::read_cluster_key_record(view).or_stop(), key.fingerprint().0);
     match trust.find_epoch(&fingerprint) {
         Some(epoch) => Ok(Principal::Key { epoch }),
         // The first leader has not recorded the key yet.
@@ -277,7 +277,7 @@ fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Princ
 }
 
 /// Returns a call that this node makes itself, with the rights of all who have the cluster key.
-pub(crate) fn internal_request<T>(shared: &Shared, message: T) -> tonic::Request<T> {
+pub(crate) fn internal_request<T>(shared: &SharedNodeState, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     let token = shared.keys.admin_token().to_authorization();
     request.metadata_mut().insert("authorization", token);
@@ -291,13 +291,13 @@ pub(crate) fn internal_request<T>(shared: &Shared, message: T) -> tonic::Request
 pub(crate) fn split_request<T>(request: tonic::Request<T>) -> Result<(Caller, T), Status> {
     let (_, mut extensions, message) = request.into_parts();
     let caller = extensions.remove::<Caller>();
-    let caller = caller.ok_or_else(|| status::internal("a call without a caller"))?;
+    let caller = caller.ok_or_else(|| status::internal_error("a call without a caller"))?;
     Ok((caller, message))
 }
 
 /// Adds the gate to routes: all of them need a token, except for [`PUBLIC_PATHS`].
 pub(crate) fn require_authentication(auth: &Arc<Authenticator>, routes: Router) -> Router {
-    async fn checked(
+    async fn authentication_middleware(
         State(auth): State<Arc<Authenticator>>,
         request: axum::extract::Request,
         next: Next,
@@ -305,11 +305,14 @@ pub(crate) fn require_authentication(auth: &Arc<Authenticator>, routes: Router) 
         let next = |request| async move { next.run(request).await.map(Body::new) };
         authenticate_request(&auth, request, next).await
     }
-    routes.route_layer(middleware::from_fn_with_state(auth.clone(), checked))
+    routes.route_layer(middleware::from_fn_with_state(auth.clone(), authentication_middleware))
 }
 
 /// Adds an admin as the caller to a request that this process has made.
-pub(crate) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Result<(), Status> {
+pub(crate) fn attach_internal_admin_caller(
+    shared: &SharedNodeState,
+    request: &mut Request<Body>,
+) -> Result<(), Status> {
     let (Some(call), Ok(caller)) = (call_for_path(request.uri().path()), internal_caller(shared)) else {
         return Err(Status::unimplemented("unknown method"));
     };
@@ -318,14 +321,14 @@ pub(crate) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Resul
     Ok(())
 }
 
-fn internal_caller(shared: &Shared) -> Result<Caller, Rejection> {
+fn internal_caller(shared: &SharedNodeState) -> Result<Caller, Rejection> {
     let access = cluster_key_access(&shared.replica.shared_view())?;
     Ok(Caller::from_access(access))
 }
 
 /// Returns the rights of those who have the newest cluster key.
 fn cluster_key_access(view: &impl View) -> Result<Access, Rejection> {
-    let epoch = state::trust(view).or_stop().epoch();
+    let epoch = state::read_cluster_key_record(view).or_stop().epoch();
     Access::read(view, Principal::Key { epoch }).or_stop()
 }
 
@@ -402,7 +405,7 @@ struct RequestSender {
 }
 
 /// Returns where a request comes from, and writes the client's address into its headers. Removes what only members may say.
-fn resolve_sender<B>(shared: &Shared, request: &mut Request<B>) -> RequestSender {
+fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> RequestSender {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
     let on_member = connection
         .as_ref()
@@ -437,7 +440,7 @@ async fn admit(
 ) -> Result<Caller, (Option<Principal>, Rejection)> {
     let nobody = |refusal| (None, refusal);
     let token = bearer_token(headers).map_err(nobody)?;
-    let Identity { access, token } = identify_with_catch_up(&auth.shared, &token, sender)
+    let Identity { access, token } = identify_retrying_after_catch_up(&auth.shared, &token, sender)
         .await
         .map_err(nobody)?;
     let principal = access.principal;
@@ -465,7 +468,11 @@ async fn admit(
 }
 
 /// Identifies the caller. A follower's tables may lack the newest tokens and keys, so it brings them up to date before it refuses one.
-async fn identify_with_catch_up(shared: &Shared, token: &Token, sender: &RequestSender) -> Result<Identity, Rejection> {
+async fn identify_retrying_after_catch_up(
+    shared: &SharedNodeState,
+    token: &Token,
+    sender: &RequestSender,
+) -> Result<Identity, Rejection> {
     let look = || identify(&shared.replica.shared_view(), &shared.keys, token);
     let first = look();
     if first.is_err() && token.is_admin() && sender.is_member {
@@ -498,7 +505,7 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
 }
 
 /// Waits until a caller may no longer make a call, and returns the refusal. Checks when access records change, and every few seconds.
-pub(crate) async fn wait_for_revocation(shared: &Shared, principal: Principal, call: Call) -> Status {
+pub(crate) async fn wait_for_revocation(shared: &SharedNodeState, principal: Principal, call: Call) -> Status {
     let mut changes = shared.watchers.access_changes();
     loop {
         // Mark the changes as seen before the tables are read, so that none is missed.
@@ -512,8 +519,8 @@ pub(crate) async fn wait_for_revocation(shared: &Shared, principal: Principal, c
 }
 
 /// Ends the answers to a long call with the refusal once its caller may no longer make it.
-pub(crate) fn until_revoked<T: Send + 'static>(
-    shared: Arc<Shared>,
+pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
+    shared: Arc<SharedNodeState>,
     principal: Principal,
     call: Call,
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,

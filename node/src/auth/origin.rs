@@ -3,7 +3,7 @@
 //! The origin is the caller's token, whatever connections it uses. Callers with the cluster key are told apart by their connections. A forwarded
 //! call keeps the origin from the node that received it.
 
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use futures::task::AtomicWaker;
 use http::{HeaderMap, HeaderValue};
 use sched_core::hash;
@@ -20,17 +20,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 tokio::task_local! {
     static CURRENT_ORIGIN: CommandOrigin;
     /// Whether the current call reads the tables as they are.
-    static UNCONFIRMED: bool;
+    static READS_SKIP_QUORUM_CHECK: bool;
 }
 
 /// Whether the current call reads the tables as they are, without asking a quorum.
-pub(crate) fn is_unconfirmed() -> bool {
-    UNCONFIRMED.try_with(|unconfirmed| *unconfirmed).unwrap_or_default()
+pub(crate) fn reads_skip_quorum_check() -> bool {
+    READS_SKIP_QUORUM_CHECK
+        .try_with(|unconfirmed| *unconfirmed)
+        .unwrap_or_default()
 }
 
 /// Runs a call that reads the tables as they are, if `unconfirmed` is set.
 pub(crate) fn with_unconfirmed_reads<F: Future>(unconfirmed: bool, call: F) -> impl Future<Output = F::Output> {
-    UNCONFIRMED.scope(unconfirmed, call)
+    READS_SKIP_QUORUM_CHECK.scope(unconfirmed, call)
 }
 
 /// Returns the origin of the current call.
@@ -63,7 +65,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Returns a new connection. Its origin starts from the node id, which is random, so origins of different nodes do not collide.
-    pub(crate) fn new(shared: &Shared, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
+    pub(crate) fn new(shared: &SharedNodeState, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         Arc::new(Self {
@@ -93,7 +95,7 @@ impl Connection {
     }
 
     /// Whether a member of the cluster has opened the connection. Only members may say whose calls they forward.
-    pub(crate) fn is_member(&self, shared: &Shared) -> bool {
+    pub(crate) fn is_member(&self, shared: &SharedNodeState) -> bool {
         self.peer.is_some_and(|peer| shared.replica.is_member(&peer))
     }
 
@@ -157,7 +159,7 @@ impl CallSource {
     }
 
     /// Counts a call for the caller's token instead of its connection.
-    pub(crate) fn with_flow(self, flow: Option<Arc<Connection>>) -> Self {
+    pub(crate) fn with_token_connection(self, flow: Option<Arc<Connection>>) -> Self {
         match (self, flow) {
             (Self::Here(_), Some(flow)) => Self::Here(flow),
             (source, _) => source,
@@ -249,11 +251,13 @@ mod tests {
     #[test]
     fn all_connections_of_a_token_share_one_origin() {
         let flow = || Some(Arc::new(Connection::for_token(7)));
-        let origin = |connection, flow| CallSource::Here(connection).with_flow(flow).origin();
+        let origin = |connection, flow| CallSource::Here(connection).with_token_connection(flow).origin();
         assert_eq!(origin(connection(1), flow()), origin(connection(2), flow()));
         assert_ne!(origin(connection(1), None), origin(connection(2), None));
         assert_eq!(
-            CallSource::Elsewhere(CommandOrigin(9)).with_flow(flow()).origin(),
+            CallSource::Elsewhere(CommandOrigin(9))
+                .with_token_connection(flow())
+                .origin(),
             CommandOrigin(9)
         );
     }

@@ -7,9 +7,9 @@
 //! They have a schedule, tries, notifications and a history like all others.
 
 use super::store::Store;
-use super::{ChunkStream, open};
+use super::{ChunkStream, open_backup_stream};
 use crate::auth::internal_request;
-use crate::shared::{OrStop, Shared, cluster_id_hex, offload};
+use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex, offload};
 use crate::state;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -42,9 +42,9 @@ struct BackupPayload {
 }
 
 /// Executes the tasks of the cluster itself. The reference is weak, because the services own the worker.
-pub(crate) struct NodeTasks(pub(crate) Weak<Shared>);
+pub(crate) struct ClusterTaskExecutor(pub(crate) Weak<SharedNodeState>);
 
-impl Executor for NodeTasks {
+impl Executor for ClusterTaskExecutor {
     fn execute<'a>(
         &'a self,
         job: &'a Job,
@@ -78,7 +78,7 @@ impl Executor for NodeTasks {
 }
 
 /// Makes a backup, then deletes old ones. Returns what was done.
-async fn back_up(shared: &Arc<Shared>, order: &BackupPayload) -> Result<String, String> {
+async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result<String, String> {
     let request = BackupRequest {
         without_key: order.without_key,
         passphrase: read_passphrase(order.passphrase_file.as_deref()).await?.into(),
@@ -93,9 +93,9 @@ async fn back_up(shared: &Arc<Shared>, order: &BackupPayload) -> Result<String, 
     // The oldest names are deleted first, and the clock of this node can be wrong. So names contain the cluster's time. Without a quorum, this
     // node's tables may be a little behind.
     let _ = shared.replica.read_barrier().await;
-    let now = state::meta(&shared.replica.view()).or_stop().now;
+    let now = state::read_counters_and_flags(&shared.replica.view()).or_stop().now;
     let name = store.backup_name(now.as_millis());
-    let pieces = open(shared, internal_request(shared, request), false)
+    let pieces = open_backup_stream(shared, internal_request(shared, request), false)
         .await
         .map_err(|status| status.message().to_owned())?;
     let end = upload_backup(&store, &name, pieces).await?;

@@ -15,7 +15,7 @@ const MIB_MAX: u64 = 1 << 20;
 ///
 /// # Errors
 /// The value is not a size, or too small or large.
-pub(super) fn resolve(value: Option<String>) -> Result<u64, ConfigError> {
+pub(super) fn resolve_memory_bytes(value: Option<String>) -> Result<u64, ConfigError> {
     let (least, most) = (StorageOptions::MEMORY_BYTES_MIN, StorageOptions::MEMORY_BYTES_DEFAULT);
     let Some(value) = value.filter(|value| !value.is_empty()) else {
         let share = available_memory().map_or(most, |bytes| bytes / DEFAULT_SHARE_DIVISOR);
@@ -35,7 +35,7 @@ fn round_down_to_mib(bytes: u64) -> u64 {
 }
 
 /// Writes a size the way a source gives it.
-pub(super) fn print<S: Serializer>(bytes: &u64, to: S) -> Result<S::Ok, S::Error> {
+pub(super) fn format_memory_size<S: Serializer>(bytes: &u64, to: S) -> Result<S::Ok, S::Error> {
     to.collect_str(&format_args!("{}M", bytes >> 20))
 }
 
@@ -79,14 +79,14 @@ mod tests {
 
     #[test]
     fn default_memory_is_a_bounded_share_of_available_memory() {
-        let bytes = resolve(None).unwrap();
+        let bytes = resolve_memory_bytes(None).unwrap();
         assert!((StorageOptions::MEMORY_BYTES_MIN..=StorageOptions::MEMORY_BYTES_DEFAULT).contains(&bytes));
         assert_eq!(
-            resolve(Some(String::new())).unwrap(),
+            resolve_memory_bytes(Some(String::new())).unwrap(),
             bytes,
             "a variable can be set but empty"
         );
-        assert_eq!(resolve(Some("1G".into())).unwrap(), 1 << 30);
+        assert_eq!(resolve_memory_bytes(Some("1G".into())).unwrap(), 1 << 30);
     }
 
     #[test]

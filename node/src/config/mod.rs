@@ -31,15 +31,15 @@ const PORT_DEFAULT: u16 = 7400;
 /// Default port for peers.
 const PEER_PORT_DEFAULT: u16 = 7500;
 /// Each connection costs some tens of KiB.
-const CONNECTIONS_DEFAULT: u32 = 16_384;
+const CONNECTION_LIMIT_DEFAULT: u32 = 16_384;
 /// The proposer's own queue takes more; a call in progress costs at most its 64 KiB payload several times over.
-const CALLS_DEFAULT: u32 = 4096;
+const CONCURRENT_CALL_LIMIT_DEFAULT: u32 = 4096;
 /// Enough for some write buffers of log and tables, a compaction of the tables of a million tasks, and a day of ended runs.
 const DISK_RESERVE_MIB_DEFAULT: u64 = 512;
 /// More than any disk has.
 const DISK_RESERVE_MIB_MAX: u64 = 1 << 40;
 /// Default log filter. Without it, the consensus library logs every step of every election, and the database its whole set-up.
-const LOG_DEFAULT: &str = "info,openraft=error,sched_storage::rocks=error";
+const LOG_FILTER_DEFAULT: &str = "info,openraft=error,sched_storage::rocks=error";
 /// The effective configuration.
 #[derive(Clone, Debug, Serialize, PartialEq)]
 pub struct Config {
@@ -97,7 +97,7 @@ pub struct Config {
     /// See [`Settings::disk_reserve_mib`].
     pub disk_reserve_mib: u64,
     /// See [`Settings::memory`], in bytes.
-    #[serde(serialize_with = "memory::print")]
+    #[serde(serialize_with = "memory::format_memory_size")]
     pub memory: u64,
     /// See [`Settings::connections_max`].
     pub connections_max: u32,
@@ -188,7 +188,7 @@ impl Config {
             peer_listen,
             advertise,
             peer_advertise,
-            web_names: web_names(settings.web_names.unwrap_or_default())?,
+            web_names: parse_web_host_names(settings.web_names.unwrap_or_default())?,
             web_url: web_url(settings.web_url.unwrap_or_default())?,
             initial_cluster,
             join,
@@ -211,16 +211,16 @@ impl Config {
                 .unwrap_or(sched_raft::ELECTION_TIMEOUT_MS_DEFAULT.end),
             snapshot_entries: settings.snapshot_entries.unwrap_or(20_000),
             disk_reserve_mib: check_disk_reserve(settings.disk_reserve_mib.unwrap_or(DISK_RESERVE_MIB_DEFAULT))?,
-            memory: memory::resolve(settings.memory)?,
+            memory: memory::resolve_memory_bytes(settings.memory)?,
             connections_max: check_nonzero(
                 "connections_max",
-                settings.connections_max.unwrap_or(CONNECTIONS_DEFAULT),
+                settings.connections_max.unwrap_or(CONNECTION_LIMIT_DEFAULT),
             )?,
-            calls_max: check_nonzero("calls_max", settings.calls_max.unwrap_or(CALLS_DEFAULT))?,
+            calls_max: check_nonzero("calls_max", settings.calls_max.unwrap_or(CONCURRENT_CALL_LIMIT_DEFAULT))?,
             mail,
             heartbeat_url: check_http_url("heartbeat_url", settings.heartbeat_url)?,
             otlp_endpoint: check_http_url("otlp_endpoint", common.otlp_endpoint)?,
-            log: check_log_filter(common.log.unwrap_or_else(|| LOG_DEFAULT.to_owned()))?,
+            log: check_log_filter(common.log.unwrap_or_else(|| LOG_FILTER_DEFAULT.to_owned()))?,
             log_format: common.log_format.unwrap_or_default(),
         };
         config.check_timing()?;
@@ -289,7 +289,7 @@ impl Config {
     }
 
     /// Returns the operator's own certificate for browsers, if one is set.
-    pub fn web_files(&self) -> Option<WebCertificateFiles> {
+    pub fn web_certificate_files(&self) -> Option<WebCertificateFiles> {
         (!self.tls_cert.as_os_str().is_empty()).then(|| WebCertificateFiles {
             certificate: self.tls_cert.clone(),
             key: self.tls_key.clone(),
@@ -394,7 +394,7 @@ fn resolve_advertise_address(
     }
 }
 
-fn web_names(values: Vec<String>) -> Result<Vec<String>, ConfigError> {
+fn parse_web_host_names(values: Vec<String>) -> Result<Vec<String>, ConfigError> {
     let is_name = |name: &str| {
         name.len() <= ADDRESS_BYTES_MAX && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
     };

@@ -40,7 +40,7 @@ impl KeyFolder {
     /// Reads the cluster keys, the newest last. There are none at the first start, or if they were lost.
     pub(super) fn cluster_keys(&self) -> Result<KeysByEpoch, TrustError> {
         let mut keys = Vec::new();
-        for path in self.older_key_files().map_err(|source| self.error("list", source))? {
+        for path in self.older_key_files().map_err(|source| self.io_error("list", source))? {
             keys.extend(ClusterKey::read(&path)?);
         }
         keys.extend(ClusterKey::read(&paths::cluster_key_path(&self.data))?);
@@ -56,9 +56,9 @@ impl KeyFolder {
             key.save(path)?;
         }
         self.store_newest(newest)?;
-        for path in self.older_key_files().map_err(|source| self.error("list", source))? {
+        for path in self.older_key_files().map_err(|source| self.io_error("list", source))? {
             if !older.contains_key(&path) {
-                fs::remove_file(&path).map_err(|source| self.error("delete an old key", source))?;
+                fs::remove_file(&path).map_err(|source| self.io_error("delete an old key", source))?;
             }
         }
         Ok(())
@@ -70,7 +70,7 @@ impl KeyFolder {
         if ClusterKey::read(&path)?.is_none_or(|old| old.fingerprint() != key.fingerprint()) {
             let new = self.key_path(key);
             key.save(&new)?;
-            fs::rename(&new, &path).map_err(|source| self.error("replace the cluster key", source))?;
+            fs::rename(&new, &path).map_err(|source| self.io_error("replace the cluster key", source))?;
         }
         Ok(())
     }
@@ -109,7 +109,7 @@ impl KeyFolder {
         fs::rename(new, self.path.join(MEMBERS_FILE))
     }
 
-    fn error(&self, action: &'static str, source: io::Error) -> TrustError {
+    fn io_error(&self, action: &'static str, source: io::Error) -> TrustError {
         TrustError::Io {
             path: self.path.clone(),
             action,

@@ -13,9 +13,9 @@ use tokio::time::sleep;
 /// Pause before the members are asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Rounds between two log lines about members that give no key.
-const ROUNDS_PER_LOG_LINE: u32 = 10;
+const RETRIES_PER_LOG_LINE: u32 = 10;
 /// Rounds after which a node looks elsewhere for a lost key. All members on this machine can have lost it.
-const ROUNDS_BEFORE_FALLBACK: u32 = 5;
+const RETRIES_BEFORE_FALLBACK: u32 = 5;
 
 /// Why a node has no keys.
 #[derive(Debug, thiserror::Error)]
@@ -96,12 +96,12 @@ async fn from_members(
         let (mut unavailable, mut refused) = (None, None);
         for (address, key) in &members {
             match enroll(address, TrustAnchor::Node(*key), itself, "").await {
-                Ok(keys) => return parse(keys).map(Some),
+                Ok(keys) => return parse_pem_keys(keys).map(Some),
                 Err(error @ EnrollError::Unavailable { .. }) => unavailable = Some(error),
                 Err(error) => refused = Some(error),
             }
         }
-        let is_hopeless = unavailable.is_none() || round >= ROUNDS_BEFORE_FALLBACK;
+        let is_hopeless = unavailable.is_none() || round >= RETRIES_BEFORE_FALLBACK;
         match (unavailable, refused) {
             (None, None) => return Ok(None),
             _ if is_hopeless && has_other_source => return Ok(None),
@@ -120,7 +120,7 @@ async fn from_join_token(config: &Config, token: &Token, itself: &NodeCertificat
     loop {
         for address in &config.join {
             match enroll(address, trusted, itself, &text).await {
-                Ok(keys) => return parse(keys),
+                Ok(keys) => return parse_pem_keys(keys),
                 Err(error @ EnrollError::Unavailable { .. }) => log_waiting(round, &error),
                 Err(refused) => return Err(refused.into()),
             }
@@ -130,7 +130,7 @@ async fn from_join_token(config: &Config, token: &Token, itself: &NodeCertificat
     }
 }
 
-fn parse(keys: Vec<(u32, String)>) -> Result<KeysByEpoch, KeyError> {
+fn parse_pem_keys(keys: Vec<(u32, String)>) -> Result<KeysByEpoch, KeyError> {
     let mut parsed = KeysByEpoch::new();
     for (epoch, pem) in keys {
         parsed.insert(epoch, Arc::new(ClusterKey::from_pem(&pem)?));
@@ -139,7 +139,7 @@ fn parse(keys: Vec<(u32, String)>) -> Result<KeysByEpoch, KeyError> {
 }
 
 fn log_waiting(round: u32, error: &EnrollError) {
-    if round.is_multiple_of(ROUNDS_PER_LOG_LINE) {
+    if round.is_multiple_of(RETRIES_PER_LOG_LINE) {
         tracing::warn!(%error, "waiting for the cluster key; --cluster-key-file FILE can also provide it");
     }
 }

@@ -108,7 +108,7 @@ async fn replaced_keys_stay_until_they_are_invalid() {
     let expected = ["cluster.key".to_owned(), older, "node.key".to_owned()];
     assert_eq!(files(&config), BTreeSet::from(expected));
 
-    assert!(!again.sync_with_trust(&trust(&[(3, &new)])).unwrap());
+    assert!(!again.sync_with_valid_keys_record(&trust(&[(3, &new)])).unwrap());
     assert_eq!(epochs(&again), [(3, new.fingerprint())]);
     assert_eq!(
         files(&config),
@@ -121,12 +121,12 @@ async fn replaced_keys_stay_until_they_are_invalid() {
 }
 
 #[test]
-fn old_key_certifies_the_node_until_it_is_invalid() {
+fn old_key_signs_node_certificate_until_it_is_invalid() {
     let (old, new) = (key(), key());
     let keys = Keys::in_memory(copy(&old), NODE).unwrap();
     keys.add(1, copy(&new)).unwrap();
     assert_eq!(keys.issuer().fingerprint(), old.fingerprint());
-    keys.sync_with_trust(&trust(&[(1, &new)])).unwrap();
+    keys.sync_with_valid_keys_record(&trust(&[(1, &new)])).unwrap();
     assert_eq!(keys.issuer().fingerprint(), new.fingerprint());
     assert_eq!(keys.trusted_servers(), TrustAnchor::Cluster(new.fingerprint()));
 }
@@ -181,7 +181,11 @@ fn keys_are_synced_with_the_trust_record() {
         for (epoch, key) in *has {
             keys.add(*epoch, copy(key)).unwrap();
         }
-        assert_eq!(keys.sync_with_trust(&trust(record)).unwrap(), *lacks_newest, "{what}");
+        assert_eq!(
+            keys.sync_with_valid_keys_record(&trust(record)).unwrap(),
+            *lacks_newest,
+            "{what}"
+        );
         let expected: Vec<_> = expected
             .iter()
             .map(|(epoch, key)| (*epoch, key.fingerprint()))

@@ -3,8 +3,8 @@
 //! Most problems end by themselves, for example while nodes restart one after the other. So each must last for a while before it is an alarm, and
 //! be away for a while before the alarm is over. Alarms are part of the state, so a new leader does not raise them again.
 
-use super::{Term, propose_one};
-use crate::shared::{OrStop, Shared, offload};
+use super::{LeaderTerm, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
@@ -35,7 +35,7 @@ const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Lag at which a member counts as far behind: more than a minute of a busy cluster.
 const LAG_ENTRIES_MAX: u64 = 20_000;
 /// Age at which a ready run that no connected worker can take is reported.
-const WAITING_MS_MAX: i64 = 10 * 60_000;
+const UNASSIGNABLE_RUN_WAIT_MS_MAX: i64 = 10 * 60_000;
 /// Maximum number of alarms about sources of calendars, and about request keys. One cause can be behind all of a kind, and would leave no
 /// room for other alarms.
 const ALARMS_PER_KIND_MAX: usize = 20;
@@ -106,19 +106,19 @@ impl AlarmDebouncer {
 }
 
 /// Raises and ends alarms until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run_alarm_checks(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut watch = AlarmDebouncer::default();
     loop {
         sleep(CHECK_INTERVAL).await;
         let view = shared.replica.view();
         // A restored cluster sends no alarms before it is started.
-        if state::meta(&view).or_stop().restored_from.is_some() {
+        if state::read_counters_and_flags(&view).or_stop().restored_from.is_some() {
             continue;
         }
         let (node, leader) = (shared.clone(), term.clone());
         let looked = offload(move || {
             (
-                evaluate(&node, &leader, &view).or_stop(),
+                find_current_problems(&node, &leader, &view).or_stop(),
                 active_alarm_names(&view).or_stop(),
             )
         });
@@ -159,14 +159,18 @@ fn active_alarm_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault
     Ok(active_alarms(view)?.into_iter().map(|alarm| alarm.name).collect())
 }
 
-fn evaluate(shared: &Shared, term: &Term, view: &impl View) -> Result<Vec<Problem>, StorageFault> {
+fn find_current_problems(
+    shared: &SharedNodeState,
+    term: &LeaderTerm,
+    view: &impl View,
+) -> Result<Vec<Problem>, StorageFault> {
     let members = shared.replica.members();
     let mut found: Vec<Problem> = members.iter().filter_map(find_member_problem).collect();
     let name_of = |node: u64| {
         let member = members.iter().find(|member| member.node.0 == node);
         member.map_or_else(|| node.to_string(), member_display_name)
     };
-    for node in term.low_disks().iter() {
+    for node in term.voters_with_low_disk().iter() {
         let name = name_of(*node);
         let text = format!("the disk of node {name} has less free than its reserve");
         found.push(Problem::new(
@@ -195,9 +199,9 @@ fn evaluate(shared: &Shared, term: &Term, view: &impl View) -> Result<Vec<Proble
             "correct the wrong clocks (NTP); `schedcli check` names them",
         ));
     }
-    found.extend(find_diverged_replicas(&collect_compare_points(term, view)?, name_of));
+    found.extend(find_diverged_replicas(&collect_replica_hashes(term, view)?, name_of));
     found.extend(find_unassignable_run(term, view, shared.clock.now())?);
-    found.extend(find_failing_sources(view)?);
+    found.extend(find_failing_calendar_sources(view)?);
     found.extend(find_request_key_shortages(view)?);
     if let Some((at, text)) = &*term.last_undelivered_notice()
         && at.elapsed() < UNDELIVERED_ALARM_DURATION
@@ -245,8 +249,11 @@ pub(crate) const SNAPSHOT_ADVICE: &str =
     "the leader sends it by itself; if that takes long, check the network and the node's disk, and see both logs";
 
 /// Points at which replicas compare their hashes, by node id. Those of this node have the id 0.
-fn collect_compare_points(term: &Term, view: &impl View) -> Result<BTreeMap<u64, Vec<ComparePoint>>, StorageFault> {
-    let own = state::meta(view)?.compare.map(|point| ComparePoint {
+fn collect_replica_hashes(
+    term: &LeaderTerm,
+    view: &impl View,
+) -> Result<BTreeMap<u64, Vec<ComparePoint>>, StorageFault> {
+    let own = state::read_counters_and_flags(view)?.compare.map(|point| ComparePoint {
         log_index: point.index,
         hash: point.hash,
     });
@@ -296,14 +303,14 @@ fn find_diverged_replicas(
 }
 
 /// Finds the oldest run that has waited for long, and that no connected worker can take, busy or not.
-fn find_unassignable_run(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Problem>, StorageFault> {
-    if state::meta(view)?.shutdown.is_some() {
+fn find_unassignable_run(term: &LeaderTerm, view: &impl View, now: Timestamp) -> Result<Option<Problem>, StorageFault> {
+    if state::read_counters_and_flags(view)?.shutdown.is_some() {
         return Ok(None);
     }
     for ReadyPosition { due, run: id, .. } in state::oldest_ready_runs(view)? {
         let waited = now.millis_since(due);
-        if waited > WAITING_MS_MAX
-            && let Some(run) = state::run(view, id)?
+        if waited > UNASSIGNABLE_RUN_WAIT_MS_MAX
+            && let Some(run) = state::read_run(view, id)?
             && !term.registry.has_matching_worker(&WorkerRequirements::from_run(&run))
         {
             let text = format!(
@@ -339,7 +346,7 @@ fn find_request_key_shortages(view: &impl View) -> Result<Vec<Problem>, StorageF
 }
 
 /// Finds calendars that have not followed their sources for a while.
-fn find_failing_sources(view: &impl View) -> Result<Vec<Problem>, StorageFault> {
+fn find_failing_calendar_sources(view: &impl View) -> Result<Vec<Problem>, StorageFault> {
     let mut failing = state::calendar_sources(view)?;
     failing.retain(|(.., status)| status.is_failing());
     // In the order in which they began to fail, so that a new one does not end the alarm of another.

@@ -6,8 +6,8 @@
 //!
 //! One source is read after the other: none is urgent, and one that hangs delays the others by its timeout.
 
-use super::{Term, propose_one};
-use crate::shared::{OrStop, Shared};
+use super::{LeaderTerm, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::{calendar_fetch, state};
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec};
@@ -35,7 +35,7 @@ struct DueCalendar {
 }
 
 /// Reads sources until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     loop {
         sleep(CHECK_INTERVAL).await;
         loop {
@@ -62,7 +62,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 /// Returns the calendar whose source has been due for longest. There is none before a restored cluster is started: the old cluster may still
 /// live.
 fn next_due_calendar(view: &impl View) -> Result<Option<DueCalendar>, StorageFault> {
-    let meta = state::meta(view)?;
+    let meta = state::read_counters_and_flags(view)?;
     if meta.restored_from.is_some() {
         return Ok(None);
     }

@@ -8,9 +8,9 @@
 //! Clocks may be set while nodes run: a machine without a battery boots with an arbitrary time, and NTP corrects it later. A single voter
 //! has no clock to compare with and follows its own. If every voter's clock shows that the state's time is ahead, it is set back.
 
-use super::{Term, propose_one};
+use super::{LeaderTerm, propose_one};
 use crate::auth::internal_request;
-use crate::shared::{OrStop, Shared, cluster_id_hex};
+use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
 use crate::state;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -40,7 +40,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum difference between leader time and the majority's clocks.
 const SKEW_MS_MAX: i64 = 500;
 /// Differences up to this are network latency.
-const NOISE_MS: i64 = 5;
+const IGNORED_SKEW_MS_MAX: i64 = 5;
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -56,24 +56,24 @@ pub(crate) struct ClockSkew {
 }
 
 /// Compares clocks until the term ends. Nothing is fired before the first comparison, which ends as soon as a majority has answered.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut first = true;
     let mut own = ClockJumpDetector::new(&shared);
     loop {
         let voters = shared.replica.members().iter().filter(|member| member.voter).count();
-        let mut verdict = Verdict::Unknown;
+        let mut verdict = ClockCheckResult::Unknown;
         if voters == 1 {
             own.follow_wall_clock(&shared, &term);
         } else {
             shared.clock.detach_from_wall_clock();
         }
         if first {
-            verdict = evaluate_answers(&shared, voters, &collect_first_answers(&shared, voters / 2).await);
+            verdict = evaluate_voter_skews(&shared, voters, &collect_first_answers(&shared, voters / 2).await);
         }
         // If the first answers are inconclusive, ask all voters.
-        if !first || !matches!(verdict, Verdict::Fine { .. } | Verdict::Unknown) {
+        if !first || !matches!(verdict, ClockCheckResult::Fine { .. } | ClockCheckResult::Unknown) {
             let differences = measure_skews(&shared, voters).await;
-            verdict = evaluate_answers(&shared, voters, &differences);
+            verdict = evaluate_voter_skews(&shared, voters, &differences);
             record_skews(&term, differences);
         }
         let period = if voters == 1 {
@@ -83,32 +83,32 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         };
         term.state_ahead.store(false, Ordering::Relaxed);
         let pause = match verdict {
-            Verdict::Unknown => period,
-            Verdict::Fine { ahead_ms } => {
+            ClockCheckResult::Unknown => period,
+            ClockCheckResult::Fine { ahead_ms } => {
                 confirm_leader_time(&shared, &term, ahead_ms, first);
                 period
             }
-            Verdict::Apart { ms } => {
+            ClockCheckResult::Apart { ms } => {
                 shared.clock.set_confirmed(false);
-                suspend_firing(&term, "this leader's clock differs from the majority's", ms);
+                suspend_starting_due_tasks(&term, "this leader's clock differs from the majority's", ms);
                 if let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                     tracing::warn!(error = %e, term = term.number, "leadership not handed over");
                 }
                 COMPARE_INTERVAL
             }
-            Verdict::Unsettled { ms, make_way } => {
+            ClockCheckResult::Unsettled { ms, make_way } => {
                 shared.clock.set_confirmed(false);
-                suspend_firing(&term, "no majority of the voters' clocks agrees on any time", ms);
+                suspend_starting_due_tasks(&term, "no majority of the voters' clocks agrees on any time", ms);
                 if make_way && let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                     tracing::warn!(error = %e, term = term.number, "leadership not handed over");
                 }
                 COMPARE_INTERVAL
             }
-            Verdict::StateAhead { ms } => {
+            ClockCheckResult::StateAhead { ms } => {
                 // Another leader would see the same, so handing over does not help.
                 shared.clock.set_confirmed(true);
                 term.state_ahead.store(true, Ordering::Relaxed);
-                suspend_firing(&term, "the state's time is ahead of the majority's clocks", ms);
+                suspend_starting_due_tasks(&term, "the state's time is ahead of the majority's clocks", ms);
                 // If a voter is missing or disagrees, wait until the clocks catch up or an operator resets the time.
                 if !first && all_clocks_agree(&term, voters) {
                     rewind_clock(&shared, &term, ms).await;
@@ -118,7 +118,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         };
         // Ask all voters soon, to find any wrong clock.
         let pause = if first { FIRST_COMPARE_RETRY_DELAY } else { pause };
-        first &= verdict == Verdict::Unknown;
+        first &= verdict == ClockCheckResult::Unknown;
         tokio::time::sleep(pause).await;
     }
 }
@@ -130,14 +130,14 @@ struct ClockJumpDetector {
 }
 
 impl ClockJumpDetector {
-    fn new(shared: &Shared) -> Self {
+    fn new(shared: &SharedNodeState) -> Self {
         Self {
             last: (shared.clock.since_boot(), shared.clock.now()),
         }
     }
 
     /// Follows the wall clock. After a change, nothing is fired until the new time is confirmed.
-    fn follow_wall_clock(&mut self, shared: &Shared, term: &Term) {
+    fn follow_wall_clock(&mut self, shared: &SharedNodeState, term: &LeaderTerm) {
         shared.clock.follow_wall_clock();
         let (boot, wall) = std::mem::replace(self, Self::new(shared)).last;
         let elapsed_ms = i64::try_from((self.last.0 - boot).as_millis()).unwrap_or(i64::MAX);
@@ -150,13 +150,13 @@ impl ClockJumpDetector {
 }
 
 /// Whether all other voters have answered and their clocks confirm leader time.
-fn all_clocks_agree(term: &Term, voters: usize) -> bool {
+fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
     let known = term.clock_skews();
     known.len() + 1 == voters && !known.iter().any(ClockSkew::exceeds_limit)
 }
 
 /// Sets the state's time back to leader time. Occurrences that were decided stay decided, so none runs twice.
-async fn rewind_clock(shared: &Shared, term: &Term, ms: i64) {
+async fn rewind_clock(shared: &SharedNodeState, term: &LeaderTerm, ms: i64) {
     let to = shared.clock.now();
     tracing::warn!(ms, %to, term = term.number, "all voters' clocks were set back, setting back the state's time");
     if let Err(e) = propose_one(shared, Command::ResetClock { to }).await {
@@ -164,14 +164,14 @@ async fn rewind_clock(shared: &Shared, term: &Term, ms: i64) {
     }
 }
 
-fn evaluate_answers(shared: &Shared, voters: usize, differences: &[ClockSkew]) -> Verdict {
+fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[ClockSkew]) -> ClockCheckResult {
     let ahead_ms = differences.iter().map(|d| d.ahead_ms).collect();
     evaluate_clocks(voters, ahead_ms, state_time_lead_ms(shared))
 }
 
 /// Asks the other voters for their clocks until `enough` have answered. After a rolling restart, one may not listen yet, and the old leader
 /// may stop in the middle of its answer. So each is asked until it answers, and delays nothing but itself.
-async fn collect_first_answers(shared: &Shared, enough: usize) -> Vec<ClockSkew> {
+async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let voters = other_voters(shared).into_iter();
     let mut asked: FuturesUnordered<_> = voters
         .map(|member| measure_skew_with_retry(shared, member.node))
@@ -190,7 +190,7 @@ async fn collect_first_answers(shared: &Shared, enough: usize) -> Vec<ClockSkew>
 }
 
 /// Asks a voter for its clock until it answers, at the address that the membership has by then.
-async fn measure_skew_with_retry(shared: &Shared, node: NodeId) -> ClockSkew {
+async fn measure_skew_with_retry(shared: &SharedNodeState, node: NodeId) -> ClockSkew {
     loop {
         let member = other_voters(shared).into_iter().find(|member| member.node == node);
         if let Some(member) = member
@@ -202,7 +202,7 @@ async fn measure_skew_with_retry(shared: &Shared, node: NodeId) -> ClockSkew {
     }
 }
 
-fn other_voters(shared: &Shared) -> Vec<Member> {
+fn other_voters(shared: &SharedNodeState) -> Vec<Member> {
     let this = shared.replica.node();
     let mut members = shared.replica.members();
     members.retain(|member| member.voter && member.node != this);
@@ -210,7 +210,7 @@ fn other_voters(shared: &Shared) -> Vec<Member> {
 }
 
 /// Stores the differences, and logs once when a clock goes wrong and when it is right again.
-fn record_skews(term: &Term, found: Vec<ClockSkew>) {
+fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
     let mut known = term.clock_skews();
     for new in &found {
         let was = known.iter().any(|old| old.node == new.node && old.exceeds_limit());
@@ -236,10 +236,10 @@ impl ClockSkew {
     }
 }
 
-fn confirm_leader_time(shared: &Shared, term: &Term, ahead_ms: i64, first: bool) {
+fn confirm_leader_time(shared: &SharedNodeState, term: &LeaderTerm, ahead_ms: i64, first: bool) {
     shared.clock.set_confirmed(true);
     // The second comparison follows the first immediately, so do not adjust the time yet.
-    if !first && ahead_ms.abs() > NOISE_MS {
+    if !first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
         shared.clock.slew(ahead_ms, COMPARE_INTERVAL);
     }
     if term.clock_apart.swap(false, Ordering::Relaxed) {
@@ -250,7 +250,7 @@ fn confirm_leader_time(shared: &Shared, term: &Term, ahead_ms: i64, first: bool)
     }
 }
 
-fn suspend_firing(term: &Term, what: &str, ms: i64) {
+fn suspend_starting_due_tasks(term: &LeaderTerm, what: &str, ms: i64) {
     term.clock_apart.store(true, Ordering::Relaxed);
     tracing::error!(
         term = term.number,
@@ -259,23 +259,23 @@ fn suspend_firing(term: &Term, what: &str, ms: i64) {
     );
 }
 
-impl Term {
+impl LeaderTerm {
     /// Returns leader time if a majority's clocks confirm it and the state's time is too far ahead.
-    pub(crate) fn rewind_target(&self, shared: &Shared) -> Option<sched_core::Timestamp> {
+    pub(crate) fn rewind_target(&self, shared: &SharedNodeState) -> Option<sched_core::Timestamp> {
         self.state_ahead.load(Ordering::Relaxed).then(|| shared.clock.now())
     }
 }
 
 /// Returns how far the state's time is ahead of leader time, in milliseconds.
-fn state_time_lead_ms(shared: &Shared) -> i64 {
-    state::meta(&shared.replica.view())
+fn state_time_lead_ms(shared: &SharedNodeState) -> i64 {
+    state::read_counters_and_flags(&shared.replica.view())
         .or_stop()
         .now
         .millis_since(shared.clock.now())
 }
 
 /// Asks the other voters for their clocks until `enough` have answered. Voters that time out are left out.
-pub(crate) async fn measure_skews(shared: &Shared, enough: usize) -> Vec<ClockSkew> {
+pub(crate) async fn measure_skews(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let others = other_voters(shared).into_iter();
     let mut asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
     let mut answers = Vec::new();
@@ -287,7 +287,7 @@ pub(crate) async fn measure_skews(shared: &Shared, enough: usize) -> Vec<ClockSk
     answers
 }
 
-async fn measure_skew(shared: &Shared, member: Member) -> Option<ClockSkew> {
+async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockSkew> {
     let (reply, way_ms) = fetch_member_status(shared, &member).await?;
     let ahead_ms = reply
         .now_unix_ms
@@ -302,7 +302,7 @@ async fn measure_skew(shared: &Shared, member: Member) -> Option<ClockSkew> {
 
 /// Returns a member's status, and its age in milliseconds. Another node, even of another cluster, may answer at the member's address by
 /// now; such answers are ignored.
-pub(super) async fn fetch_member_status(shared: &Shared, member: &Member) -> Option<(StatusReply, i64)> {
+pub(super) async fn fetch_member_status(shared: &SharedNodeState, member: &Member) -> Option<(StatusReply, i64)> {
     let mut client = SchedulerClient::new(shared.channels.get(&member.client_address)?);
     let mut request = internal_request(shared, StatusRequest {});
     // Mark the call as forwarded, so that the member answers itself instead of asking its leader.
@@ -322,7 +322,7 @@ pub(super) async fn fetch_member_status(shared: &Shared, member: &Member) -> Opt
 }
 
 #[derive(PartialEq, Eq, Debug)]
-enum Verdict {
+enum ClockCheckResult {
     /// Too few voters answered.
     Unknown,
     Fine {
@@ -347,10 +347,10 @@ enum Verdict {
 
 /// Returns the verdict, based on the clocks of this node and of all voters that answered. They must be a majority of all voters. Leader
 /// time is fine only while a majority of all voters is close to it: if two clocks differ, it is unknown which is right.
-fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> Verdict {
+fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> ClockCheckResult {
     ahead_ms.push(0);
     if ahead_ms.len() <= voters / 2 {
-        return Verdict::Unknown;
+        return ClockCheckResult::Unknown;
     }
     ahead_ms.sort_unstable();
     let near = |a: i64, b: i64| a.saturating_sub(b).saturating_abs();
@@ -366,7 +366,7 @@ fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -
     let median = if near(lower, 0) <= near(upper, 0) { lower } else { upper };
     if !majority_at(0) {
         if ahead_ms.iter().any(|ahead| majority_at(*ahead)) {
-            return Verdict::Apart {
+            return ClockCheckResult::Apart {
                 ms: median.saturating_neg(),
             };
         }
@@ -380,16 +380,16 @@ fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -
             .map(|ahead| near(*ahead, state_ahead_ms))
             .min()
             .unwrap_or(0);
-        return Verdict::Unsettled {
+        return ClockCheckResult::Unsettled {
             ms: farthest.saturating_neg(),
             make_way: near(0, state_ahead_ms) > closest.saturating_add(SKEW_MS_MAX),
         };
     }
     let state_ahead_ms = state_ahead_ms.saturating_sub(median);
     if state_ahead_ms > SKEW_MS_MAX {
-        return Verdict::StateAhead { ms: state_ahead_ms };
+        return ClockCheckResult::StateAhead { ms: state_ahead_ms };
     }
-    Verdict::Fine { ahead_ms: median }
+    ClockCheckResult::Fine { ahead_ms: median }
 }
 
 #[cfg(test)]
@@ -398,12 +398,15 @@ mod tests {
 
     #[test]
     fn the_majority_decides_which_clock_is_wrong() {
-        assert_eq!(evaluate_clocks(3, vec![], 0), Verdict::Unknown);
-        assert_eq!(evaluate_clocks(1, vec![], -5), Verdict::Fine { ahead_ms: 0 });
-        assert_eq!(evaluate_clocks(3, vec![3, 9000], 0), Verdict::Fine { ahead_ms: 3 });
+        assert_eq!(evaluate_clocks(3, vec![], 0), ClockCheckResult::Unknown);
+        assert_eq!(evaluate_clocks(1, vec![], -5), ClockCheckResult::Fine { ahead_ms: 0 });
+        assert_eq!(
+            evaluate_clocks(3, vec![3, 9000], 0),
+            ClockCheckResult::Fine { ahead_ms: 3 }
+        );
         assert_eq!(
             evaluate_clocks(3, vec![9000], 0),
-            Verdict::Unsettled {
+            ClockCheckResult::Unsettled {
                 ms: -9000,
                 make_way: false
             },
@@ -419,25 +422,34 @@ mod tests {
         ] {
             assert_eq!(
                 evaluate_clocks(3, others.clone(), state_ahead_ms),
-                Verdict::Unsettled { ms, make_way },
+                ClockCheckResult::Unsettled { ms, make_way },
                 "{others:?} {state_ahead_ms}"
             );
         }
         assert_eq!(
             evaluate_clocks(5, vec![1, 9000, 9100, 9200], 0),
-            Verdict::Apart { ms: -9000 }
+            ClockCheckResult::Apart { ms: -9000 }
         );
-        assert_eq!(evaluate_clocks(3, vec![400], 0), Verdict::Fine { ahead_ms: 0 });
+        assert_eq!(evaluate_clocks(3, vec![400], 0), ClockCheckResult::Fine { ahead_ms: 0 });
         assert_eq!(
             evaluate_clocks(5, vec![1, 2, 9000, -9000], 0),
-            Verdict::Fine { ahead_ms: 1 }
+            ClockCheckResult::Fine { ahead_ms: 1 }
         );
-        assert_eq!(evaluate_clocks(3, vec![900, 1000], 0), Verdict::Apart { ms: -900 });
-        assert_eq!(evaluate_clocks(3, vec![-900, -1000], 0), Verdict::Apart { ms: 900 });
+        assert_eq!(
+            evaluate_clocks(3, vec![900, 1000], 0),
+            ClockCheckResult::Apart { ms: -900 }
+        );
+        assert_eq!(
+            evaluate_clocks(3, vec![-900, -1000], 0),
+            ClockCheckResult::Apart { ms: 900 }
+        );
         assert_eq!(
             evaluate_clocks(3, vec![1, 2], 60_000),
-            Verdict::StateAhead { ms: 59_999 }
+            ClockCheckResult::StateAhead { ms: 59_999 }
         );
-        assert_eq!(evaluate_clocks(1, vec![], 60_000), Verdict::StateAhead { ms: 60_000 });
+        assert_eq!(
+            evaluate_clocks(1, vec![], 60_000),
+            ClockCheckResult::StateAhead { ms: 60_000 }
+        );
     }
 }

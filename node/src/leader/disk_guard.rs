@@ -3,9 +3,9 @@
 //! New work is rejected while a voter's disk is low and no majority is known to have free space. A single full disk blocks nothing: its
 //! node stops, and the others continue. But a leader with low disk space hands over to a voter that has space.
 
-use super::{Leadership, Term};
+use super::{LeaderTerm, Leadership};
 use crate::leader::clocks;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sched_core::Rejection;
@@ -26,15 +26,17 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_AFTER_MS: u64 = 1000;
 
 /// Runs the disk guard until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut last_hand_over = None;
     loop {
         let (low, faulty, verdict) = poll_members(&shared, &term).await;
         log_new_faults(&term, &faulty);
         *term.faulty_workers() = faulty;
-        let before = term.refusing_work.swap(verdict == Verdict::Refuse, Ordering::Relaxed);
-        *term.low_disks() = low;
-        match (before, verdict == Verdict::Refuse) {
+        let before = term
+            .refusing_work
+            .swap(verdict == DiskCheckResult::Refuse, Ordering::Relaxed);
+        *term.voters_with_low_disk() = low;
+        match (before, verdict == DiskCheckResult::Refuse) {
             (false, true) => tracing::error!(
                 term = term.number,
                 "too few voters have free disk space: rejecting new work"
@@ -46,7 +48,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             _ => {}
         }
         let again = last_hand_over.is_none_or(|at: Instant| at.elapsed() >= HAND_OVER_INTERVAL);
-        if verdict == Verdict::MakeWay && again {
+        if verdict == DiskCheckResult::MakeWay && again {
             last_hand_over = Some(Instant::now());
             tracing::warn!(
                 term = term.number,
@@ -64,11 +66,11 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 ///
 /// # Errors
 /// A temporary error, because the call may repeat an earlier one with unknown outcome; a final one would say that nothing was done.
-pub(crate) fn check(leadership: &Leadership) -> Result<(), Rejection> {
+pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejection> {
     let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
         return Ok(());
     };
-    let nodes: Vec<String> = term.low_disks().iter().map(ToString::to_string).collect();
+    let nodes: Vec<String> = term.voters_with_low_disk().iter().map(ToString::to_string).collect();
     Err(Rejection::overloaded(
         format!(
             "too few nodes have free disk space for new work (below disk_reserve_mib: node {}); free up space, or delete tasks and runs",
@@ -79,7 +81,7 @@ pub(crate) fn check(leadership: &Leadership) -> Result<(), Rejection> {
 }
 
 /// Logs each new worker fault once.
-fn log_new_faults(term: &Term, faulty: &BTreeMap<u64, WorkerFault>) {
+fn log_new_faults(term: &LeaderTerm, faulty: &BTreeMap<u64, WorkerFault>) {
     let known = term.faulty_workers();
     for (node, WorkerFault { worker, reason }) in faulty.iter().filter(|(node, _)| !known.contains_key(node)) {
         tracing::error!(
@@ -93,7 +95,10 @@ fn log_new_faults(term: &Term, faulty: &BTreeMap<u64, WorkerFault>) {
 }
 
 /// Polls the other members about their disks and workers. Only the disks of voters count.
-async fn poll_members(shared: &Shared, term: &Term) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, Verdict) {
+async fn poll_members(
+    shared: &SharedNodeState,
+    term: &LeaderTerm,
+) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, DiskCheckResult) {
     let this = shared.replica.node();
     let members = shared.replica.members();
     let others = members.iter().filter(|member| member.node != this);
@@ -131,7 +136,7 @@ async fn poll_members(shared: &Shared, term: &Term) -> (BTreeSet<u64>, BTreeMap<
 }
 
 #[derive(PartialEq, Eq, Debug)]
-enum Verdict {
+enum DiskCheckResult {
     Fine,
     /// A majority has space, but this leader does not.
     MakeWay,
@@ -141,12 +146,12 @@ enum Verdict {
 
 /// Returns the verdict from the number of voters with low disks and of those known to have space. A voter that does not answer counts as
 /// neither.
-fn evaluate_disks(voters: usize, low: usize, fine: usize, own: bool) -> Verdict {
+fn evaluate_disks(voters: usize, low: usize, fine: usize, own: bool) -> DiskCheckResult {
     match (low, fine > voters / 2) {
-        (0, _) => Verdict::Fine,
-        (_, false) => Verdict::Refuse,
-        (_, true) if own => Verdict::MakeWay,
-        (_, true) => Verdict::Fine,
+        (0, _) => DiskCheckResult::Fine,
+        (_, false) => DiskCheckResult::Refuse,
+        (_, true) if own => DiskCheckResult::MakeWay,
+        (_, true) => DiskCheckResult::Fine,
     }
 }
 
@@ -157,18 +162,18 @@ mod tests {
     #[test]
     fn new_work_is_rejected_without_a_majority_with_disk_space() {
         for (voters, low, fine, own, expected) in [
-            (1, 0, 1, false, Verdict::Fine),
-            (1, 1, 0, true, Verdict::Refuse),
-            (3, 0, 3, false, Verdict::Fine),
+            (1, 0, 1, false, DiskCheckResult::Fine),
+            (1, 1, 0, true, DiskCheckResult::Refuse),
+            (3, 0, 3, false, DiskCheckResult::Fine),
             // No disk is low: voters that do not answer are no reason to reject work.
-            (3, 0, 1, false, Verdict::Fine),
-            (3, 1, 2, false, Verdict::Fine),
-            (3, 1, 2, true, Verdict::MakeWay),
-            (3, 2, 1, false, Verdict::Refuse),
+            (3, 0, 1, false, DiskCheckResult::Fine),
+            (3, 1, 2, false, DiskCheckResult::Fine),
+            (3, 1, 2, true, DiskCheckResult::MakeWay),
+            (3, 2, 1, false, DiskCheckResult::Refuse),
             // One is low and one does not answer: the majority needs the low one.
-            (3, 1, 1, false, Verdict::Refuse),
-            (5, 2, 3, true, Verdict::MakeWay),
-            (5, 3, 2, false, Verdict::Refuse),
+            (3, 1, 1, false, DiskCheckResult::Refuse),
+            (5, 2, 3, true, DiskCheckResult::MakeWay),
+            (5, 3, 2, false, DiskCheckResult::Refuse),
         ] {
             assert_eq!(
                 evaluate_disks(voters, low, fine, own),

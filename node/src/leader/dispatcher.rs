@@ -11,8 +11,8 @@ mod ready;
 
 use super::registry::Slots;
 use super::reports::{self, Report, ReportKind};
-use super::{BATCH_INTERVAL, RETRY_DELAY, Term};
-use crate::shared::{OrStop, Shared};
+use super::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -29,28 +29,33 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 /// Reports per round. This is a small part of a log entry, so that several rounds share one sync and none waits long.
-const REPORTS_PER_ROUND_MAX: usize = 256;
-/// Rounds in flight. All but the first need half of [`REPORTS_PER_ROUND_MAX`] reports.
-const IN_FLIGHT_MAX: usize = 4;
-/// Rounds that ride in other entries, or wait for one. They do not count towards [`IN_FLIGHT_MAX`].
-const PIGGYBACKED_ROUNDS_MAX: usize = 256;
+const REPORTS_PER_BATCH_MAX: usize = 256;
+/// Rounds in flight. All but the first need half of [`REPORTS_PER_BATCH_MAX`] reports.
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// Rounds that ride in other entries, or wait for one. They do not count towards [`BATCHES_IN_FLIGHT_MAX`].
+const DEFERRED_BATCHES_MAX: usize = 256;
 /// Results count as frequent if the one before was less than this ago.
 const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the whole ready list is searched. Effects make that unnecessary; it limits the harm of a missing one.
 const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 
-type Effects = Receiver<Arc<[LeaderHint]>>;
+type EffectReceiver = Receiver<Arc<[LeaderHint]>>;
 
 /// Records reports and assigns runs until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effects, mut queue: mpsc::Receiver<Report>) {
+pub(super) async fn run(
+    shared: Arc<SharedNodeState>,
+    term: Arc<LeaderTerm>,
+    mut effects: EffectReceiver,
+    mut queue: mpsc::Receiver<Report>,
+) {
     let (mut list, mut reports) = (ReadyList::default(), Vec::new());
     let mut in_flight = FuturesUnordered::new();
     let mut searches = interval(FULL_SEARCH_INTERVAL);
     searches.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut pace = RoundPacer::default();
+    let mut pace = InFlightBatchLimiter::default();
     loop {
         let (mut received, mut ended) = (None, None);
-        let room = REPORTS_PER_ROUND_MAX.saturating_sub(reports.len());
+        let room = REPORTS_PER_BATCH_MAX.saturating_sub(reports.len());
         tokio::select! {
             batch = effects.recv() => received = Some(match batch {
                 Ok(batch) => Ok(batch),
@@ -62,31 +67,32 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effec
             _ = queue.recv_many(&mut reports, room), if room > 0 => {}
             Some(round) = in_flight.next() => ended = Some(round),
             () = term.registry.slots_changed.notified() => {}
-            _ = searches.tick() => list.start_search(),
+            _ = searches.tick() => list.start_full_scan(),
             // Other tasks share this thread.
-            () = tokio::task::yield_now(), if pace.may_begin(0) && list.has_more() => {}
+            () = tokio::task::yield_now(), if pace.may_begin_batch(0) && list.needs_another_batch() => {}
         }
         // A round that has just ended must not hold back the next one.
         let finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
-        let ended: Vec<Round> = ended.into_iter().chain(finished).collect();
+        let ended: Vec<DispatchBatch> = ended.into_iter().chain(finished).collect();
         let mut slots = term.registry.slots();
         apply_effects(&shared, &mut slots, &mut list, received, &mut effects);
         // After the effects, which were sent before the answers.
         slots.end_reservations();
         for round in ended {
-            *pace.counter_mut(&round) -= 1;
+            *pace.in_flight_count_mut(&round) -= 1;
             for planned in round.planned {
                 slots.release(planned.item.session, planned.item.run, None);
                 list.requeue(&planned);
             }
             reports.extend(round.reports);
         }
-        if pace.may_begin(reports.len()) {
-            let mut round = plan_round(&shared, &mut slots, &mut list, &mut reports);
+        if pace.may_begin_batch(reports.len()) {
+            let mut round = plan_dispatch_batch(&shared, &mut slots, &mut list, &mut reports);
             if !round.reports.is_empty() || !round.planned.is_empty() {
-                round.rides = pace.is_frequent() && !is_awaited(&shared, &round).or_stop();
-                *pace.counter_mut(&round) += 1;
-                in_flight.push(propose_round(&shared, &term, round));
+                round.rides =
+                    pace.record_batch_and_check_if_frequent() && !has_waiters_for_batch(&shared, &round).or_stop();
+                *pace.in_flight_count_mut(&round) += 1;
+                in_flight.push(propose_dispatch_batch(&shared, &term, round));
             }
         }
         slots.set_backlog(list.has_changes());
@@ -95,20 +101,21 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effec
 
 /// The rounds in flight.
 #[derive(Default)]
-struct RoundPacer {
+struct InFlightBatchLimiter {
     proposed: usize,
     riding: usize,
     /// Start of the last round.
     last: Option<Instant>,
 }
 
-impl RoundPacer {
-    fn may_begin(&self, reports: usize) -> bool {
-        let is_worth_it = self.proposed == 0 || (self.proposed < IN_FLIGHT_MAX && reports >= REPORTS_PER_ROUND_MAX / 2);
-        is_worth_it && self.riding < PIGGYBACKED_ROUNDS_MAX
+impl InFlightBatchLimiter {
+    fn may_begin_batch(&self, reports: usize) -> bool {
+        let is_worth_it =
+            self.proposed == 0 || (self.proposed < BATCHES_IN_FLIGHT_MAX && reports >= REPORTS_PER_BATCH_MAX / 2);
+        is_worth_it && self.riding < DEFERRED_BATCHES_MAX
     }
 
-    fn counter_mut(&mut self, round: &Round) -> &mut usize {
+    fn in_flight_count_mut(&mut self, round: &DispatchBatch) -> &mut usize {
         if round.rides {
             &mut self.riding
         } else {
@@ -117,7 +124,7 @@ impl RoundPacer {
     }
 
     /// Notes a round, and returns whether the one before was recent.
-    fn is_frequent(&mut self) -> bool {
+    fn record_batch_and_check_if_frequent(&mut self) -> bool {
         self.last
             .replace(Instant::now())
             .is_some_and(|last| last.elapsed() < FREQUENT_RESULTS_INTERVAL)
@@ -125,7 +132,7 @@ impl RoundPacer {
 }
 
 /// Whether anything waits for a round: a run, a worker, a watcher on this node, or a dependent task.
-fn is_awaited(shared: &Shared, round: &Round) -> Result<bool, StorageFault> {
+fn has_waiters_for_batch(shared: &SharedNodeState, round: &DispatchBatch) -> Result<bool, StorageFault> {
     if !round.planned.is_empty() {
         return Ok(true);
     }
@@ -140,17 +147,17 @@ fn is_awaited(shared: &Shared, round: &Round) -> Result<bool, StorageFault> {
 }
 
 fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageFault> {
-    let status = state::status(view, report.run.task)?;
+    let status = state::read_task_status(view, report.run.task)?;
     Ok(status.is_some_and(|task| task.dependents > 0 || !task.deferred.is_empty() || task.policy.run.group.is_some()))
 }
 
 /// Brings slots and ready list up to date with all effects so far. `first` was received already.
 fn apply_effects(
-    shared: &Shared,
+    shared: &SharedNodeState,
     slots: &mut Slots<'_>,
     list: &mut ReadyList,
     mut first: Option<Result<Arc<[LeaderHint]>, TryRecvError>>,
-    effects: &mut Effects,
+    effects: &mut EffectReceiver,
 ) {
     loop {
         match first.take().unwrap_or_else(|| effects.try_recv()) {
@@ -158,7 +165,7 @@ fn apply_effects(
             Err(TryRecvError::Lagged(_)) => {
                 slots.reload(&shared.replica.view()).or_stop();
                 *list = ReadyList::default();
-                list.start_search();
+                list.start_full_scan();
             }
             Err(TryRecvError::Empty | TryRecvError::Closed) => return,
         }
@@ -168,7 +175,7 @@ fn apply_effects(
 fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint) {
     match effect {
         LeaderHint::RunReady(place) => list.add(*place),
-        LeaderHint::WakeDispatcher => list.start_search(),
+        LeaderHint::WakeDispatcher => list.start_full_scan(),
         LeaderHint::StartAttempt { run, token, session } => {
             slots.hold(*session, *run, Some(*token));
             list.mark_assigned(*run);
@@ -180,15 +187,20 @@ fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint
 }
 
 /// The contents of one proposal, or what is left of them after it.
-struct Round {
+struct DispatchBatch {
     reports: Vec<Report>,
     planned: Vec<PlannedAssignment>,
     /// It waits for another entry.
     rides: bool,
 }
 
-fn plan_round(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, waiting: &mut Vec<Report>) -> Round {
-    let reports: Vec<Report> = waiting.drain(..waiting.len().min(REPORTS_PER_ROUND_MAX)).collect();
+fn plan_dispatch_batch(
+    shared: &SharedNodeState,
+    slots: &mut Slots<'_>,
+    list: &mut ReadyList,
+    waiting: &mut Vec<Report>,
+) -> DispatchBatch {
+    let reports: Vec<Report> = waiting.drain(..waiting.len().min(REPORTS_PER_BATCH_MAX)).collect();
     // The worker has freed these slots already, and the reports precede the assignments in the entry.
     for report in reports.iter().filter(|report| report.kind.ends_attempt()) {
         slots.release(report.session, report.run, Some(report.token));
@@ -197,13 +209,13 @@ fn plan_round(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, wait
     let mut planned = Vec::new();
     if list.has_changes() {
         let view = shared.replica.shared_view();
-        if state::meta(&view).or_stop().shutdown.is_some() {
+        if state::read_counters_and_flags(&view).or_stop().shutdown.is_some() {
             // The start begins a search.
             *list = ReadyList::default();
         }
-        planned = list.plan(&view, slots).or_stop();
+        planned = list.plan_assignments(&view, slots).or_stop();
     }
-    Round {
+    DispatchBatch {
         reports,
         planned,
         rides: false,
@@ -211,15 +223,15 @@ fn plan_round(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, wait
 }
 
 /// Proposes a round, and answers its reports. Returns the reports to repeat, and the runs that were not assigned.
-async fn propose_round(
-    shared: &Shared,
-    term: &Term,
-    Round {
+async fn propose_dispatch_batch(
+    shared: &SharedNodeState,
+    term: &LeaderTerm,
+    DispatchBatch {
         reports,
         planned,
         rides,
-    }: Round,
-) -> Round {
+    }: DispatchBatch,
+) -> DispatchBatch {
     let mut items: Vec<CommandWithOrigin> = reports.iter().map(|report| report.item.clone()).collect();
     if !planned.is_empty() {
         let assignments = planned.iter().map(|planned| planned.item).collect();
@@ -238,7 +250,7 @@ async fn propose_round(
     if !reports.is_empty() || (count > 0 && planned.len() == count) {
         sleep(RETRY_DELAY).await;
     }
-    Round {
+    DispatchBatch {
         reports,
         planned,
         rides,
@@ -247,8 +259,8 @@ async fn propose_round(
 
 /// Returns the items of an `Assign` that were not assigned, or not certainly. Effects tell of those that were.
 pub(super) async fn unassigned_items<T>(
-    shared: &Shared,
-    term: &Term,
+    shared: &SharedNodeState,
+    term: &LeaderTerm,
     mut items: Vec<T>,
     result: Option<Result<Reply, ProposeError>>,
 ) -> Vec<T> {

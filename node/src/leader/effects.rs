@@ -1,9 +1,9 @@
 //! Forwards the effects of applied commands: wake-ups to the duties, starts and kills to the workers.
 
-use super::Term;
+use super::LeaderTerm;
 use super::link::Link;
 use super::starts::AssignedAttempt;
-use crate::shared::{OrStop, Shared};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use prost::Message as _;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
@@ -20,16 +20,16 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 const MESSAGE_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// Forwards effects until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Receiver<Arc<[LeaderHint]>>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
     loop {
         match effects.recv().await {
-            Ok(batch) => forward(&shared, &term, &batch).or_stop(),
+            Ok(batch) => forward_effects(&shared, &term, &batch).or_stop(),
             Err(RecvError::Lagged(missed)) => {
                 tracing::debug!(missed, term = term.number, "effects missed, rescanning all duties");
                 term.ticker.request_full_scan();
                 term.drain.notify_one();
                 term.notify.notify_one();
-                resend_held_runs(&shared, &term).or_stop();
+                resend_assigned_runs(&shared, &term).or_stop();
             }
             // The replica has stopped, and this duty will be stopped soon.
             Err(RecvError::Closed) => std::future::pending().await,
@@ -37,7 +37,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
     }
 }
 
-fn forward(shared: &Shared, term: &Term, batch: &[LeaderHint]) -> Result<(), StorageFault> {
+fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), StorageFault> {
     let mut messages: BTreeMap<SessionId, ToWorker> = BTreeMap::new();
     let mut view = None;
     for effect in batch {
@@ -118,26 +118,28 @@ pub(super) fn send_in_parts(link: &Link, message: ToWorker) {
 }
 
 /// Sends all connected workers their runs again. This is safe because a worker starts each token only once.
-fn resend_held_runs(shared: &Shared, term: &Term) -> Result<(), StorageFault> {
+fn resend_assigned_runs(shared: &SharedNodeState, term: &LeaderTerm) -> Result<(), StorageFault> {
     let view = shared.replica.view();
     for (session, link) in term.registry.connected_sessions() {
-        let message = held_runs_message(shared, term, &view, session, |_, _| false)?;
+        let message = assigned_runs_message(shared, term, &view, session, |_, _| false)?;
         send_in_parts(&link, message);
     }
     Ok(())
 }
 
 /// Returns the starts and kills for all runs of a session, except for those that its worker `knows`.
-pub(super) fn held_runs_message(
-    shared: &Shared,
-    term: &Term,
+pub(super) fn assigned_runs_message(
+    shared: &SharedNodeState,
+    term: &LeaderTerm,
     view: &impl View,
     session: SessionId,
     knows: impl Fn(RunId, AttemptToken) -> bool,
 ) -> Result<ToWorker, StorageFault> {
     let mut message = ToWorker::default();
     for id in state::runs_held_by(view, session)? {
-        let Some(run) = state::run(view, id)? else { continue };
+        let Some(run) = state::read_run(view, id)? else {
+            continue;
+        };
         let Some((token, _)) = run.state.current_attempt_and_session() else {
             continue;
         };

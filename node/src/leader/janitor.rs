@@ -3,7 +3,7 @@
 //! Tasks are indexed by their next expiry, so a round reads only what has expired, however long the history is.
 
 use super::propose_one;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
@@ -18,28 +18,28 @@ use tokio::time::{Instant, sleep};
 /// Pause after a round that has left nothing.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after another round, because client calls have priority.
-const ROUND_DELAY: Duration = Duration::from_millis(20);
+const DELAY_BETWEEN_RETENTION_BATCHES: Duration = Duration::from_millis(20);
 /// Interval at which expired replies alone are worth a log entry. Replies expire all the time.
 const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Tasks that a round deletes while the janitor keeps up. All calls wait while a round is applied.
-const SMALL_ROUND_TASKS: usize = 128;
+const TASKS_PER_SMALL_DELETION_BATCH: usize = 128;
 
 /// Applies the retention rules until the leader's term ends.
-pub(super) async fn run(shared: Arc<Shared>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>) {
     let mut replies_at = Instant::now();
     loop {
         let (view, now) = (shared.replica.view(), shared.clock.now());
         let with_replies = replies_at <= Instant::now();
-        let planned = offload(move || plan(&view, now, with_replies)).await;
+        let planned = offload(move || plan_retention_batch(&view, now, with_replies)).await;
         if with_replies {
             replies_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
         }
         // A panic is logged.
-        let Some([expired, oldest]) = planned.ok().and_then(OrStop::or_stop) else {
+        let Some([expired, oldest]) = planned.ok().and_then(StopOnFault::or_stop) else {
             sleep(IDLE_INTERVAL).await;
             continue;
         };
-        let is_full = expired.len() + oldest.len() >= SMALL_ROUND_TASKS;
+        let is_full = expired.len() + oldest.len() >= TASKS_PER_SMALL_DELETION_BATCH;
         // Each deletion of replies leaves a range for later reads to check.
         let requests_until = if with_replies { now } else { Timestamp::MIN };
         match propose_one(
@@ -56,7 +56,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 if more {
                     replies_at = Instant::now();
                 }
-                sleep(ROUND_DELAY).await;
+                sleep(DELAY_BETWEEN_RETENTION_BATCHES).await;
             }
             Ok(_) => sleep(IDLE_INTERVAL).await,
             Err(e) => {
@@ -68,7 +68,11 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Returns the expired and the excess tasks of the next round, or `None` if it has nothing to do.
-fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[Vec<TaskId>; 2]>, StorageFault> {
+fn plan_retention_batch(
+    view: &impl View,
+    now: Timestamp,
+    with_replies: bool,
+) -> Result<Option<[Vec<TaskId>; 2]>, StorageFault> {
     let (from, to) = Key::task_expiries_range_until(now);
     let keys = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
     let expired: Vec<_> = keys
@@ -89,11 +93,11 @@ fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[
 /// Returns at most `limit` of the oldest ended tasks beyond the cluster's limit.
 fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, StorageFault> {
     let kept = Config::read(view)?.ended_tasks_max();
-    let excess = state::meta(view)?.ended_tasks.saturating_sub(kept);
+    let excess = state::read_counters_and_flags(view)?.ended_tasks.saturating_sub(kept);
     let size = if excess > kept / 4 {
         limit
     } else {
-        SMALL_ROUND_TASKS.min(limit)
+        TASKS_PER_SMALL_DELETION_BATCH.min(limit)
     };
     let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
     let mut tasks = Vec::new();
@@ -105,7 +109,7 @@ fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<
         from = [last.as_slice(), &[0]].concat();
         for (key, _) in &page {
             let task = decode_task_id(key)?;
-            if state::status(view, task)?.is_some_and(|status| !status.is_busy()) {
+            if state::read_task_status(view, task)?.is_some_and(|status| !status.is_busy()) {
                 tasks.push(task);
             }
         }

@@ -3,10 +3,10 @@
 //! Both also finish what an earlier leader has begun. The keys themselves are never in the log: members ask the leader for a new one, and a
 //! leader that was elected before it had the newest one asks the members.
 
-use super::{Term, propose_one};
+use super::{LeaderTerm, propose_one};
 use crate::keys::Keys;
-use crate::secrets::{SecretId, key_for_epoch, newest_key, open, seal};
-use crate::shared::{OrStop, Shared, offload};
+use crate::secrets::{SecretId, decrypt, encrypt, key_for_epoch, newest_key};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use sched_core::StorageFault;
 use sched_core::access::{EncryptedValue, Secret};
@@ -23,19 +23,19 @@ use tokio::time::timeout;
 /// Interval between looks at the record of keys, which also ends when it changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Secrets per round. Each has up to 32 KiB.
-const SECRETS_PER_ROUND: usize = 50;
+const SECRETS_PER_REENCRYPTION_BATCH: usize = 50;
 /// Pause between rounds, because client calls have priority.
-const ROUND_DELAY: Duration = Duration::from_millis(20);
+const DELAY_BETWEEN_REENCRYPTION_BATCHES: Duration = Duration::from_millis(20);
 
 /// Keeps the record of keys and the secrets up to date until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut changes = shared.watchers.access_changes();
     let mut sealed_for = None;
     loop {
         changes.borrow_and_update();
         fetch_newest_key(&shared).await;
         record_key(&shared, &term).await;
-        let epoch = state::trust(&shared.replica.view()).or_stop().epoch();
+        let epoch = state::read_cluster_key_record(&shared.replica.view()).or_stop().epoch();
         if sealed_for != Some(epoch) {
             match reencrypt_secrets(&shared).await {
                 Ok(()) => sealed_for = Some(epoch),
@@ -50,8 +50,8 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Gets the newest cluster key from the other members, if this node does not have it.
-async fn fetch_newest_key(shared: &Shared) {
-    let trust = state::trust(&shared.replica.view()).or_stop();
+async fn fetch_newest_key(shared: &SharedNodeState) {
+    let trust = state::read_cluster_key_record(&shared.replica.view()).or_stop();
     let Some((epoch, newest)) = trust.keys.last_key_value() else {
         return;
     };
@@ -85,8 +85,8 @@ fn add_newest_key(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 1
 }
 
 /// Records the leader's cluster key if the state does not know it: the first one, or a new one after all copies were lost.
-async fn record_key(shared: &Shared, term: &Term) {
-    let trust = state::trust(&shared.replica.view()).or_stop();
+async fn record_key(shared: &SharedNodeState, term: &LeaderTerm) {
+    let trust = state::read_cluster_key_record(&shared.replica.view()).or_stop();
     let fingerprint = shared.keys.fingerprint();
     // A node that was off during a rotation has an invalid key until it gets the newest one.
     if trust.find_epoch(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
@@ -106,17 +106,17 @@ async fn record_key(shared: &Shared, term: &Term) {
 ///
 /// # Errors
 /// The leader does not have the newest key yet, or a change was not committed.
-pub(crate) async fn reencrypt_secrets(shared: &Shared) -> Result<(), ProposeError> {
+pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), ProposeError> {
     let (mut from, _) = Key::all_secrets_range();
     loop {
         let (items, next) = {
             let view = shared.replica.view();
-            let trust = state::trust(&view).or_stop();
+            let trust = state::read_cluster_key_record(&view).or_stop();
             let (epoch, newest) = newest_key(&shared.keys, &trust).map_err(ProposeError::Reject)?;
             reencrypt_page(&view, &from, |place, secret| {
                 let old = key_for_epoch(&shared.keys, &trust, secret.value.epoch)?;
-                let value = open(&old, place, &secret.value)?;
-                seal((epoch, &*newest), place, &value)
+                let value = decrypt(&old, place, &secret.value)?;
+                encrypt((epoch, &*newest), place, &value)
             })
             .or_stop()
         };
@@ -129,7 +129,7 @@ pub(crate) async fn reencrypt_secrets(shared: &Shared) -> Result<(), ProposeErro
         }
         let Some(next) = next else { return Ok(()) };
         from = next;
-        tokio::time::sleep(ROUND_DELAY).await;
+        tokio::time::sleep(DELAY_BETWEEN_REENCRYPTION_BATCHES).await;
     }
 }
 
@@ -139,9 +139,9 @@ fn reencrypt_page(
     from: &[u8],
     seal_anew: impl Fn(SecretId<'_>, &Secret) -> Option<EncryptedValue>,
 ) -> Result<(Vec<CommandWithOrigin>, Option<Vec<u8>>), StorageFault> {
-    let newest = state::trust(view)?.epoch();
+    let newest = state::read_cluster_key_record(view)?.epoch();
     let (_, to) = Key::all_secrets_range();
-    let pairs = view.scan(Table::Access, from, &to, SECRETS_PER_ROUND)?;
+    let pairs = view.scan(Table::Access, from, &to, SECRETS_PER_REENCRYPTION_BATCH)?;
     let mut items = Vec::new();
     for (key, value) in &pairs {
         let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
@@ -166,7 +166,7 @@ fn reencrypt_page(
             ))));
         }
     }
-    let last = pairs.last().filter(|_| pairs.len() == SECRETS_PER_ROUND);
+    let last = pairs.last().filter(|_| pairs.len() == SECRETS_PER_REENCRYPTION_BATCH);
     Ok((items, last.map(|(key, _)| [key.as_slice(), &[0]].concat())))
 }
 
@@ -183,7 +183,7 @@ mod tests {
             keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
             ..ClusterKeyRecord::default()
         };
-        let count = SECRETS_PER_ROUND + 10;
+        let count = SECRETS_PER_REENCRYPTION_BATCH + 10;
         let tables = tables_with_secrets(&trust, (0..count).map(|n| u32::from(n % 2 == 0)));
         let (mut from, _) = Key::all_secrets_range();
         let mut names = Vec::new();

@@ -1,8 +1,8 @@
 //! Leases. A heartbeat counts once a quorum has confirmed that this node still leads, and so does the silence of a worker.
 
-use super::registry::Expiry;
-use super::{RETRY_DELAY, Term, propose_until_complete};
-use crate::shared::{OrStop, Shared};
+use super::registry::DueSessionExpiry;
+use super::{LeaderTerm, RETRY_DELAY, propose_until_complete};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use futures::{StreamExt, stream};
 use sched_core::Rejection;
@@ -21,7 +21,7 @@ const CONCURRENT_EXPIRIES_MAX: usize = 256;
 const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Confirms heartbeats. One quorum check, started after their receipt, serves all workers, so a deposed leader cannot extend a lease.
-pub(super) async fn confirm_heartbeats(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn confirm_heartbeats(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     loop {
         term.registry.beat.notified().await;
         let beats = term.registry.take_heartbeats();
@@ -39,24 +39,26 @@ pub(super) async fn confirm_heartbeats(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Takes back the runs of silent workers as their leases expire.
-pub(super) async fn expire_sessions(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn expire_sessions(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let registry = &term.registry;
     loop {
         let wait = registry
             .time_until_next_expiry(shared.clock.since_boot())
             .unwrap_or(LEASE_CHECK_INTERVAL);
         tokio::time::sleep(wait.clamp(RETRY_DELAY, LEASE_CHECK_INTERVAL)).await;
-        if !registry.is_any_silent(shared.clock.since_boot()) || shared.replica.confirm_leadership().await.is_err() {
+        if !registry.has_worker_missed_heartbeat(shared.clock.since_boot())
+            || shared.replica.confirm_leadership().await.is_err()
+        {
             continue;
         }
         let expiries = stream::iter(registry.expire_due_leases(shared.clock.since_boot()));
         expiries
-            .for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire(&shared, &term, expiry))
+            .for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire_session(&shared, &term, expiry))
             .await;
     }
 }
 
-async fn expire(shared: &Shared, term: &Term, expiry: Expiry) {
+async fn expire_session(shared: &SharedNodeState, term: &LeaderTerm, expiry: DueSessionExpiry) {
     let session = expiry.session;
     if expiry.is_first {
         tracing::warn!(%session, worker = expiry.worker, term = term.number, "worker lease expired");

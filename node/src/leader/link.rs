@@ -12,7 +12,7 @@ use tonic::Status;
 /// Queued messages per worker. A worker that reads too slowly is disconnected and gets everything again later.
 const LINK_MESSAGES_MAX: usize = 4096;
 /// Pending output requests per worker.
-const LINK_OUTPUTS_MAX: usize = 256;
+const PENDING_OUTPUT_REQUESTS_MAX: usize = 256;
 
 /// A worker connection.
 pub(crate) struct Link {
@@ -68,7 +68,7 @@ impl Link {
         self.gone.cancelled().await;
     }
 
-    fn outputs(&self) -> MutexGuard<'_, HashMap<u64, oneshot::Sender<OutputChunk>>> {
+    fn lock_pending_output_requests(&self) -> MutexGuard<'_, HashMap<u64, oneshot::Sender<OutputChunk>>> {
         self.outputs.lock()
     }
 
@@ -78,9 +78,9 @@ impl Link {
         request.request = self.next_output.fetch_add(1, Ordering::Relaxed);
         let number = request.request;
         {
-            let mut outputs = self.outputs();
+            let mut outputs = self.lock_pending_output_requests();
             outputs.retain(|_, waiting| !waiting.is_closed());
-            if outputs.len() >= LINK_OUTPUTS_MAX {
+            if outputs.len() >= PENDING_OUTPUT_REQUESTS_MAX {
                 return Err(OutputError::Busy);
             }
             outputs.insert(number, tx);
@@ -97,7 +97,7 @@ impl Link {
 
     /// Delivers a piece of output to its requester.
     pub(crate) fn deliver_output(&self, chunk: OutputChunk) {
-        if let Some(waiting) = self.outputs().remove(&chunk.request) {
+        if let Some(waiting) = self.lock_pending_output_requests().remove(&chunk.request) {
             // The requester may be gone.
             let _ = waiting.send(chunk);
         }

@@ -7,9 +7,9 @@
 //!
 //! A change waits while the leader does not reach a majority of the voters after it.
 
-use super::Term;
+use super::LeaderTerm;
 use crate::kubernetes::ordinal;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_can_vote, check_quorum};
 use sched_core::NodeId;
 use sched_raft::Member;
@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The next step towards the wanted members.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Step {
+enum MembershipStep {
     /// These vote from now on. The other voters are removed.
     Voters(BTreeSet<NodeId>),
     /// Removes a learner.
@@ -43,7 +43,7 @@ struct MembershipState<'a> {
 }
 
 /// Changes the members until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let (replica, mut logged) = (&shared.replica, None);
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -64,12 +64,14 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             set: set.filter(|(_, replicas)| *replicas > 0),
             is_joint: replica.is_joint_consensus(),
         };
-        let Some(step) = situation.plan() else { continue };
+        let Some(step) = situation.plan_next_step() else {
+            continue;
+        };
         tracing::info!(?step, term = term.number, "changing the membership");
         let done = match step {
-            Step::Voters(voters) => replica.replace_voters(voters.into_iter().collect()).await,
-            Step::Remove(node) => replica.remove(node).await,
-            Step::HandOver => replica.transfer_leadership(HAND_OVER_TIMEOUT).await,
+            MembershipStep::Voters(voters) => replica.replace_voters(voters.into_iter().collect()).await,
+            MembershipStep::Remove(node) => replica.remove(node).await,
+            MembershipStep::HandOver => replica.transfer_leadership(HAND_OVER_TIMEOUT).await,
         };
         if let Err(error) = done {
             tracing::warn!(%error, term = term.number, "membership not changed, retrying");
@@ -78,7 +80,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 impl MembershipState<'_> {
-    fn plan(&self) -> Option<Step> {
+    fn plan_next_step(&self) -> Option<MembershipStep> {
         let voters = self.members.iter().filter(|member| member.voter);
         let before: BTreeSet<NodeId> = voters.map(|member| member.node).collect();
         let mut after = before.clone();
@@ -100,24 +102,24 @@ impl MembershipState<'_> {
             .filter(|member| self.has_pod_in_set(member) == Some(true))
         {
             let is_rival = |other: &Member| other.voter && other.name == member.name;
-            if !self.members.iter().any(is_rival) && is_ready(member) && after.len() < VOTERS_MAX {
+            if !self.members.iter().any(is_rival) && is_ready_to_vote(member) && after.len() < VOTERS_MAX {
                 after.insert(member.node);
             }
         }
         if after != before || (self.is_joint && self.set.is_some()) {
             let has_quorum = check_quorum(self.members, self.leader, &after).is_ok();
-            return has_quorum.then_some(Step::Voters(after));
+            return has_quorum.then_some(MembershipStep::Voters(after));
         }
         let mut leaving = self
             .members
             .iter()
             .filter(|member| self.has_pod_in_set(member) == Some(false) || self.find_replacement(member).is_some());
         if let Some(learner) = leaving.clone().find(|member| !member.voter) {
-            return Some(Step::Remove(learner.node));
+            return Some(MembershipStep::Remove(learner.node));
         }
         after.remove(&self.leader);
         let may_leave = check_quorum(self.members, self.leader, &after).is_ok();
-        (may_leave && leaving.any(|member| member.node == self.leader)).then_some(Step::HandOver)
+        (may_leave && leaving.any(|member| member.node == self.leader)).then_some(MembershipStep::HandOver)
     }
 
     /// Whether the set has the pod of a member. `None` if the member is none of its pods.
@@ -133,12 +135,12 @@ impl MembershipState<'_> {
         let is_lost = old.reachable == Some(false) && old.refuses.is_some() && !old.name.is_empty();
         let is_there = |new: &&Member| new.name == old.name && new.peer_address == old.peer_address;
         let mut there = self.members.iter().filter(is_there);
-        there.find(|new| is_lost && is_ready(new))
+        there.find(|new| is_lost && is_ready_to_vote(new))
     }
 }
 
 /// Whether a member answers, and could vote without delaying the others.
-fn is_ready(member: &Member) -> bool {
+fn is_ready_to_vote(member: &Member) -> bool {
     member.refuses.is_none() && member.reachable == Some(true) && check_can_vote(member).is_ok()
 }
 
@@ -165,18 +167,18 @@ mod tests {
     }
 
     /// Returns the step of leader 1.
-    fn plan(members: &str, replicas: Option<u64>, is_joint: bool) -> Option<Step> {
+    fn plan(members: &str, replicas: Option<u64>, is_joint: bool) -> Option<MembershipStep> {
         let situation = MembershipState {
             members: &members.split(' ').map(member).collect::<Vec<_>>(),
             leader: NodeId(1),
             set: replicas.map(|replicas| ("s", replicas)),
             is_joint,
         };
-        situation.plan()
+        situation.plan_next_step()
     }
 
-    fn voters(nodes: &[u64]) -> Option<Step> {
-        Some(Step::Voters(nodes.iter().copied().map(NodeId).collect()))
+    fn voters(nodes: &[u64]) -> Option<MembershipStep> {
+        Some(MembershipStep::Voters(nodes.iter().copied().map(NodeId).collect()))
     }
 
     #[test]
@@ -186,7 +188,7 @@ mod tests {
             ("1:a:v 2:b:vdr 3:c:v 4:d:", None),
             ("1:a:v 2:b:vdr 3:c:v 4:b:b", None),
             ("1:a:v 2:b:vdr 3:c:v 4:b:", voters(&[1, 3, 4])),
-            ("1:a:v 2:b:dr 3:c:v 4:b:", Some(Step::Remove(NodeId(2)))),
+            ("1:a:v 2:b:dr 3:c:v 4:b:", Some(MembershipStep::Remove(NodeId(2)))),
             ("1:a:v 2:b:vd 3:c:v 4:b:", None),
             // The old one has just died, and the new one has not answered yet.
             ("1:a:v 2:b:v 4:b:d", None),
@@ -205,10 +207,14 @@ mod tests {
             ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:b 5:s-4:d", 5, None),
             ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-4:vd", 3, voters(&[1, 2, 3])),
             ("1:s-0:v 2:s-1:v 3:s-2:v", 1, voters(&[1])),
-            ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:", 3, Some(Step::Remove(NodeId(4)))),
+            (
+                "1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:",
+                3,
+                Some(MembershipStep::Remove(NodeId(4))),
+            ),
             // The leader leaves last, so that its successor is one that stays.
             ("1:s-4:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-0:v", 3, voters(&[1, 2, 3, 5])),
-            ("1:s-4:v 2:s-1:v 3:s-2:v 5:s-0:v", 3, Some(Step::HandOver)),
+            ("1:s-4:v 2:s-1:v 3:s-2:v 5:s-0:v", 3, Some(MembershipStep::HandOver)),
             // The remaining pods would have no quorum.
             ("1:s-0:v 2:s-1:vd 3:s-2:vd 4:s-3:v 5:s-4:v", 3, None),
             ("1:s-1:v 2:s-0:vd", 1, None),

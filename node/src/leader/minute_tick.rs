@@ -1,14 +1,14 @@
 //! Proposes an entry in each minute. So each minute with a leader has a record of its totals, also one in which nothing happened.
 
 use super::{RETRY_DELAY, propose_one};
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use sched_core::command::Command;
 use sched_core::minute::{MINUTE_MS, start_of_minute};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Proposes once a minute until the leader's term ends.
-pub(super) async fn run(shared: Arc<Shared>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>) {
     let mut confirmed = shared.clock.watch_confirmed();
     loop {
         // Until a majority's clocks confirm leader time, entries have none. The sender lives as long as the clock, so the wait cannot fail.

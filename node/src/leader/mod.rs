@@ -1,6 +1,6 @@
 //! The leader's duties. They start when this node leads and its tables are complete, and stop when it no longer leads.
 //!
-//! [`supervise_duties`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its [`Term`], so late work
+//! [`supervise_leader_jobs`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its [`LeaderTerm`], so late work
 //! from an old term cannot affect a newer one. A new leader can rebuild all of it from the tables.
 
 pub(crate) mod alarms;
@@ -30,13 +30,13 @@ pub(crate) mod upgrade;
 
 pub(crate) use keys::reencrypt_secrets;
 pub(crate) use link::OutputError;
-pub(crate) use sessions::Gateway;
+pub(crate) use sessions::WorkerGrpcService;
 
 use crate::auth::Authenticator;
 use crate::reporter;
-use crate::shared::{OrStop, Shared};
+use crate::shared::{SharedNodeState, StopOnFault};
 use parking_lot::{Mutex, MutexGuard};
-use registry::Registry;
+use registry::WorkerRegistry;
 use sched_core::Timestamp;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_proto::v1::{Node, ReplicaState, WorkerFault};
@@ -59,12 +59,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const BATCH_INTERVAL: Duration = Duration::from_millis(30);
 
 /// One term of this node as leader.
-pub(crate) struct Term {
+pub(crate) struct LeaderTerm {
     pub(crate) number: u64,
     /// Leader time at the start of the term. What was due earlier became due under another leader, or under none.
     pub(crate) since: Timestamp,
     pub(crate) began: Instant,
-    pub(crate) registry: Registry,
+    pub(crate) registry: WorkerRegistry,
     ticker: ticker::TickerWaker,
     drain: Notify,
     notify: Notify,
@@ -89,7 +89,7 @@ pub(crate) struct Term {
     undelivered: Mutex<Option<(Instant, String)>>,
 }
 
-impl Term {
+impl LeaderTerm {
     /// Returns the latest state of the other members' replicas, by node id.
     pub(crate) fn replicas(&self) -> MutexGuard<'_, BTreeMap<u64, ReplicaState>> {
         self.replicas.lock()
@@ -100,7 +100,7 @@ impl Term {
     }
 
     /// Returns the voters that reported low disk space.
-    pub(crate) fn low_disks(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+    pub(crate) fn voters_with_low_disk(&self) -> MutexGuard<'_, BTreeSet<u64>> {
         self.low_disks.lock()
     }
 
@@ -133,7 +133,7 @@ impl Term {
 /// The leader's layer of a node.
 pub(crate) struct Leadership {
     pub(crate) auth: Arc<Authenticator>,
-    term: Mutex<Option<Arc<Term>>>,
+    term: Mutex<Option<Arc<LeaderTerm>>>,
 }
 
 impl Leadership {
@@ -145,22 +145,22 @@ impl Leadership {
     }
 
     /// Returns the current term, while this node leads.
-    pub(crate) fn term(&self) -> Option<Arc<Term>> {
+    pub(crate) fn term(&self) -> Option<Arc<LeaderTerm>> {
         self.term.lock().clone()
     }
 
-    fn set_term(&self, term: Option<Arc<Term>>) {
+    fn set_term(&self, term: Option<Arc<LeaderTerm>>) {
         *self.term.lock() = term;
     }
 }
 
 /// Starts and stops duties as leadership comes and goes, until `stop`. Meanwhile this node reports to the leader.
-pub(crate) async fn supervise_duties(leadership: Arc<Leadership>, stop: CancellationToken) {
+pub(crate) async fn supervise_leader_jobs(leadership: Arc<Leadership>, stop: CancellationToken) {
     let shared = &leadership.auth.shared;
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
     let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum::run(shared.clone())));
     let mut roles = shared.replica.watch_role();
-    let mut duties: Option<Duties> = None;
+    let mut duties: Option<LeaderJobs> = None;
     loop {
         let wanted = {
             let role = roles.borrow_and_update();
@@ -171,13 +171,13 @@ pub(crate) async fn supervise_duties(leadership: Arc<Leadership>, stop: Cancella
                 old.stop(&leadership).await;
             }
             if let Some(number) = wanted {
-                duties = Some(Duties::start(&leadership, number));
+                duties = Some(LeaderJobs::start(&leadership, number));
             }
         }
         tokio::select! {
             () = stop.cancelled() => break,
             changed = roles.changed() => if changed.is_err() { break },
-            () = wait_for_duty_failure(duties.as_mut()) => {
+            () = wait_for_leader_job_failure(duties.as_mut()) => {
                 // A duty never returns, so it has panicked. A leader with only some of its duties is worse than none.
                 tracing::error!("leader duty failed, see the log above; stopping this node so that another one leads");
                 std::process::exit(sched_raft::FATAL_EXIT_CODE);
@@ -190,7 +190,7 @@ pub(crate) async fn supervise_duties(leadership: Arc<Leadership>, stop: Cancella
 }
 
 /// Waits until a duty ends without being stopped.
-async fn wait_for_duty_failure(duties: Option<&mut Duties>) {
+async fn wait_for_leader_job_failure(duties: Option<&mut LeaderJobs>) {
     match duties {
         Some(duties) => {
             if let Some(Err(e)) = duties.tasks.join_next().await {
@@ -201,22 +201,22 @@ async fn wait_for_duty_failure(duties: Option<&mut Duties>) {
     }
 }
 
-struct Duties {
-    term: Arc<Term>,
+struct LeaderJobs {
+    term: Arc<LeaderTerm>,
     tasks: JoinSet<()>,
 }
 
-impl Duties {
+impl LeaderJobs {
     fn start(leadership: &Leadership, number: u64) -> Self {
         let shared = &leadership.auth.shared;
         // Subscribe to effects before reading the tables, so that none is missed.
         let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.subscribe_to_effects());
         let (reports, queue) = reports::new_queue();
-        let term = Arc::new(Term {
+        let term = Arc::new(LeaderTerm {
             number,
             since: shared.clock.begin_term(),
             began: Instant::now(),
-            registry: Registry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
+            registry: WorkerRegistry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
             ticker: ticker::TickerWaker::default(),
             drain: Notify::new(),
             notify: Notify::new(),
@@ -250,7 +250,7 @@ impl Duties {
         tasks.spawn(calendar_sync::run(shared.clone(), term.clone()));
         tasks.spawn(clocks::run(shared.clone(), term.clone()));
         tasks.spawn(disk_guard::run(shared.clone(), term.clone()));
-        tasks.spawn(alarms::run(shared.clone(), term.clone()));
+        tasks.spawn(alarms::run_alarm_checks(shared.clone(), term.clone()));
         tasks.spawn(upgrade::run(shared.clone(), term.clone()));
         tasks.spawn(membership::run(shared.clone(), term.clone()));
         leadership.set_term(Some(term.clone()));
@@ -272,12 +272,12 @@ impl Duties {
 }
 
 /// Proposes one internal command.
-async fn propose_one(shared: &Shared, command: Command) -> Result<Reply, ProposeError> {
+async fn propose_one(shared: &SharedNodeState, command: Command) -> Result<Reply, ProposeError> {
     propose_item(shared, CommandWithOrigin::from_leader(command)).await
 }
 
 /// Proposes a command that may be repeated, until it is applied in full or rejected. The end of the term stops the caller.
-async fn propose_until_complete(shared: &Shared, command: Command) -> Result<(), ProposeError> {
+async fn propose_until_complete(shared: &SharedNodeState, command: Command) -> Result<(), ProposeError> {
     loop {
         match propose_one(shared, command.clone()).await {
             Ok(Reply::Count { more: true, .. }) => {}
@@ -292,7 +292,7 @@ async fn propose_until_complete(shared: &Shared, command: Command) -> Result<(),
 }
 
 /// Proposes a command, which may be a worker's, before those of clients.
-async fn propose_item(shared: &Shared, item: CommandWithOrigin) -> Result<Reply, ProposeError> {
+async fn propose_item(shared: &SharedNodeState, item: CommandWithOrigin) -> Result<Reply, ProposeError> {
     let mut replies = shared.replica.propose_internal(vec![item]).await;
     replies.pop().unwrap_or(Err(ProposeError::Stopped))
 }

@@ -7,14 +7,14 @@
 
 mod signal;
 
-use super::Term;
-use crate::shared::{OrStop, Shared, offload};
+use super::LeaderTerm;
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use sched_core::tables::{Key, View, scan_waiting_queue};
 use sched_core::text::format_error_chain;
 use sched_core::{LeaderHint, StorageFault, Timestamp};
 use sched_worker::executors::egress_client;
-use signal::{Signal, SignalQueues, signal_for_run};
+use signal::{MonitorPing, PingQueues, ping_for_run};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -38,14 +38,14 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const IN_FLIGHT_MAX: usize = 32;
 
 /// Sends heartbeats until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, effects: Receiver<Arc<[LeaderHint]>>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint]>>) {
     tokio::join!(
         send_cluster_pings(&shared, &term),
         send_run_pings(&shared, &term, effects)
     );
 }
 
-async fn send_cluster_pings(shared: &Shared, term: &Term) {
+async fn send_cluster_pings(shared: &SharedNodeState, term: &LeaderTerm) {
     let url = &shared.config.heartbeat_url;
     if url.is_empty() {
         return std::future::pending().await;
@@ -60,14 +60,18 @@ async fn send_cluster_pings(shared: &Shared, term: &Term) {
                 term = term.number,
                 "no heartbeat, because the scheduler does not work"
             ),
-            None => send_with_retry(shared, &Signal::for_cluster(url)).await,
+            None => send_with_retry(shared, &MonitorPing::for_cluster(url)).await,
         }
     }
 }
 
 /// Returns what keeps the scheduler from starting tasks, if anything does.
-async fn unhealthy_reason(shared: &Shared, term: &Term) -> Option<String> {
-    if state::meta(&shared.replica.view()).or_stop().shutdown.is_some() {
+async fn unhealthy_reason(shared: &SharedNodeState, term: &LeaderTerm) -> Option<String> {
+    if state::read_counters_and_flags(&shared.replica.view())
+        .or_stop()
+        .shutdown
+        .is_some()
+    {
         return Some("it is shut down".to_owned());
     }
     if term.has_clock_skew() {
@@ -79,7 +83,7 @@ async fn unhealthy_reason(shared: &Shared, term: &Term) -> Option<String> {
     let (view, now) = (shared.replica.view(), shared.clock.now());
     // Entries that were deleted recently can make this slow.
     let overdue = offload(move || is_overdue(&view, now)).await;
-    let overdue = overdue.map_or(true, OrStop::or_stop);
+    let overdue = overdue.map_or(true, StopOnFault::or_stop);
     overdue.then(|| "tasks are due for more than a minute".to_owned())
 }
 
@@ -88,13 +92,13 @@ fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
     Ok(!scan_waiting_queue(view, &from, &to, 1)?.is_empty())
 }
 
-async fn send_run_pings(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[LeaderHint]>>) {
-    let (mut lines, mut in_flight) = (SignalQueues::default(), JoinSet::<String>::new());
+async fn send_run_pings(shared: &Arc<SharedNodeState>, term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
+    let (mut lines, mut in_flight) = (PingQueues::default(), JoinSet::<String>::new());
     let places = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     loop {
         let next = tokio::select! {
             batch = effects.recv() => match batch {
-                Ok(batch) => enqueue_signals(shared, &batch, &mut lines).or_stop(),
+                Ok(batch) => enqueue_pings(shared, &batch, &mut lines).or_stop(),
                 Err(RecvError::Lagged(lost)) => {
                     tracing::warn!(lost, term = term.number, "effects missed, some heartbeats of runs are lost");
                     Vec::new()
@@ -124,18 +128,18 @@ async fn send_run_pings(shared: &Arc<Shared>, term: &Term, mut effects: Receiver
 }
 
 /// Returns the signals for committed effects that can be sent now. Those behind others to the same address wait.
-fn enqueue_signals(
-    shared: &Shared,
+fn enqueue_pings(
+    shared: &SharedNodeState,
     batch: &[LeaderHint],
-    lines: &mut SignalQueues,
-) -> Result<Vec<Signal>, StorageFault> {
+    lines: &mut PingQueues,
+) -> Result<Vec<MonitorPing>, StorageFault> {
     let (mut view, mut now) = (None, Vec::new());
     for effect in batch {
         let LeaderHint::Heartbeat { run, ended } = effect else {
             continue;
         };
         let view = view.get_or_insert_with(|| shared.replica.view());
-        let Some(signal) = signal_for_run(view, *run, *ended)? else {
+        let Some(signal) = ping_for_run(view, *run, *ended)? else {
             continue;
         };
         match lines.push(signal) {
@@ -150,7 +154,7 @@ fn enqueue_signals(
 }
 
 /// Sends a signal, several times if necessary.
-async fn send_with_retry(shared: &Shared, signal: &Signal) {
+async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
     let mut problem = String::new();
     for tries in 0..TRIES_MAX {
         if tries > 0 {
@@ -174,7 +178,7 @@ async fn send_with_retry(shared: &Shared, signal: &Signal) {
     );
 }
 
-async fn post(signal: &Signal) -> Result<(), String> {
+async fn post(signal: &MonitorPing) -> Result<(), String> {
     let address = signal.address().ok_or("the address is invalid")?;
     if let Some(rules) = &signal.rules {
         rules

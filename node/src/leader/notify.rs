@@ -9,8 +9,8 @@ mod queue;
 mod sender;
 mod signature;
 
-use super::{RETRY_DELAY, Term, propose_one};
-use crate::shared::{OrStop, Shared};
+use super::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use notice::{Notice, direct_alarm_notice, read_notice, read_notice_page};
 use queue::{PendingNotice, Queue};
@@ -33,7 +33,7 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// Sends notifications until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let sender = Arc::new(Sender::new(&shared));
     let (mut queue, mut in_flight, mut done) = (Queue::default(), JoinSet::new(), Vec::new());
     loop {
@@ -48,7 +48,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
                 let problem = format!("it was dropped after {PENDING_NOTIFICATIONS_MAX} newer ones");
                 *term.last_undelivered_notice() = Some((Instant::now(), problem));
                 shared.counters.notices_dropped.add(1);
-                queue.release(&waiting);
+                queue.mark_send_finished(&waiting);
                 continue;
             };
             let rules = rules_for_notice(&view, &notice).or_stop();
@@ -74,7 +74,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         {
             match ended {
                 Ok((waiting, notice, sent)) => {
-                    queue.release(&waiting);
+                    queue.mark_send_finished(&waiting);
                     done.extend(handle_send_outcome(
                         (&shared, &term),
                         &mut queue,
@@ -91,7 +91,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Sends an alarm from this node, without the cluster. Returns whether all receivers got it.
-pub(super) async fn send_alarm_directly(shared: &Shared, alarm: &Alarm, over: bool) -> bool {
+pub(super) async fn send_alarm_directly(shared: &SharedNodeState, alarm: &Alarm, over: bool) -> bool {
     let receivers = Config::read(&shared.replica.view())
         .or_stop()
         .alarm_receivers()
@@ -121,7 +121,7 @@ async fn sleep_until_due(due: Option<Instant>) {
 
 /// Adds new notifications to the queue, and returns how many it forgot. There are none before a restored cluster is started.
 fn fill_queue(view: &impl View, queue: &mut Queue) -> Result<u64, StorageFault> {
-    let meta = state::meta(view)?;
+    let meta = state::read_counters_and_flags(view)?;
     if meta.restored_from.is_some() {
         return Ok(0);
     }
@@ -146,7 +146,7 @@ fn rules_for_notice(view: &impl View, notice: &Notice) -> Result<NamespaceRules,
 }
 
 /// Deletes notifications. Returns those that must be deleted later.
-async fn delete_notices(shared: &Shared, mut numbers: Vec<u64>) -> Vec<u64> {
+async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<u64> {
     let rest = numbers.split_off(numbers.len().min(ITEMS_PER_COMMAND_MAX));
     let command = Command::NoticesDone {
         numbers: numbers.clone(),
@@ -163,7 +163,7 @@ async fn delete_notices(shared: &Shared, mut numbers: Vec<u64>) -> Vec<u64> {
 
 /// Updates the metrics, and queues a failed notification again. Returns its number if it is done.
 fn handle_send_outcome(
-    (shared, term): (&Shared, &Term),
+    (shared, term): (&SharedNodeState, &LeaderTerm),
     queue: &mut Queue,
     mut waiting: PendingNotice,
     notice: &Notice,

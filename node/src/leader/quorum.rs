@@ -3,7 +3,7 @@
 //! Of several nodes without a majority that still reach each other, the one with the lowest number speaks.
 
 use super::{clocks, notify};
-use crate::shared::{OrStop, Shared};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use sched_core::config::Config;
 use sched_core::notice::Alarm;
@@ -20,7 +20,7 @@ const ALARM_DELAY: Duration = Duration::from_secs(30);
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Watches for a majority until it is aborted.
-pub(super) async fn run(shared: Arc<Shared>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>) {
     let (mut since, mut told, mut next_try) = (None, None::<Alarm>, Instant::now());
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -49,7 +49,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-fn no_quorum_alarm(shared: &Shared, lasted: Duration) -> Alarm {
+fn no_quorum_alarm(shared: &SharedNodeState, lasted: Duration) -> Alarm {
     let name = &shared.config.name;
     let lasted_ms = i64::try_from(lasted.as_millis()).unwrap_or(i64::MAX);
     Alarm {
@@ -62,11 +62,11 @@ fn no_quorum_alarm(shared: &Shared, lasted: Duration) -> Alarm {
 }
 
 /// Whether this node speaks for those that it reaches. A restored cluster says nothing before it is started.
-async fn should_send_alarm(shared: &Shared) -> bool {
+async fn should_send_alarm(shared: &SharedNodeState) -> bool {
     let (receivers, restored) = {
         let view = shared.replica.view();
         let config = Config::read(&view).or_stop();
-        let is_restored = state::meta(&view).or_stop().restored_from.is_some();
+        let is_restored = state::read_counters_and_flags(&view).or_stop().restored_from.is_some();
         (config.alarm_receivers().len(), is_restored)
     };
     if receivers == 0 || restored {

@@ -3,9 +3,9 @@
 //! Each leader records its zone data version in the state. A leader with newer data checks all tasks once. A leader with older data only
 //! records its version, so that the next leader with newer data checks again.
 
-use super::{Term, propose_one, propose_until_complete};
+use super::{LeaderTerm, propose_one, propose_until_complete};
 use crate::calendars::CalendarCache;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
 use sched_core::StorageFault;
@@ -26,15 +26,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Checks between reads of the system's zone data version.
 const CHECKS_PER_ZONE_DATA_REFRESH: u32 = 12;
 /// Tasks per round.
-const TASKS_PER_ROUND: usize = ITEMS_PER_COMMAND_MAX;
+const TASKS_PER_RECOMPUTE_BATCH: usize = ITEMS_PER_COMMAND_MAX;
 /// Pause between rounds, because client calls have priority.
-const ROUND_DELAY: Duration = Duration::from_millis(20);
+const DELAY_BETWEEN_RECOMPUTE_BATCHES: Duration = Duration::from_millis(20);
 
 /// Checks for changes until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut calendars = None;
     for look in 0u32.. {
-        let meta = state::meta(&shared.replica.view()).or_stop();
+        let meta = state::read_counters_and_flags(&shared.replica.view()).or_stop();
         let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 {
             shared.zones.refresh()
         } else {
@@ -44,7 +44,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             if meta.zone_data.is_empty() {
                 // A new cluster, without tasks yet; or its time was set back.
                 recompute_run_times(&shared, &term, TaskSelection::All).await;
-                end_delays(&shared, &term).await;
+                release_runs_delayed_by_clock_reset(&shared, &term).await;
             } else if own.version > meta.zone_data {
                 tracing::info!(
                     from = meta.zone_data,
@@ -77,7 +77,7 @@ enum TaskSelection {
     Moving,
 }
 
-async fn recompute_run_times(shared: &Arc<Shared>, term: &Term, which: TaskSelection) {
+async fn recompute_run_times(shared: &Arc<SharedNodeState>, term: &LeaderTerm, which: TaskSelection) {
     let mut from = Vec::new();
     loop {
         let (view, zones) = (shared.replica.view(), shared.zones.clone());
@@ -104,12 +104,12 @@ async fn recompute_run_times(shared: &Arc<Shared>, term: &Term, which: TaskSelec
         }
         let Some(last) = last else { return };
         from = last;
-        tokio::time::sleep(ROUND_DELAY).await;
+        tokio::time::sleep(DELAY_BETWEEN_RECOMPUTE_BATCHES).await;
     }
 }
 
 /// Lets runs go on whose delay began at a time that the clock was set back from.
-async fn end_delays(shared: &Arc<Shared>, term: &Term) {
+async fn release_runs_delayed_by_clock_reset(shared: &Arc<SharedNodeState>, term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {
         let view = shared.replica.view();
@@ -124,18 +124,18 @@ async fn end_delays(shared: &Arc<Shared>, term: &Term) {
         }
         let Some(last) = last else { return };
         from = last;
-        tokio::time::sleep(ROUND_DELAY).await;
+        tokio::time::sleep(DELAY_BETWEEN_RECOMPUTE_BATCHES).await;
     }
 }
 
 /// Finds delayed runs whose last attempt ended in the future; returns where to go on, if there is more.
 fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), StorageFault> {
-    let now = state::meta(view)?.now;
-    let keys = scan_waiting_queue(view, from, &END_KEY, TASKS_PER_ROUND)?;
+    let now = state::read_counters_and_flags(view)?.now;
+    let keys = scan_waiting_queue(view, from, &END_KEY, TASKS_PER_RECOMPUTE_BATCH)?;
     let mut runs = Vec::new();
     for (key, _) in &keys {
         if let Some((_, WaitingEntry::Run(id))) = decode_waiting_queue_key(key)
-            && state::run(view, id)?.is_some_and(|run| run.is_delayed_before_clock_reset(now))
+            && state::read_run(view, id)?.is_some_and(|run| run.is_delayed_before_clock_reset(now))
         {
             runs.push(id);
         }
@@ -145,7 +145,7 @@ fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunI
 
 /// Returns the key behind a full page.
 fn next_page_key(keys: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
-    let last = keys.last().filter(|_| keys.len() == TASKS_PER_ROUND)?;
+    let last = keys.last().filter(|_| keys.len() == TASKS_PER_RECOMPUTE_BATCH)?;
     Some([last.0.as_slice(), &[0]].concat())
 }
 
@@ -169,8 +169,8 @@ fn recompute_page(
         TaskSelection::Moving => (Table::Calendars, Key::all_calendar_uses_range()),
     };
     let from = if from.is_empty() { &first } else { from };
-    let keys = view.scan(table, from, &end, TASKS_PER_ROUND)?;
-    let now = state::meta(view)?.now;
+    let keys = view.scan(table, from, &end, TASKS_PER_RECOMPUTE_BATCH)?;
+    let now = state::read_counters_and_flags(view)?.now;
     let mut calendars = CalendarCache::default();
     let mut changes = Vec::new();
     for (key, _) in &keys {
@@ -179,7 +179,7 @@ fn recompute_page(
             TaskSelection::Moving => decode_trailing_task_id(key),
         };
         let id = id.ok_or_else(|| StorageFault::Inconsistent("key of a task".into()))?;
-        let Some(status) = state::status(view, id)? else {
+        let Some(status) = state::read_task_status(view, id)? else {
             continue;
         };
         let is_one_shot = status.kind != ScheduleKind::Periodic;

@@ -36,7 +36,7 @@ const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
 /// Longest time between two confirmations of the quorum that counts as silence. During a longer one, this node was frozen or had no quorum.
 const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
 /// Interval at which the length of a silence is committed, so that a new leader continues from it.
-const SILENCE_RECORD_INTERVAL: Duration = Duration::from_secs(5);
+const WORKER_SILENCE_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 /// The same for the first time in a term, so that short terms add up.
 const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
 
@@ -100,7 +100,7 @@ struct SessionEntry {
 
 /// A slot for a run whose id is not known yet. Drop it when its proposal is answered; from then on, the attempt has the slot.
 pub(crate) struct Reservation<'a> {
-    registry: &'a Registry,
+    registry: &'a WorkerRegistry,
     pub(crate) session: SessionId,
 }
 
@@ -126,7 +126,7 @@ struct Lease {
 }
 
 impl Lease {
-    fn full(since: Duration) -> Self {
+    fn with_full_duration(since: Duration) -> Self {
         Self {
             since,
             before: Duration::ZERO,
@@ -140,7 +140,7 @@ impl Lease {
         let wait = RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
         Self {
             due: LEASE_WITH_MARGIN.saturating_add(wait),
-            ..Self::full(since)
+            ..Self::with_full_duration(since)
         }
     }
 
@@ -155,13 +155,13 @@ impl Lease {
         }
     }
 
-    fn silence(&self, now: Duration) -> Duration {
+    fn worker_silence_duration(&self, now: Duration) -> Duration {
         self.before.saturating_add(now.saturating_sub(self.since))
     }
 }
 
 /// A `SessionExpire` that is due.
-pub(super) struct Expiry {
+pub(super) struct DueSessionExpiry {
     pub(super) session: SessionId,
     pub(super) bound: AttemptToken,
     pub(super) worker: String,
@@ -194,7 +194,7 @@ struct State {
 }
 
 /// The leader's table of workers, see the module docs.
-pub(crate) struct Registry {
+pub(crate) struct WorkerRegistry {
     clock: Arc<Clock>,
     state: Mutex<State>,
     /// Notified when a heartbeat waits for confirmation.
@@ -203,7 +203,7 @@ pub(crate) struct Registry {
     pub(super) slots_changed: Notify,
 }
 
-impl Registry {
+impl WorkerRegistry {
     /// Reads the live sessions from the tables. Each gets a full lease, unless that has expired under an earlier leader.
     pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, StorageFault> {
         let now = clock.since_boot();
@@ -266,7 +266,7 @@ impl Registry {
         let now = self.clock.since_boot();
         state.record_quorum(now);
         let known = state.remove(id);
-        state.insert(id, opened, Lease::full(now));
+        state.insert(id, opened, Lease::with_full_duration(now));
         let bind = |entry: &mut SessionEntry| {
             if let Some((known, old)) = known {
                 (entry.held, entry.reserved, entry.progress) = (known.held, known.reserved, known.progress);
@@ -298,17 +298,17 @@ impl Registry {
     /// Stops assigning runs to a session whose worker says goodbye, unless a newer connection has replaced this one.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
         self.lock()
-            .update_session(id, |entry| entry.draining |= entry.is_linked_by(link));
+            .update_session(id, |entry| entry.draining |= entry.uses_connection(link));
     }
 
     /// Returns the connection state and lease start of a session.
-    pub(crate) fn contact(&self, id: SessionId) -> Option<SessionContact> {
+    pub(crate) fn session_contact_state(&self, id: SessionId) -> Option<SessionContact> {
         let state = self.lock();
         let entry = state.sessions.get(&id)?;
         Some(SessionContact {
             connected: entry.link.is_some(),
             leaving: entry.draining,
-            ago: entry.lease.silence(self.clock.since_boot()),
+            ago: entry.lease.worker_silence_duration(self.clock.since_boot()),
         })
     }
 
@@ -318,7 +318,7 @@ impl Registry {
             && entry.bound <= bound
         {
             entry.bound = bound;
-            entry.lease = Lease::full(self.clock.since_boot());
+            entry.lease = Lease::with_full_duration(self.clock.since_boot());
         }
     }
 
@@ -328,7 +328,7 @@ impl Registry {
             && entry.bound == bound
             && entry.lease.expired
         {
-            let record_at = Duration::from_millis(silence.ms).saturating_add(SILENCE_RECORD_INTERVAL);
+            let record_at = Duration::from_millis(silence.ms).saturating_add(WORKER_SILENCE_COMMIT_INTERVAL);
             entry.lease.due = record_at.min(Duration::from_millis(silence.next_ms));
             if let Some(link) = entry.link.take() {
                 link.send_and_close(reopen_message("the lease expired: no heartbeat was confirmed in time"));
@@ -393,7 +393,8 @@ impl Registry {
 
     /// Whether any connected worker could take such a run, if it had a free slot.
     pub(crate) fn has_matching_worker(&self, demands: &WorkerRequirements) -> bool {
-        let could = |entry: &SessionEntry| entry.link.is_some() && !entry.is_drained && entry.matches_demands(demands);
+        let could =
+            |entry: &SessionEntry| entry.link.is_some() && !entry.is_drained && entry.meets_requirements(demands);
         self.lock().sessions.values().any(could)
     }
 
@@ -459,7 +460,7 @@ impl Registry {
             let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired) else {
                 continue;
             };
-            entry.lease = Lease::full(entry.lease.since.max(beat.received));
+            entry.lease = Lease::with_full_duration(entry.lease.since.max(beat.received));
             let heartbeat_ack = Some(HeartbeatAck { seq: beat.seq });
             beat.link.send(ToWorker {
                 heartbeat_ack,
@@ -472,34 +473,37 @@ impl Registry {
     pub(super) fn time_until_next_expiry(&self, now: Duration) -> Option<Duration> {
         let state = self.lock();
         let leases = state.sessions.values().map(|entry| entry.lease);
-        leases.map(|lease| lease.due.saturating_sub(lease.silence(now))).min()
+        leases
+            .map(|lease| lease.due.saturating_sub(lease.worker_silence_duration(now)))
+            .min()
     }
 
     /// Whether a worker has missed a heartbeat.
-    pub(super) fn is_any_silent(&self, now: Duration) -> bool {
+    pub(super) fn has_worker_missed_heartbeat(&self, now: Duration) -> bool {
         let state = self.lock();
         state
             .sessions
             .values()
-            .any(|entry| entry.lease.silence(now) >= MISSED_HEARTBEAT_THRESHOLD)
+            .any(|entry| entry.lease.worker_silence_duration(now) >= MISSED_HEARTBEAT_THRESHOLD)
     }
 
     /// Returns the expiries that are due, and stops assigning runs to their sessions. A quorum has just confirmed this leader.
-    pub(super) fn expire_due_leases(&self, now: Duration) -> Vec<Expiry> {
+    pub(super) fn expire_due_leases(&self, now: Duration) -> Vec<DueSessionExpiry> {
         let mut state = self.lock();
         state.record_quorum(now);
-        let is_over =
-            |(id, entry): (&SessionId, &SessionEntry)| (entry.lease.due <= entry.lease.silence(now)).then_some(*id);
+        let is_over = |(id, entry): (&SessionId, &SessionEntry)| {
+            (entry.lease.due <= entry.lease.worker_silence_duration(now)).then_some(*id)
+        };
         let over: Vec<SessionId> = state.sessions.iter().filter_map(is_over).collect();
         let expire = |session| {
             state.update_session(session, |entry| {
                 entry.draining = true;
                 entry.progress.clear();
-                Expiry {
+                DueSessionExpiry {
                     session,
                     bound: entry.bound,
                     worker: entry.worker.clone(),
-                    silence: entry.lease.silence(now),
+                    silence: entry.lease.worker_silence_duration(now),
                     is_first: !std::mem::replace(&mut entry.lease.expired, true),
                 }
             })
@@ -528,7 +532,7 @@ impl State {
         let full = Lease::with_reconnect_time(now, self.sessions.len());
         for lease in self.sessions.values_mut().map(|entry| &mut entry.lease) {
             if lease.expired {
-                (lease.before, lease.since) = (lease.silence(last), now);
+                (lease.before, lease.since) = (lease.worker_silence_duration(last), now);
             } else {
                 *lease = full;
             }
@@ -580,7 +584,7 @@ impl State {
 }
 
 impl SessionEntry {
-    fn is_linked_by(&self, link: &Arc<Link>) -> bool {
+    fn uses_connection(&self, link: &Arc<Link>) -> bool {
         self.link.as_ref().is_some_and(|current| Arc::ptr_eq(current, link))
     }
 

@@ -1,9 +1,9 @@
 //! Worker reports. The dispatcher proposes them, through the internal queue that clients cannot fill. They are answered after commit.
 
-use super::Term;
+use super::LeaderTerm;
 use super::link::Link;
-use super::sessions::refuse_journal;
-use crate::shared::Shared;
+use super::sessions::restored_journal_refusal;
+use crate::shared::SharedNodeState;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::Rejection;
 use sched_core::command::{CommandWithOrigin, Reply};
@@ -67,23 +67,23 @@ pub(super) fn new_queue() -> (Queue, mpsc::Receiver<Report>) {
 }
 
 impl Queue {
-    fn unanswered(&self) -> MutexGuard<'_, HashSet<ReportId>> {
+    fn lock_unanswered_reports(&self) -> MutexGuard<'_, HashSet<ReportId>> {
         self.open.lock()
     }
 
     /// Queues a report without blocking, because a heartbeat may follow it.
     pub(super) fn push(&self, report: Report) {
         let id = (report.kind, report.run, report.token);
-        if self.unanswered().insert(id) && self.tx.try_send(report).is_err() {
-            self.unanswered().remove(&id);
+        if self.lock_unanswered_reports().insert(id) && self.tx.try_send(report).is_err() {
+            self.lock_unanswered_reports().remove(&id);
         }
     }
 }
 
 /// Answers proposed reports, with one message to each worker. Returns those that must be proposed again.
 pub(super) fn answer_all(
-    shared: &Shared,
-    term: &Term,
+    shared: &SharedNodeState,
+    term: &LeaderTerm,
     reports: Vec<Report>,
     results: Vec<Result<Reply, ProposeError>>,
 ) -> Vec<Report> {
@@ -113,15 +113,15 @@ fn is_retryable(e: &ProposeError) -> bool {
     )
 }
 
-fn mark_answered(term: &Term, report: &Report) {
+fn mark_answered(term: &LeaderTerm, report: &Report) {
     term.reports
-        .unanswered()
+        .lock_unanswered_reports()
         .remove(&(report.kind, report.run, report.token));
 }
 
 fn answer_report(
-    shared: &Shared,
-    term: &Term,
+    shared: &SharedNodeState,
+    term: &LeaderTerm,
     report: &Report,
     result: Result<Reply, ProposeError>,
     answers: &mut BTreeMap<SessionId, (Arc<Link>, ToWorker)>,
@@ -134,7 +134,7 @@ fn answer_report(
     match (report.kind, result) {
         (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
             // The rest of the batch no longer matters to this worker.
-            report.link.send_and_close(refuse_journal(shared, &reject));
+            report.link.send_and_close(restored_journal_refusal(shared, &reject));
         }
         (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
         (ReportKind::GrantWanted, Err(e)) => {

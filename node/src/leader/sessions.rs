@@ -3,13 +3,13 @@
 //! All that a worker asks for is proposed under its token. `apply` decides which names, queues and labels the token allows, and a revoked token
 //! has no effect. The stream ends with it.
 
-use super::effects::{held_runs_message, send_in_parts};
+use super::effects::{assigned_runs_message, send_in_parts};
 use super::link::Link;
 use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message};
 use super::reports::{Report, ReportKind};
-use super::{Leadership, Term, propose_item};
+use super::{LeaderTerm, Leadership, propose_item};
 use crate::auth::{self, Authenticator, Caller};
-use crate::shared::{OrStop, Shared, cluster_id_hex};
+use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
 use crate::state;
 use sched_core::access::Principal;
 use sched_core::call::Call;
@@ -43,18 +43,18 @@ const SILENCE_MAX: Duration = Duration::from_secs(12);
 const RETRY_AFTER_MS: u32 = 500;
 
 /// The gRPC service for workers, on every node.
-pub(crate) struct Gateway {
+pub(crate) struct WorkerGrpcService {
     leadership: Arc<Leadership>,
 }
 
-impl Gateway {
+impl WorkerGrpcService {
     pub(crate) fn new(leadership: Arc<Leadership>) -> Self {
         Self { leadership }
     }
 }
 
 #[tonic::async_trait]
-impl WorkerGateway for Gateway {
+impl WorkerGateway for WorkerGrpcService {
     type ConnectStream = ReceiverStream<Result<ToWorker, Status>>;
 
     async fn connect(&self, request: Request<Streaming<FromWorker>>) -> Result<Response<Self::ConnectStream>, Status> {
@@ -62,12 +62,17 @@ impl WorkerGateway for Gateway {
         let (caller, inbound) = auth::split_request(request)?;
         let leadership = self.leadership.clone();
         // Ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with it.
-        tokio::spawn(async move { serve(&leadership, caller, inbound, link).await });
+        tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 }
 
-async fn serve(leadership: &Leadership, caller: Caller, mut inbound: Streaming<FromWorker>, link: Arc<Link>) {
+async fn serve_worker_connection(
+    leadership: &Leadership,
+    caller: Caller,
+    mut inbound: Streaming<FromWorker>,
+    link: Arc<Link>,
+) {
     let shared = &*leadership.auth.shared;
     let Ok(Ok(Some(first))) = timeout(HELLO_TIMEOUT, inbound.message()).await else {
         return;
@@ -120,7 +125,7 @@ struct WorkerConnection {
 }
 
 /// Returns a worker's command as it is proposed.
-fn worker_item(caller: &Caller, command: Command) -> CommandWithOrigin {
+fn worker_proposal_item(caller: &Caller, command: Command) -> CommandWithOrigin {
     CommandWithOrigin {
         principal: caller.principal,
         address: caller.address,
@@ -140,7 +145,7 @@ fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
 }
 
 /// Returns the last message to a worker with a restored or copied journal.
-pub(super) fn refuse_journal(shared: &Shared, reject: &Rejection) -> ToWorker {
+pub(super) fn restored_journal_refusal(shared: &SharedNodeState, reject: &Rejection) -> ToWorker {
     shared.counters.journals_refused.add(1);
     tracing::error!(error = %reject, "worker journal refused");
     let mut message = refusal_message(reject.to_string(), 1);
@@ -151,7 +156,7 @@ pub(super) fn refuse_journal(shared: &Shared, reject: &Rejection) -> ToWorker {
 }
 
 /// Returns the refusal for a worker of another cluster. Its journal may hold attempts with the same tokens, which it would never start.
-fn refuse_other_cluster(shared: &Shared, hello: &pb::Hello) -> Option<ToWorker> {
+fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<ToWorker> {
     let own = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
@@ -169,7 +174,7 @@ fn refuse_other_cluster(shared: &Shared, hello: &pb::Hello) -> Option<ToWorker> 
 /// Opens the session and binds the connection to it. An error is the last message to the worker.
 async fn open_session(
     auth: &Authenticator,
-    term: &Term,
+    term: &LeaderTerm,
     caller: &Caller,
     first: FromWorker,
     link: &Arc<Link>,
@@ -232,7 +237,7 @@ async fn open_session(
     }
     let (worker, journal, slots) = (worker.clone(), *journal, *slots);
     let (labels, queues) = (labels.clone(), queues.clone());
-    let (id, bound, dispositions) = match propose_item(shared, worker_item(caller, command)).await {
+    let (id, bound, dispositions) = match propose_item(shared, worker_proposal_item(caller, command)).await {
         Ok(Reply::Session {
             id,
             bound,
@@ -250,7 +255,7 @@ async fn open_session(
             ));
         }
         Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. })) => {
-            return Err(refuse_journal(shared, &reject));
+            return Err(restored_journal_refusal(shared, &reject));
         }
         Err(ProposeError::Reject(reject)) => {
             if matches!(reject, Rejection::Denied { .. } | Rejection::Unauthenticated { .. }) {
@@ -286,7 +291,7 @@ async fn open_session(
     // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
     let view = shared.replica.view();
     let known: HashSet<(RunId, AttemptToken)> = dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
-    let held = held_runs_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
+    let held = assigned_runs_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
     send_in_parts(link, held);
     tracing::info!(session = %id, worker, slots, held = known.len(), term = term.number, "worker connected");
     Ok(WorkerConnection {
@@ -300,7 +305,7 @@ async fn open_session(
 
 /// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name continue.
 fn welcome_message(
-    term: &Term,
+    term: &LeaderTerm,
     id: SessionId,
     dispositions: &[(RunId, AttemptToken, HeldAttemptAction)],
     cluster: String,
@@ -327,7 +332,7 @@ fn welcome_message(
 
 impl WorkerConnection {
     /// Handles one batch, in the order that the protocol defines.
-    async fn handle_message(&self, shared: &Shared, term: &Term, message: FromWorker) {
+    async fn handle_message(&self, shared: &SharedNodeState, term: &LeaderTerm, message: FromWorker) {
         let position = match journal_position_from_wire(message.journal_position.as_ref()) {
             Ok(position) => position,
             Err(e) => return tracing::warn!(worker = self.worker, error = %e, "invalid message from worker"),
@@ -373,7 +378,7 @@ impl WorkerConnection {
             .ok()
     }
 
-    fn queue_report(&self, term: &Term, kind: ReportKind, run: RunId, token: AttemptToken, command: Command) {
+    fn queue_report(&self, term: &LeaderTerm, kind: ReportKind, run: RunId, token: AttemptToken, command: Command) {
         let (session, link) = (self.session, self.link.clone());
         term.reports.push(Report {
             kind,
@@ -381,11 +386,11 @@ impl WorkerConnection {
             link,
             run,
             token,
-            item: worker_item(&self.caller, command),
+            item: worker_proposal_item(&self.caller, command),
         });
     }
 
-    fn handle_completed(&self, term: &Term, completed: Completed, position: Option<JournalPosition>) {
+    fn handle_completed(&self, term: &LeaderTerm, completed: Completed, position: Option<JournalPosition>) {
         let Some((run, token)) = self.parse_attempt(completed.attempt.as_ref()) else {
             return;
         };
@@ -406,7 +411,7 @@ impl WorkerConnection {
         }
     }
 
-    fn handle_nack(&self, term: &Term, nack: Nack, position: Option<JournalPosition>) {
+    fn handle_nack(&self, term: &LeaderTerm, nack: Nack, position: Option<JournalPosition>) {
         let Some((run, token)) = self.parse_attempt(nack.attempt.as_ref()) else {
             return;
         };
@@ -431,7 +436,7 @@ impl WorkerConnection {
         self.queue_report(term, ReportKind::Refused, run, token, command);
     }
 
-    fn handle_progress(&self, shared: &Shared, term: &Term, progress: Progress) {
+    fn handle_progress(&self, shared: &SharedNodeState, term: &LeaderTerm, progress: Progress) {
         let Some((run, token)) = self.parse_attempt(progress.attempt.as_ref()) else {
             return;
         };
@@ -445,13 +450,13 @@ impl WorkerConnection {
 
     /// Closes the session of a worker that has left. Runs that were assigned while it said goodbye start elsewhere without waiting for a
     /// lease. Those that it has `kept` wait for its return.
-    async fn close(&self, shared: &Shared, kept: &[Attempt]) {
+    async fn close(&self, shared: &SharedNodeState, kept: &[Attempt]) {
         let (session, bound) = (self.session, self.bound);
         let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
         let kept: BTreeSet<RunId> = kept
             .filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0))
             .collect();
-        let close = worker_item(&self.caller, Command::SessionClose { session, bound, kept });
+        let close = worker_proposal_item(&self.caller, Command::SessionClose { session, bound, kept });
         loop {
             match propose_item(shared, close.clone()).await {
                 Ok(Reply::Count { more: true, .. }) => {}

@@ -1,8 +1,8 @@
 //! Releases the spool: moves operations accepted during a shutdown to the waiting queue, oldest first, with new run times.
 
 use super::ticker::retry_search_later;
-use super::{RETRY_DELAY, Term, propose_one};
-use crate::shared::{OrStop, Shared, offload};
+use super::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;
 use sched_core::command::{Command, SpoolAction, SpoolReleaseItem};
@@ -17,16 +17,16 @@ use std::sync::Arc;
 const OPERATIONS_PER_STEP: u64 = 128;
 
 /// Releases the spool whenever it is not empty, until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut confirmed = shared.clock.watch_confirmed();
     loop {
         // Wait for a confirmed clock: a run time computed from a wrong clock would stay wrong under the next leader. The clock outlives
         // this duty, so the wait cannot fail.
         let _ = confirmed.wait_for(|yes| *yes).await;
         let (view, zones, now) = (shared.replica.view(), shared.zones.clone(), shared.clock.now());
-        let items = offload(move || plan(&view, &zones, now))
+        let items = offload(move || plan_spool_release(&view, &zones, now))
             .await
-            .map(OrStop::or_stop)
+            .map(StopOnFault::or_stop)
             .unwrap_or_default();
         if items.is_empty() {
             term.drain.notified().await;
@@ -43,8 +43,12 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     }
 }
 
-fn plan(view: &impl View, zones: &SystemZones, now: Timestamp) -> Result<Vec<SpoolReleaseItem>, StorageFault> {
-    let meta = state::meta(view)?;
+fn plan_spool_release(
+    view: &impl View,
+    zones: &SystemZones,
+    now: Timestamp,
+) -> Result<Vec<SpoolReleaseItem>, StorageFault> {
+    let meta = state::read_counters_and_flags(view)?;
     if meta.shutdown.is_some() {
         return Ok(Vec::new());
     }
@@ -68,7 +72,7 @@ fn compute_run_time(
     now: Timestamp,
 ) -> Result<(u64, NextRun), StorageFault> {
     // An earlier operation in the spool may have deleted the task; `apply` reports that.
-    let Some((task, status)) = state::task(view, id)?.zip(state::status(view, id)?) else {
+    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
         return Ok((0, NextRun::Never));
     };
     let compiled = compile_schedule(&task.spec, zones);

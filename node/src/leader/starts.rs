@@ -4,9 +4,9 @@
 //! rule. Secrets are decrypted only here, for the worker that has the attempt.
 
 use super::reports::{Report, ReportKind};
-use super::{Term, traces};
+use super::{LeaderTerm, traces};
 use crate::secrets::{self as sealed, SecretId};
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use crate::state;
 use bytes::Bytes;
 use sched_core::StorageFault;
@@ -37,8 +37,8 @@ impl AssignedAttempt {
     /// reported.
     pub(super) fn build_start_message(
         self,
-        shared: &Shared,
-        term: &Term,
+        shared: &SharedNodeState,
+        term: &LeaderTerm,
         view: &impl View,
     ) -> Result<Option<Run>, StorageFault> {
         let Self {
@@ -46,7 +46,8 @@ impl AssignedAttempt {
             token,
             session,
         } = self;
-        let run = state::run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
+        let run =
+            state::read_run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
         let Some(run) = run else { return Ok(None) };
         let Some(task) = state::task(view, id.task)? else {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
@@ -94,7 +95,7 @@ impl AssignedAttempt {
     }
 
     /// Reports the end of an attempt that must not start. If its worker is not connected, this is repeated when it is back.
-    fn fail_without_start(self, shared: &Shared, term: &Term, reason: String) {
+    fn fail_without_start(self, shared: &SharedNodeState, term: &LeaderTerm, reason: String) {
         let Self { run, token, session } = self;
         let Some(link) = term.registry.session_link(session) else {
             return;
@@ -131,7 +132,7 @@ type SecretValues = HashMap<String, Bytes>;
 
 /// Checks an action against the rules of its namespace, and decrypts its secrets. The inner error says why it must not start.
 fn check_rules_and_load_secrets(
-    shared: &Shared,
+    shared: &SharedNodeState,
     view: &impl View,
     (namespace, rules): (&str, &NamespaceRules),
     action: &[u8],
@@ -157,7 +158,7 @@ fn check_rules_and_load_secrets(
 
 /// Decrypts a secret. The inner error says why it cannot be used.
 pub(super) fn decrypt_secret(
-    shared: &Shared,
+    shared: &SharedNodeState,
     view: &impl View,
     (namespace, name): (&str, &str),
     may_get: impl Fn(&Secret) -> bool,
@@ -175,8 +176,8 @@ pub(super) fn decrypt_secret(
         name,
         version: secret.version,
     };
-    let key = sealed::key_for_epoch(&shared.keys, &state::trust(view)?, secret.value.epoch);
-    let opened = key.and_then(|key| sealed::open(&key, place, &secret.value));
+    let key = sealed::key_for_epoch(&shared.keys, &state::read_cluster_key_record(view)?, secret.value.epoch);
+    let opened = key.and_then(|key| sealed::decrypt(&key, place, &secret.value));
     Ok(match opened {
         // Overwritten when the message is dropped.
         Some(value) => Ok(Bytes::from_owner(value)),

@@ -5,12 +5,12 @@
 //! position, its head, because below it are only deleted entries that the database has not compacted yet. When an entry is added below a head,
 //! an effect says so.
 
-use super::{BATCH_INTERVAL, RETRY_DELAY, Term};
+use super::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
 use crate::calendars::CalendarCache;
 use crate::clock::Clock;
 use crate::counters::Counters;
 use crate::recurrences::{RecurrenceCache, SEARCH_RETRY_DELAY_MS};
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;
 use parking_lot::{Mutex, MutexGuard};
@@ -36,20 +36,20 @@ use tokio::time::{Instant, sleep_until};
 /// Entries in the first read of a part. Most rounds are small; further reads grow.
 const FIRST_PAGE_ENTRIES: usize = 16;
 /// Search steps per round. When they are used up, the round is proposed before the search goes on.
-const ROUND_STEPS_MAX: u64 = 4 * DECISION_STEPS_MAX as u64;
+const SEARCH_STEPS_PER_BATCH_MAX: u64 = 4 * DECISION_STEPS_MAX as u64;
 /// Longest sleep before the clock is read again. Timers stand still while a machine is suspended, but leader time goes on.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
 /// Longest pause of a burst for the workers to take the runs of its last round.
-const YIELD_MAX: Duration = Duration::from_millis(150);
+const WORKER_CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(150);
 /// Interval between two looks during that pause.
-const YIELD_POLL_INTERVAL: Duration = Duration::from_millis(3);
+const WORKER_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 /// For each priority that may have entries, a time before which it has none.
-type HeadsByPriority = BTreeMap<i8, Timestamp>;
+type EarliestDueByPriority = BTreeMap<i8, Timestamp>;
 
 /// Returns the highest priority that may have a due entry.
-fn highest_due_priority(heads: &HeadsByPriority, now: Timestamp) -> Option<i8> {
+fn highest_due_priority(heads: &EarliestDueByPriority, now: Timestamp) -> Option<i8> {
     heads
         .iter()
         .rfind(|(_, head)| **head <= now)
@@ -60,17 +60,17 @@ fn highest_due_priority(heads: &HeadsByPriority, now: Timestamp) -> Option<i8> {
 #[derive(Default)]
 pub(super) struct TickerWaker {
     notify: Notify,
-    heads: Mutex<HeadsByPriority>,
+    heads: Mutex<EarliestDueByPriority>,
 }
 
 impl TickerWaker {
-    fn heads(&self) -> MutexGuard<'_, HeadsByPriority> {
+    fn lock_earliest_due_times(&self) -> MutexGuard<'_, EarliestDueByPriority> {
         self.heads.lock()
     }
 
     /// Notes an entry that is due at `at`. Wakes the ticker if it is the first of its part.
     pub(super) fn notify_due(&self, priority: i8, at: Timestamp) {
-        let mut heads = self.heads();
+        let mut heads = self.lock_earliest_due_times();
         if heads.get(&priority).is_none_or(|head| at < *head) {
             heads.insert(priority, at);
             self.notify.notify_one();
@@ -79,13 +79,13 @@ impl TickerWaker {
 
     /// Makes the ticker read all parts from their beginnings.
     pub(super) fn request_full_scan(&self) {
-        self.merge_heads((i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect());
+        self.merge_earliest_due_times((i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect());
         self.notify.notify_one();
     }
 
     /// Notes heads without waking the ticker.
-    fn merge_heads(&self, noted: HeadsByPriority) {
-        let mut heads = self.heads();
+    fn merge_earliest_due_times(&self, noted: EarliestDueByPriority) {
+        let mut heads = self.lock_earliest_due_times();
         for (priority, at) in noted {
             heads
                 .entry(priority)
@@ -95,14 +95,16 @@ impl TickerWaker {
     }
 
     /// Removes the heads that are due. The ticker puts them back after its round.
-    fn take_due(&self, now: Timestamp) -> HeadsByPriority {
-        self.heads().extract_if(.., |_, head| *head <= now).collect()
+    fn take_due_priorities(&self, now: Timestamp) -> EarliestDueByPriority {
+        self.lock_earliest_due_times()
+            .extract_if(.., |_, head| *head <= now)
+            .collect()
     }
 }
 
 /// Due entries of one round.
 #[derive(Default)]
-struct Round {
+struct DueBatch {
     fires: Vec<FireItem>,
     /// Runs that the fires create and that can start immediately.
     first_runs: Vec<(RunId, WorkerRequirements)>,
@@ -118,7 +120,7 @@ struct Round {
     /// Ready runs before the round.
     ready: u64,
     /// The heads of the parts once the whole round has taken effect.
-    heads: HeadsByPriority,
+    heads: EarliestDueByPriority,
     /// The scheduler is shut down, or clock differences forbid firing.
     shut_down: bool,
     gave_up: u64,
@@ -126,13 +128,13 @@ struct Round {
     steps: u64,
 }
 
-impl Round {
+impl DueBatch {
     fn is_empty(&self) -> bool {
         self.fires.is_empty() && self.dues.is_empty() && self.others.is_empty()
     }
 
     /// Returns the command that records whether more is due.
-    fn burst_command(&self) -> Option<Command> {
+    fn backlog_status_command(&self) -> Option<Command> {
         let has_more = self.full || self.behind;
         (has_more || self.in_burst).then_some(Command::Burst { has_more })
     }
@@ -143,7 +145,7 @@ impl Round {
 }
 
 /// Runs the ticker until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut planner = Planner::new(shared.zones.clone());
     let wake = &term.ticker;
     wake.request_full_scan();
@@ -152,14 +154,14 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         sleep_until_due(&shared.clock, wake).await;
         let (began, now) = (Instant::now(), shared.clock.now());
         // Take these before the view: a later wake-up is handled in the next round.
-        let heads = wake.take_due(now);
+        let heads = wake.take_due_priorities(now);
         let view = shared.replica.view();
         let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
-        let planned = offload(move || (planner.plan(&view, from, now, held), planner)).await;
+        let planned = offload(move || (planner.plan_due_batch(&view, from, now, held), planner)).await;
         let Ok((round, kept)) = planned else {
             // The panic is logged. Only the cache is lost.
             planner = Planner::new(shared.zones.clone());
-            wake.merge_heads(heads);
+            wake.merge_earliest_due_times(heads);
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
@@ -167,12 +169,12 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         let round = round.or_stop();
         shared.counters.gave_up.add(round.gave_up);
         if round.shut_down {
-            wake.merge_heads(heads);
+            wake.merge_earliest_due_times(heads);
             wake.notify.notified().await;
             continue;
         }
         if round.is_empty() {
-            wake.merge_heads(round.heads);
+            wake.merge_earliest_due_times(round.heads);
             continue;
         }
         ready_before_burst = if round.in_burst {
@@ -181,17 +183,17 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             round.ready
         };
         let burst = highest_due_priority(&round.heads, now);
-        let settled = propose_round(&shared, &term, &round).await;
-        wake.merge_heads(if settled == RoundOutcome::All {
+        let settled = propose_due_batch(&shared, &term, &round).await;
+        wake.merge_earliest_due_times(if settled == DueBatchOutcome::All {
             round.heads
         } else {
             heads
         });
         match settled {
-            RoundOutcome::Nothing => tokio::time::sleep(RETRY_DELAY).await,
-            RoundOutcome::All if !round.full && !round.behind => sleep_until(began + BATCH_INTERVAL).await,
-            RoundOutcome::All => yield_to_workers(&shared, wake, burst, ready_before_burst).await,
-            RoundOutcome::Some => {}
+            DueBatchOutcome::Nothing => tokio::time::sleep(RETRY_DELAY).await,
+            DueBatchOutcome::All if !round.full && !round.behind => sleep_until(began + BATCH_INTERVAL).await,
+            DueBatchOutcome::All => wait_for_workers_to_catch_up(&shared, wake, burst, ready_before_burst).await,
+            DueBatchOutcome::Some => {}
         }
     }
 }
@@ -199,22 +201,31 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 /// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation is
 /// written to the database once, and never read from it, which saves a fifth of the cost. Once the workers are eight rounds behind, the burst goes on
 /// without pauses.
-async fn yield_to_workers(shared: &Shared, wake: &TickerWaker, priority: Option<i8>, ready_before: u64) {
-    const ROUND: u64 = ITEMS_PER_COMMAND_MAX as u64;
-    let until = Instant::now() + YIELD_MAX;
-    while Instant::now() < until && highest_due_priority(&wake.heads(), shared.clock.now()) <= priority {
-        let ready = state::meta(&shared.replica.shared_view()).or_stop().ready;
-        if !(ROUND + 1..8 * ROUND).contains(&ready.saturating_sub(ready_before)) {
+async fn wait_for_workers_to_catch_up(
+    shared: &SharedNodeState,
+    wake: &TickerWaker,
+    priority: Option<i8>,
+    ready_before: u64,
+) {
+    const ITEMS_PER_BATCH: u64 = ITEMS_PER_COMMAND_MAX as u64;
+    let until = Instant::now() + WORKER_CATCH_UP_WAIT_MAX;
+    while Instant::now() < until
+        && highest_due_priority(&wake.lock_earliest_due_times(), shared.clock.now()) <= priority
+    {
+        let ready = state::read_counters_and_flags(&shared.replica.shared_view())
+            .or_stop()
+            .ready;
+        if !(ITEMS_PER_BATCH + 1..8 * ITEMS_PER_BATCH).contains(&ready.saturating_sub(ready_before)) {
             return;
         }
-        tokio::time::sleep(YIELD_POLL_INTERVAL).await;
+        tokio::time::sleep(WORKER_CATCH_UP_POLL_INTERVAL).await;
     }
 }
 
 /// Sleeps until a head is due.
 async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
     loop {
-        let first = wake.heads().values().min().copied();
+        let first = wake.lock_earliest_due_times().values().min().copied();
         let wait = first.unwrap_or(Timestamp::MAX).millis_since(clock.now());
         if wait <= 0 {
             return;
@@ -229,14 +240,14 @@ async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
 
 /// How much of a round took effect. The rest is read again.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RoundOutcome {
+enum DueBatchOutcome {
     All,
     Some,
     Nothing,
 }
 
 /// Proposes a round. Runs that fit into free slots are assigned in the same log entry.
-async fn propose_round(shared: &Shared, term: &Term, round: &Round) -> RoundOutcome {
+async fn propose_due_batch(shared: &SharedNodeState, term: &LeaderTerm, round: &DueBatch) -> DueBatchOutcome {
     let mut items = Vec::with_capacity(4 + round.others.len());
     let mut placed = Vec::new();
     if !round.fires.is_empty() {
@@ -259,7 +270,7 @@ async fn propose_round(shared: &Shared, term: &Term, round: &Round) -> RoundOutc
     }
     items.extend(round.others.iter().cloned().map(CommandWithOrigin::from_leader));
     let commands = items.len();
-    items.extend(round.burst_command().map(CommandWithOrigin::from_leader));
+    items.extend(round.backlog_status_command().map(CommandWithOrigin::from_leader));
     let (mut done, mut not_done) = (0, 0);
     let mut results = shared.replica.propose_internal(items).await.into_iter().take(commands);
     if !round.fires.is_empty() {
@@ -285,14 +296,14 @@ async fn propose_round(shared: &Shared, term: &Term, round: &Round) -> RoundOutc
         }
     }
     match (done, not_done) {
-        (_, 0) => RoundOutcome::All,
-        (0, _) => RoundOutcome::Nothing,
-        _ => RoundOutcome::Some,
+        (_, 0) => DueBatchOutcome::All,
+        (0, _) => DueBatchOutcome::Nothing,
+        _ => DueBatchOutcome::Some,
     }
 }
 
 /// Reserves slots for the runs that fit free ones.
-fn reserve_slots(term: &Term, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
+fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
     let mut slots = term.registry.slots();
     let place = |(run, demands): &(RunId, WorkerRequirements)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
@@ -352,31 +363,31 @@ impl Planner {
         }
     }
 
-    fn plan(
+    fn plan_due_batch(
         &mut self,
         view: &impl View,
-        heads: HeadsByPriority,
+        heads: EarliestDueByPriority,
         now: Timestamp,
         held: bool,
-    ) -> Result<Round, StorageFault> {
-        let meta = state::meta(view)?;
+    ) -> Result<DueBatch, StorageFault> {
+        let meta = state::read_counters_and_flags(view)?;
         if meta.zone_data != self.zone_data {
             (self.recurrences, self.calendars) = (RecurrenceCache::default(), CalendarCache::default());
             self.zone_data.clone_from(&meta.zone_data);
         }
         let shut_down = held || meta.shutdown.is_some();
-        let mut round = Round {
+        let mut round = DueBatch {
             in_burst: meta.burst.is_some(),
             shut_down,
             ready: meta.ready,
-            ..Round::default()
+            ..DueBatch::default()
         };
         if round.shut_down {
             return Ok(round);
         }
         let firing_since = meta.backlog_start_or_now(now);
         for (priority, head) in heads.into_iter().rev() {
-            let head = self.plan_part(
+            let head = self.add_due_entries_in_range(
                 view,
                 Key::waiting_range_from(priority, head),
                 (firing_since, now),
@@ -388,12 +399,12 @@ impl Planner {
     }
 
     /// Adds the due entries of a range to the round, as far as they fit. Returns the due time of the first other one.
-    fn plan_part(
+    fn add_due_entries_in_range(
         &mut self,
         view: &impl View,
         (mut low, high): (Vec<u8>, Vec<u8>),
         (firing_since, now): (Timestamp, Timestamp),
-        round: &mut Round,
+        round: &mut DueBatch,
     ) -> Result<Option<Timestamp>, StorageFault> {
         let mut limit = FIRST_PAGE_ENTRIES;
         loop {
@@ -404,7 +415,7 @@ impl Planner {
                 if due > now {
                     return Ok(Some(due));
                 }
-                if round.len() >= ITEMS_PER_COMMAND_MAX || round.steps >= ROUND_STEPS_MAX {
+                if round.len() >= ITEMS_PER_COMMAND_MAX || round.steps >= SEARCH_STEPS_PER_BATCH_MAX {
                     round.full = true;
                     return Ok(Some(due));
                 }
@@ -427,9 +438,9 @@ impl Planner {
         id: TaskId,
         firing_since: Timestamp,
         now: Timestamp,
-        round: &mut Round,
+        round: &mut DueBatch,
     ) -> Result<(), StorageFault> {
-        let Some(status) = state::status(view, id)? else {
+        let Some(status) = state::read_task_status(view, id)? else {
             return Err(StorageFault::Inconsistent(format!("waiting task {id} has no record")));
         };
         if status.pause.is_some() {
@@ -444,7 +455,7 @@ impl Planner {
             return Ok(());
         }
         if let NextRun::GaveUp { searched_until, .. } = status.next {
-            return self.resume_search(view, id, &status, searched_until, now, round);
+            return self.resume_next_run_search(view, id, &status, searched_until, now, round);
         }
         let as_of = decision_time(&status, firing_since, now);
         round.behind |= as_of < now;
@@ -544,14 +555,14 @@ impl Planner {
     }
 
     /// Continues a search that gave up, from where it stopped.
-    fn resume_search(
+    fn resume_next_run_search(
         &mut self,
         view: &impl View,
         id: TaskId,
         status: &TaskStatus,
         searched_until: Timestamp,
         now: Timestamp,
-        round: &mut Round,
+        round: &mut DueBatch,
     ) -> Result<(), StorageFault> {
         let compiled = self.recurrence(view, id, status)?.ok();
         let next = compiled.and_then(|compiled| catch_panic(|| next_run(compiled.next_after(searched_until), now)));

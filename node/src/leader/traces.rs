@@ -3,8 +3,8 @@
 //! The ids of a run's span depend only on the run. So all leaders compute the same, and nothing has to be stored. Spans are best effort: those
 //! of runs that end while no leader watches are missing.
 
-use super::Term;
-use crate::shared::{OrStop, Shared, cluster_id_hex};
+use super::LeaderTerm;
+use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
 use crate::state;
 use sched_core::ids::RunId;
 use sched_core::run::{Run, RunState};
@@ -50,7 +50,7 @@ fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
 }
 
 /// Returns the trace context for the attempts of a run. Without a collector, the caller's context is passed on as it is.
-pub(super) fn attempt_trace_context(shared: &Shared, run: &Run, task: &Task) -> Option<TraceContext> {
+pub(super) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &Task) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
         Some(
             span_contexts(
@@ -66,7 +66,7 @@ pub(super) fn attempt_trace_context(shared: &Shared, run: &Run, task: &Task) -> 
 }
 
 /// Records the spans of runs that end, until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Receiver<Arc<[LeaderHint]>>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
     if !shared.tracer.is_enabled() {
         drop(effects);
         return std::future::pending().await;
@@ -83,7 +83,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
     }
 }
 
-fn record_spans(shared: &Shared, batch: &[LeaderHint]) -> Result<(), StorageFault> {
+fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), StorageFault> {
     let mut ended = batch.iter().filter_map(|effect| match effect {
         LeaderHint::RunClosed { run, .. } => Some(*run),
         _ => None,
@@ -93,7 +93,7 @@ fn record_spans(shared: &Shared, batch: &[LeaderHint]) -> Result<(), StorageFaul
     let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     for id in std::iter::once(first).chain(ended) {
         // It can be deleted or retried meanwhile.
-        let (Some(run), Some(task)) = (state::run(&view, id)?, state::task(&view, id.task)?) else {
+        let (Some(run), Some(task)) = (state::read_run(&view, id)?, state::task(&view, id.task)?) else {
             continue;
         };
         if run.state.is_terminal() {
@@ -187,7 +187,7 @@ mod tests {
             let outcome = tables.apply(index, Timestamp::from_millis(5000), vec![item]);
             assert!(outcome.as_ref().unwrap()[0].reply.is_ok(), "{outcome:?}");
         }
-        let found = (state::run(&tables, run), state::task(&tables, run.task));
+        let found = (state::read_run(&tables, run), state::task(&tables, run.task));
         (found.0.unwrap().unwrap(), found.1.unwrap().unwrap())
     }
 

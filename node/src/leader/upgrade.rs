@@ -1,8 +1,8 @@
 //! Raises the feature level of the cluster when all members support the next one: at an operator's word, or after a day. In that time, every
 //! member can go back to the release before.
 
-use super::{Term, propose_one};
-use crate::shared::{OrStop, Shared};
+use super::{LeaderTerm, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use sched_core::Timestamp;
 use sched_core::command::Command;
@@ -17,14 +17,14 @@ use tokio::time::sleep;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Raises the level until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
+pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Ok(supported) = common_supported_level(&shared, &term) else {
+        let Ok(supported) = highest_common_feature_level(&shared, &term) else {
             continue;
         };
-        let meta = state::meta(&shared.replica.view()).or_stop();
-        let Some(command) = plan(&meta, supported, shared.clock.now()) else {
+        let meta = state::read_counters_and_flags(&shared.replica.view()).or_stop();
+        let Some(command) = plan_feature_level_upgrade(&meta, supported, shared.clock.now()) else {
             continue;
         };
         tracing::info!(
@@ -43,7 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 ///
 /// # Errors
 /// The members that have not said which one they support.
-pub(crate) fn common_supported_level(shared: &Shared, term: &Term) -> Result<u32, Vec<String>> {
+pub(crate) fn highest_common_feature_level(shared: &SharedNodeState, term: &LeaderTerm) -> Result<u32, Vec<String>> {
     let (replicas, this) = (term.replicas(), shared.replica.node());
     let (mut lowest, mut silent) = (SUPPORTED_FEATURE_LEVEL_MAX, Vec::new());
     for member in shared
@@ -60,7 +60,7 @@ pub(crate) fn common_supported_level(shared: &Shared, term: &Term) -> Result<u32
     if silent.is_empty() { Ok(lowest) } else { Err(silent) }
 }
 
-fn plan(meta: &SchedulerMetadata, supported: u32, now: Timestamp) -> Option<Command> {
+fn plan_feature_level_upgrade(meta: &SchedulerMetadata, supported: u32, now: Timestamp) -> Option<Command> {
     let planned = meta.next_level.filter(|(level, _)| *level == supported);
     let is_due = planned.is_some_and(|(_, since)| now.millis_since(since) >= UPGRADE_AFTER_MS);
     // A new cluster has nothing that an older release would have to read.
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_level_rises_a_day_after_all_members_support_it() {
+    fn feature_level_rises_a_day_after_all_members_support_it() {
         let day = Timestamp::from_millis(UPGRADE_AFTER_MS);
         let meta = |level, next_level| SchedulerMetadata {
             level,
@@ -101,7 +101,7 @@ mod tests {
             // This leader has an older release than the cluster once had.
             (meta(2, None), 1, None),
         ] {
-            let found = plan(&meta, supported, day).map(|command| match command {
+            let found = plan_feature_level_upgrade(&meta, supported, day).map(|command| match command {
                 Command::Upgrade { level, now } => (level, now),
                 other => panic!("{other:?}"),
             });

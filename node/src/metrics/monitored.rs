@@ -4,7 +4,7 @@
 //! covers all of these tasks. Other tasks have no series of their own, because a page with a million of them would be useless.
 
 use super::{Labels, MetricsPage};
-use crate::shared::{OrStop, Shared};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state::{self, END_KEY};
 use sched_core::StorageFault;
 use sched_core::ids::TaskId;
@@ -18,7 +18,7 @@ const MONITOR_LABEL: &str = "monitor";
 const TASKS_MAX: usize = 500;
 
 /// Adds the metrics of monitored tasks.
-pub(super) fn add_metrics(shared: &Shared, page: &mut MetricsPage) {
+pub(super) fn add_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let mut found = find_monitored_tasks(&view, TASKS_MAX + 1).or_stop();
     let is_cut = found.len() > TASKS_MAX;
@@ -34,10 +34,10 @@ pub(super) fn add_metrics(shared: &Shared, page: &mut MetricsPage) {
         successes.push((labels, succeeded_at_ms as f64 / 1000.0));
     }
     let help = "When a task with the label monitor last finished with success, or was created if it never has";
-    page.series("task_last_success_timestamp_seconds", help, successes);
+    page.add_labeled_gauges("task_last_success_timestamp_seconds", help, successes);
     let help = "Longest acceptable time since the last success of a task, from its label monitor";
-    page.series("task_success_expected_seconds", help, limits);
-    page.flag(
+    page.add_labeled_gauges("task_success_expected_seconds", help, limits);
+    page.add_bool_gauge(
         "monitored_tasks_cut",
         "1 if more tasks have the label monitor than this page shows",
         is_cut,
@@ -68,7 +68,7 @@ fn bad_label_key() -> StorageFault {
 
 /// Returns the labels of a task's series and its last success, or `None` if it will not run again.
 fn last_success(view: &impl View, id: TaskId) -> Result<Option<(Labels, i64)>, StorageFault> {
-    let (Some(status), Some(task)) = (state::status(view, id)?, state::task(view, id)?) else {
+    let (Some(status), Some(task)) = (state::read_task_status(view, id)?, state::task(view, id)?) else {
         return Ok(None);
     };
     if matches!(status.state, TaskState::Finished | TaskState::Terminated) {

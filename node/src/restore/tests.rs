@@ -66,7 +66,7 @@ fn make_backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
     for task in tasks {
         start_first_run(&mut tables, task, session);
     }
-    assert_eq!(state::meta(&group.state.view()).unwrap().running, 2);
+    assert_eq!(state::read_counters_and_flags(&group.state.view()).unwrap().running, 2);
 
     let reader = group.snapshots.build().unwrap();
     let head = BackupHeader {
@@ -106,10 +106,10 @@ async fn restored_cluster_is_shut_down_with_interrupted_runs_lost_or_requeued() 
     assert!(data.identity().cluster.is_some() && data.identity().node == restored.node);
     let view = data.open_raft_group(0).unwrap().state.view();
     assert_eq!(check(&view).unwrap(), Vec::<String>::new());
-    let meta = state::meta(&view).unwrap();
+    let meta = state::read_counters_and_flags(&view).unwrap();
     assert!(meta.shutdown.is_some() && meta.running == 0);
     assert!(state::sessions(&view).unwrap().is_empty());
-    let state_of = |task| state::run(&view, RunId::new(task, 1)).unwrap().unwrap().state;
+    let state_of = |task| state::read_run(&view, RunId::new(task, 1)).unwrap().unwrap().state;
     assert!(matches!(state_of(once), RunState::Lost { .. }));
     assert!(matches!(state_of(again), RunState::Ready | RunState::Delayed { .. }));
     drop((view, data));

@@ -38,12 +38,12 @@ struct MemoryUsage {
     bytes: usize,
     begun: u64,
     /// Sizes of the messages, in the order of their start.
-    messages: BTreeMap<u64, (usize, Arc<DropSignal>)>,
+    messages: BTreeMap<u64, (usize, Arc<MessageDroppedSignal>)>,
 }
 
 /// Tells the reader of a message that the message was dropped.
 #[derive(Debug, Default)]
-struct DropSignal {
+struct MessageDroppedSignal {
     is_dropped: AtomicBool,
     reader: AtomicWaker,
 }
@@ -53,7 +53,7 @@ struct DropSignal {
 struct PartialMessage {
     memory: Arc<MemoryBudget>,
     number: u64,
-    dropped: Arc<DropSignal>,
+    dropped: Arc<MessageDroppedSignal>,
 }
 
 impl MemoryBudget {
@@ -65,7 +65,7 @@ impl MemoryBudget {
     }
 
     fn begin_message(self: &Arc<Self>) -> PartialMessage {
-        let dropped = Arc::new(DropSignal::default());
+        let dropped = Arc::new(MessageDroppedSignal::default());
         let mut held = self.held.lock();
         held.begun += 1;
         let number = held.begun;

@@ -4,7 +4,7 @@
 //! this project reconnect when needed.
 
 use crate::auth::origin::Connection;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use futures::Stream;
 use parking_lot::Mutex;
 use sched_trust::{Listener, Peer};
@@ -31,7 +31,7 @@ const PROTOCOL_PREFACE_BYTES: usize = 24;
 /// Interval between searches for an idle connection while all are busy.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Writes from this size on are worth a system call of their own: some tens of answers.
-const WRITE_BYTES_LARGE: usize = 4096;
+const UNCOALESCED_WRITE_BYTES_MIN: usize = 4096;
 
 /// The open connections.
 #[derive(Default)]
@@ -85,11 +85,11 @@ pub(super) struct Acceptor {
     listener: Listener,
     permits: Arc<Semaphore>,
     open: Arc<OpenConnections>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedNodeState>,
 }
 
 impl Acceptor {
-    pub(super) fn new(listener: Listener, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(listener: Listener, shared: Arc<SharedNodeState>) -> Self {
         let permits = Arc::new(Semaphore::new(shared.config.connections_max as usize));
         Self {
             listener,
@@ -102,12 +102,12 @@ impl Acceptor {
     /// Returns accepted connections. While all are busy, new ones wait for a short time.
     pub(super) fn accept(self) -> impl Stream<Item = io::Result<ClientStream>> {
         futures::stream::unfold(self, |mut incoming| async move {
-            let guarded = incoming.next().await?;
+            let guarded = incoming.accept_next_connection().await?;
             Some((Ok(guarded), incoming))
         })
     }
 
-    async fn next(&mut self) -> Option<ClientStream> {
+    async fn accept_next_connection(&mut self) -> Option<ClientStream> {
         let (io, from) = self.listener.accept().await?;
         let permit = self.acquire_permit().await?;
         self.shared.counters.connections.add(1);
@@ -162,7 +162,7 @@ struct WriteCoalescer {
 impl WriteCoalescer {
     /// Completes when it is time to write `bytes`. If the connection `is_shared` by several calls, all tasks that are ready run before.
     fn poll(&mut self, cx: &mut Context<'_>, is_shared: bool, bytes: usize) -> Poll<()> {
-        if self.has_waited || !is_shared || bytes >= WRITE_BYTES_LARGE {
+        if self.has_waited || !is_shared || bytes >= UNCOALESCED_WRITE_BYTES_MIN {
             return Poll::Ready(());
         }
         self.has_waited = true;
@@ -178,7 +178,7 @@ pub(super) struct ClientStream {
     /// Set until the first bytes have arrived.
     first: Option<FirstBytesTimer>,
     connection: Arc<Connection>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedNodeState>,
     _entered: ConnectionRegistration,
     _permit: OwnedSemaphorePermit,
 }
@@ -259,7 +259,11 @@ mod tests {
 
     #[tokio::test]
     async fn ready_tasks_run_before_a_small_write_on_a_shared_connection() {
-        for (is_shared, bytes, expected) in [(true, 100, true), (true, WRITE_BYTES_LARGE, false), (false, 100, false)] {
+        for (is_shared, bytes, expected) in [
+            (true, 100, true),
+            (true, UNCOALESCED_WRITE_BYTES_MIN, false),
+            (false, 100, false),
+        ] {
             let other = tokio::spawn(std::future::ready(()));
             let mut gather = WriteCoalescer::default();
             poll_fn(|cx| gather.poll(cx, is_shared, bytes)).await;

@@ -2,7 +2,7 @@
 
 use crate::api::ApiContext;
 use crate::metrics;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -53,14 +53,14 @@ async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
 }
 
 /// Returns the answers to clients without TLS.
-pub(crate) fn plaintext_responder(shared: &Arc<Shared>) -> PlaintextHandler {
+pub(crate) fn plaintext_responder(shared: &Arc<SharedNodeState>) -> PlaintextHandler {
     let (issuer, shared) = (shared.keys.issuer(), shared.clone());
     PlaintextHandler::new(&issuer, move || readiness(&shared))
 }
 
 /// Ready if the node can answer calls and others reach it: it belongs to a cluster, knows a leader, has caught up, and the members have
 /// its current addresses. Otherwise a rolling restart could stop the next node too early. An error says what is missing.
-fn readiness(shared: &Shared) -> Result<String, String> {
+fn readiness(shared: &SharedNodeState) -> Result<String, String> {
     if let BootstrapState::Waiting { waiting } = &*shared.replica.watch_bootstrap_state().borrow() {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
     }
@@ -91,7 +91,7 @@ fn readiness(shared: &Shared) -> Result<String, String> {
 }
 
 /// Whether this node votes, and no earlier node of its pod does.
-fn is_sole_voter_of_pod(shared: &Shared) -> bool {
+fn is_sole_voter_of_pod(shared: &SharedNodeState) -> bool {
     let members = shared.replica.members().into_iter();
     let voters = members.filter(|member| member.voter && member.name == shared.config.name);
     voters.map(|member| member.node).eq([shared.replica.node()])

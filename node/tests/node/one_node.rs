@@ -500,7 +500,7 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_closes_the_connection_but_not_the_node() {
+async fn invalid_bytes_close_the_connection_but_not_the_node() {
     let one = TestNode::start().await;
     let nothing = b"\x00\xff\x13\x37 nothing that anybody speaks, longer than a preface".as_slice();
     let bad_frame = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\xff\xff\xff\xff\xff\xff".as_slice();
@@ -550,6 +550,6 @@ async fn queued_tasks_survive_a_restart() {
     assert!(reply.ended);
     assert_eq!(reply.run.unwrap().state(), v1::RunState::Finished);
     node.stop().await;
-    let report = schednode::inspect::inspect(&dir.path().join("data")).unwrap();
+    let report = schednode::inspect::inspect_data_folder(&dir.path().join("data")).unwrap();
     assert!(report.sound, "{}", report.text);
 }

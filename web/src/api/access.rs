@@ -1,7 +1,7 @@
 //! Routes of tokens, namespaces, secrets, cluster keys and the audit log.
 
-use super::answer::{Page, json, page_response, with_generation};
-use super::route::{HandlerResult, Input, Namespace, Route, number, route};
+use super::answer::{Page, json_response, page_response, with_generation_etag};
+use super::route::{HandlerResult, NamespaceParameterUse, ParsedRequest, Route, parse_number, route};
 use crate::problem::Problem;
 use sched_core::Rejection;
 use sched_document::request::{Duration, InstantOrAge};
@@ -18,30 +18,30 @@ const DEFAULT_TOKEN_LIFETIME_MS: u64 = 90 * 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(GET "/tokens" [ListTokens] tokens(query: Page) => TokenView, "Lists access tokens by ascending id")
+        route!(GET "/tokens" [ListTokens] list_tokens(query: Page) => TokenView, "Lists access tokens by ascending id")
             .with_paged_response("tokens"),
         route!(POST "/tokens" [CreateToken] create_token(body: CreateToken) => NewToken,
             "Creates a token for a program; only this answer shows it"),
-        route!(DELETE "/tokens/{token}" [RevokeToken] revoke_token => Gone, "Revokes a token"),
-        route!(GET "/namespaces" [ListNamespaces] namespaces => NamespaceView,
+        route!(DELETE "/tokens/{token}" [RevokeToken] revoke_token => DeletedObject, "Revokes a token"),
+        route!(GET "/namespaces" [ListNamespaces] list_namespaces => NamespaceView,
             "Lists the namespaces that have rules of their own")
         .with_paged_response("namespaces"),
         route!(PUT "/namespaces/{namespace}" [SetNamespace] set_namespace(body: NamespaceRules) => NamespaceView,
             "Sets all rules of a namespace; an absent one allows everything")
         .with_preconditions(),
-        route!(DELETE "/namespaces/{namespace}" [DeleteNamespace] delete_namespace => Gone,
+        route!(DELETE "/namespaces/{namespace}" [DeleteNamespace] delete_namespace => DeletedObject,
             "Deletes the rules of a namespace, which then follows those of `default`"),
-        route!(GET "/secrets" [ListSecrets] secrets => SecretView, "Lists secrets without their values")
-            .namespace(Namespace::Filter)
+        route!(GET "/secrets" [ListSecrets] list_secrets => SecretView, "Lists secrets without their values")
+            .with_namespace_parameter(NamespaceParameterUse::Filter)
             .with_paged_response("secrets"),
         route!(PUT "/secrets/{secret}" [SetSecret] set_secret(body: SetSecret) => ChangedSecretView, "Sets a secret")
-            .namespace(Namespace::OfNames),
-        route!(DELETE "/secrets/{secret}" [DeleteSecret] delete_secret => Gone, "Deletes a secret")
-            .namespace(Namespace::OfNames),
-        route!(GET "/trust" [GetTrust] trust => TrustView, "Reads the valid cluster keys"),
+            .with_namespace_parameter(NamespaceParameterUse::OfNames),
+        route!(DELETE "/secrets/{secret}" [DeleteSecret] delete_secret => DeletedObject, "Deletes a secret")
+            .with_namespace_parameter(NamespaceParameterUse::OfNames),
+        route!(GET "/trust" [GetTrust] get_trust_info => TrustView, "Reads the valid cluster keys"),
         route!(POST "/trust/rotate" [RotateKey] rotate_key(body: RotateKey) => TrustView,
             "Gives the cluster a new key"),
-        route!(GET "/audit" [Audit] audit(query: Audit, query: Page) => AuditLineView,
+        route!(GET "/audit" [Audit] list_audit_entries(query: AuditQuery, query: Page) => AuditLineView,
             "Reads the audit log, the oldest line first")
         .with_paged_response("lines"),
     ]
@@ -49,7 +49,7 @@ pub(super) fn routes() -> Vec<Route> {
 
 /// The name of a deleted object.
 #[derive(Serialize, JsonSchema, Debug)]
-pub(super) struct Gone {
+pub(super) struct DeletedObject {
     pub(super) deleted: String,
 }
 
@@ -58,8 +58,8 @@ fn read_allow_list(names: Option<Vec<String>>) -> Option<v1::AllowList> {
     names.map(|names| v1::AllowList { names })
 }
 
-async fn tokens(input: &Input, page: Page) -> HandlerResult {
-    page.answer(input, v1::ListTokensRequest::default(), TokenView::from)
+async fn list_tokens(input: &ParsedRequest, page: Page) -> HandlerResult {
+    page.fetch_and_respond(input, v1::ListTokensRequest::default(), TokenView::from)
         .await
 }
 
@@ -85,7 +85,7 @@ struct CreateToken {
 }
 
 /// Creates a token that its user sends with each request. Only this answer contains the token: a repeated request is refused.
-async fn create_token(input: &Input, body: CreateToken) -> HandlerResult {
+async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult {
     let role = body.role;
     let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
     let lifetime = body.expires_in.map(|lifetime| lifetime.ms);
@@ -103,9 +103,9 @@ async fn create_token(input: &Input, body: CreateToken) -> HandlerResult {
         calls_per_second_max: body.calls_per_second_max,
         ..v1::CreateTokenRequest::default()
     };
-    let id = input.call(request).await?.id;
+    let id = input.call_grpc(request).await?.id;
     let token = Token::new(input.node.fingerprint(), id, secret);
-    Ok(json(&NewToken {
+    Ok(json_response(&NewToken {
         id,
         name: body.name.clone().unwrap_or_default(),
         role,
@@ -114,17 +114,17 @@ async fn create_token(input: &Input, body: CreateToken) -> HandlerResult {
     }))
 }
 
-async fn revoke_token(input: &Input) -> HandlerResult {
+async fn revoke_token(input: &ParsedRequest) -> HandlerResult {
     let id = input.path_number("token")?;
     let request = v1::RevokeTokenRequest { request: None, id };
-    input.call(request).await?;
-    Ok(json(&Gone {
+    input.call_grpc(request).await?;
+    Ok(json_response(&DeletedObject {
         deleted: id.to_string(),
     }))
 }
 
-async fn namespaces(input: &Input) -> HandlerResult {
-    let reply = input.call(v1::ListNamespacesRequest {}).await?;
+async fn list_namespaces(input: &ParsedRequest) -> HandlerResult {
+    let reply = input.call_grpc(v1::ListNamespacesRequest {}).await?;
     let namespaces = reply.namespaces.into_iter();
     page_response(input, namespaces.map(NamespaceView::from), "")
 }
@@ -147,7 +147,7 @@ struct NamespaceRules {
     tasks_max: Option<u64>,
 }
 
-async fn set_namespace(input: &Input, body: NamespaceRules) -> HandlerResult {
+async fn set_namespace(input: &ParsedRequest, body: NamespaceRules) -> HandlerResult {
     let name = input.path_param("namespace").to_owned();
     let rules = v1::NamespaceRules {
         actions: read_allow_list(body.actions),
@@ -164,28 +164,28 @@ async fn set_namespace(input: &Input, body: NamespaceRules) -> HandlerResult {
         rules: Some(rules.clone()),
         generation: input.condition.generation()?,
     };
-    let generation = input.call(request).await?.generation;
+    let generation = input.call_grpc(request).await?.generation;
     let view = NamespaceView::from(v1::Namespace {
         name,
         rules: Some(rules),
         generation,
     });
-    Ok(with_generation(json(&view), generation))
+    Ok(with_generation_etag(json_response(&view), generation))
 }
 
-async fn delete_namespace(input: &Input) -> HandlerResult {
+async fn delete_namespace(input: &ParsedRequest) -> HandlerResult {
     let name = input.path_param("namespace").to_owned();
     let request = v1::DeleteNamespaceRequest {
         request: None,
         name: name.clone(),
     };
-    input.call(request).await?;
-    Ok(json(&Gone { deleted: name }))
+    input.call_grpc(request).await?;
+    Ok(json_response(&DeletedObject { deleted: name }))
 }
 
-async fn secrets(input: &Input) -> HandlerResult {
-    let namespace = input.scope().namespace.unwrap_or_default().to_owned();
-    let reply = input.call(v1::ListSecretsRequest { namespace }).await?;
+async fn list_secrets(input: &ParsedRequest) -> HandlerResult {
+    let namespace = input.request_scope().namespace.unwrap_or_default().to_owned();
+    let reply = input.call_grpc(v1::ListSecretsRequest { namespace }).await?;
     let secrets = reply.secrets.into_iter();
     page_response(input, secrets.map(SecretView::from), "")
 }
@@ -198,7 +198,7 @@ struct SetSecret {
     hosts: Option<Vec<String>>,
 }
 
-async fn set_secret(input: &Input, body: SetSecret) -> HandlerResult {
+async fn set_secret(input: &ParsedRequest, body: SetSecret) -> HandlerResult {
     if body.value.is_empty() {
         return Err(Rejection::invalid("value", "is empty").into());
     }
@@ -210,28 +210,28 @@ async fn set_secret(input: &Input, body: SetSecret) -> HandlerResult {
         value: body.value.into(),
         hosts: read_allow_list(body.hosts),
     };
-    let version = input.call(request).await?.version;
-    Ok(json(&ChangedSecretView {
+    let version = input.call_grpc(request).await?.version;
+    Ok(json_response(&ChangedSecretView {
         name,
         namespace,
         version,
     }))
 }
 
-async fn delete_secret(input: &Input) -> HandlerResult {
+async fn delete_secret(input: &ParsedRequest) -> HandlerResult {
     let name = input.path_param("secret").to_owned();
     let request = v1::DeleteSecretRequest {
         request: None,
         namespace: input.namespace().to_owned(),
         name: name.clone(),
     };
-    input.call(request).await?;
-    Ok(json(&Gone { deleted: name }))
+    input.call_grpc(request).await?;
+    Ok(json_response(&DeletedObject { deleted: name }))
 }
 
-async fn trust(input: &Input) -> HandlerResult {
-    let reply = input.call(v1::GetTrustRequest {}).await?;
-    Ok(json(&TrustView::from(reply)))
+async fn get_trust_info(input: &ParsedRequest) -> HandlerResult {
+    let reply = input.call_grpc(v1::GetTrustRequest {}).await?;
+    Ok(json_response(&TrustView::from(reply)))
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -241,16 +241,16 @@ struct RotateKey {
     now: bool,
 }
 
-async fn rotate_key(input: &Input, RotateKey { now }: RotateKey) -> HandlerResult {
+async fn rotate_key(input: &ParsedRequest, RotateKey { now }: RotateKey) -> HandlerResult {
     let request = v1::RotateKeyRequest { request: None, now };
-    let reply = input.call(request).await?;
-    Ok(json(&TrustView::from(reply)))
+    let reply = input.call_grpc(request).await?;
+    Ok(json_response(&TrustView::from(reply)))
 }
 
 #[derive(Deserialize, JsonSchema)]
-struct Audit {
+struct AuditQuery {
     /// Part of the log; `cluster` by default
-    part: Option<AuditPart>,
+    part: Option<AuditLogKind>,
     /// Only lines since this instant
     since: Option<InstantOrAge>,
     /// Wait for a new line: at most 1m
@@ -259,23 +259,25 @@ struct Audit {
 
 #[derive(Deserialize, JsonSchema, Clone, Copy)]
 #[serde(rename_all = "lowercase")]
-enum AuditPart {
+enum AuditLogKind {
     Cluster = v1::AuditPart::Cluster as isize,
     Tasks = v1::AuditPart::Tasks as isize,
 }
 
 /// Reads a part of the audit log. The cursor is the number of the next line.
-async fn audit(input: &Input, audit: Audit, Page { limit, cursor }: Page) -> HandlerResult {
-    let from = (!cursor.is_empty()).then(|| number("cursor", &cursor)).transpose()?;
+async fn list_audit_entries(input: &ParsedRequest, audit: AuditQuery, Page { limit, cursor }: Page) -> HandlerResult {
+    let from = (!cursor.is_empty())
+        .then(|| parse_number("cursor", &cursor))
+        .transpose()?;
     let request = v1::AuditRequest {
-        part: audit.part.unwrap_or(AuditPart::Cluster) as i32,
+        part: audit.part.unwrap_or(AuditLogKind::Cluster) as i32,
         from: from.unwrap_or(0),
-        since_unix_ms: InstantOrAge::optional_unix_ms(&audit.since, "since", &input.scope())?
+        since_unix_ms: InstantOrAge::optional_unix_ms(&audit.since, "since", &input.request_scope())?
             .filter(|_| from.is_none()),
         limit,
         wait_ms: u32::try_from(audit.wait.unwrap_or_default().ms).unwrap_or(u32::MAX),
     };
-    let reply = input.call(request).await?;
+    let reply = input.call_grpc(request).await?;
     page_response(
         input,
         reply.lines.into_iter().map(AuditLineView::from),

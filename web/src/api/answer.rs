@@ -1,6 +1,6 @@
 //! Answers: JSON documents and pages of them.
 
-use super::route::{HandlerResult, Input, ResponseKind};
+use super::route::{HandlerResult, ParsedRequest, ResponseKind};
 use crate::problem::Problem;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// Answers with a document, in one line.
-pub(super) fn json<T: Serialize>(value: &T) -> Response {
-    with_status(StatusCode::OK, value)
+pub(super) fn json_response<T: Serialize>(value: &T) -> Response {
+    json_response_with_status(StatusCode::OK, value)
 }
 
 /// Answers with a document and a status.
-pub(super) fn with_status<T: Serialize>(status: StatusCode, value: &T) -> Response {
+pub(super) fn json_response_with_status<T: Serialize>(status: StatusCode, value: &T) -> Response {
     // Documents have only texts as keys, so they can always be written.
     let mut body = serde_json::to_vec(value).unwrap_or_default();
     body.push(b'\n');
@@ -24,7 +24,7 @@ pub(super) fn with_status<T: Serialize>(status: StatusCode, value: &T) -> Respon
 }
 
 /// Adds the generation of an object as its `ETag`.
-pub(super) fn with_generation(mut response: Response, generation: u64) -> Response {
+pub(super) fn with_generation_etag(mut response: Response, generation: u64) -> Response {
     if let Ok(tag) = HeaderValue::try_from(format!("\"{generation}\"")) {
         response.headers_mut().insert(header::ETAG, tag);
     }
@@ -44,21 +44,21 @@ pub(super) struct Page {
 
 impl Page {
     /// Reads this page of a list, and answers with the view of each entry.
-    pub(super) async fn answer<R: PagedRpc, T: Serialize>(
+    pub(super) async fn fetch_and_respond<R: PagedRpc, T: Serialize>(
         self,
-        input: &Input,
+        input: &ParsedRequest,
         mut request: R,
         view: fn(R::Item) -> T,
     ) -> HandlerResult {
         request.set_page(self.limit, self.cursor)?;
-        let (items, cursor) = R::split_page(input.call(request).await?);
+        let (items, cursor) = R::split_page(input.call_grpc(request).await?);
         page_response(input, items.into_iter().map(view), &cursor)
     }
 }
 
 /// Answers with a page of documents, under the name that the route states. `cursor` is empty for the last one.
 pub(super) fn page_response<T: Serialize>(
-    input: &Input,
+    input: &ParsedRequest,
     items: impl IntoIterator<Item = T>,
     cursor: &str,
 ) -> HandlerResult {
@@ -70,7 +70,7 @@ pub(super) fn page_response<T: Serialize>(
     let mut page = Map::new();
     page.insert(name.to_owned(), serde_json::to_value(items).unwrap_or_default());
     page.insert("next_cursor".to_owned(), next.map_or(Value::Null, Value::from));
-    let mut response = json(&page);
+    let mut response = json_response(&page);
     let link = next.and_then(|cursor| HeaderValue::try_from(next_page_link(input.parts.uri.query(), cursor)).ok());
     if let Some(link) = link {
         response.headers_mut().insert(header::LINK, link);

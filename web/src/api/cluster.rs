@@ -1,8 +1,8 @@
 //! Routes of the scheduler as a whole: nodes, workers, spool, settings and calendars.
 
-use super::access::Gone;
-use super::answer::{Page, json, page_response, with_generation};
-use super::route::{BodyKind, HandlerResult, Input, Namespace, Route, number, route};
+use super::access::DeletedObject;
+use super::answer::{Page, json_response, page_response, with_generation_etag};
+use super::route::{BodyKind, HandlerResult, NamespaceParameterUse, ParsedRequest, Route, parse_number, route};
 use crate::problem::Problem;
 use sched_core::Rejection;
 use sched_core::text::truncate_for_message;
@@ -20,157 +20,161 @@ use serde_json::Value;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/status" [Status] status => StatusView, "Describes the cluster, also without a quorum"),
-        route!(GET "/check" [Check] check => ClusterCheckView, "Checks for problems, and gives advice"),
-        route!(GET "/nodes" [Nodes] nodes => NodeView, "Lists the nodes").with_paged_response("nodes"),
+        route!(GET "/check" [Check] check_cluster_health => ClusterCheckView, "Checks for problems, and gives advice"),
+        route!(GET "/nodes" [Nodes] list_nodes => NodeView, "Lists the nodes").with_paged_response("nodes"),
         route!(POST "/nodes/{node}/promote" [ChangeMembers] promote => NodeView, "Makes a node a voter")
             .with_paged_response("nodes"),
         route!(POST "/nodes/{node}/demote" [ChangeMembers] demote => NodeView, "Makes a voter a learner")
             .with_paged_response("nodes"),
-        route!(POST "/nodes/{node}/replace" [ChangeMembers] replace(body: Replace) => NodeView,
+        route!(POST "/nodes/{node}/replace" [ChangeMembers] replace_node(body: ReplaceNodeRequest) => NodeView,
             "Lets another node vote in place of this one, which leaves")
         .with_paged_response("nodes"),
-        route!(DELETE "/nodes/{node}" [ChangeMembers] remove => NodeView, "Removes a node from the cluster for good")
+        route!(DELETE "/nodes/{node}" [ChangeMembers] remove_node => NodeView, "Removes a node from the cluster for good")
             .with_paged_response("nodes"),
-        route!(POST "/nodes/hand-over" [ChangeMembers] hand_over(body: HandOver) => NodeView,
+        route!(POST "/nodes/hand-over" [ChangeMembers] transfer_leadership(body: TransferLeadershipRequest) => NodeView,
             "Transfers leadership to another node")
         .with_paged_response("nodes"),
-        route!(GET "/workers" [Workers] workers(query: Page) => WorkerView, "Lists workers by name")
+        route!(GET "/workers" [Workers] list_workers(query: Page) => WorkerView, "Lists workers by name")
             .with_paged_response("workers"),
-        route!(POST "/workers/{worker}/drain" [DrainWorker] drain(body: Drain) => WorkerDrainView,
+        route!(POST "/workers/{worker}/drain" [DrainWorker] drain(body: DrainWorkerBody) => WorkerDrainView,
             "Stops assigning runs to a worker"),
         route!(POST "/workers/{worker}/undrain" [UndrainWorker] undrain => WorkerDrainView,
             "Assigns runs to a worker again"),
-        route!(GET "/spool" [ShowSpool] spool(query: Page) => SpoolView,
+        route!(GET "/spool" [ShowSpool] list_spool(query: Page) => SpoolView,
             "Lists operations that are not in the queue yet")
         .with_paged_response("operations"),
         route!(DELETE "/spool" [ClearSpool] clear_spool => ClearedSpoolView, "Removes all operations from the spool"),
         route!(POST "/scheduler/shutdown" [Shutdown] shutdown(body: Shutdown) => SchedulerState,
             "Shuts the scheduler down: no task starts until it is started again"),
-        route!(POST "/scheduler/start" [Start] start => SchedulerState, "Starts the scheduler again"),
+        route!(POST "/scheduler/start" [Start] start_scheduler => SchedulerState, "Starts the scheduler again"),
         route!(POST "/scheduler/reset-clock" [ResetClock] reset_clock => ClockView,
             "Resets the cluster's time after a wrong clock has set it far ahead"),
-        route!(GET "/config" [GetConfig] config => SettingView, "Lists the settings of the cluster")
+        route!(GET "/config" [GetConfig] get_config => SettingView, "Lists the settings of the cluster")
             .with_paged_response("settings"),
         route!(PATCH "/config" [SetConfig] set_config => SettingView,
             "Changes settings; null returns one to its built-in value")
-        .content(BodyKind::Settings)
+        .with_body_kind(BodyKind::Settings)
         .with_paged_response("settings"),
-        route!(GET "/calendars" [ListCalendars] calendars => CalendarSummary, "Lists the calendars of a namespace")
-            .namespace(Namespace::OfNames)
+        route!(GET "/calendars" [ListCalendars] list_calendars => CalendarSummary, "Lists the calendars of a namespace")
+            .with_namespace_parameter(NamespaceParameterUse::OfNames)
             .with_paged_response("calendars"),
-        route!(GET "/calendars/{calendar}" [GetCalendar] calendar => CalendarView, "Reads a calendar")
-            .namespace(Namespace::OfNames),
+        route!(GET "/calendars/{calendar}" [GetCalendar] get_calendar => CalendarView, "Reads a calendar")
+            .with_namespace_parameter(NamespaceParameterUse::OfNames),
         route!(PUT "/calendars/{calendar}" [SetCalendar] set_calendar(body: Calendar) => ChangedCalendarView,
             "Creates or replaces a calendar: times in which tasks do not run")
-        .namespace(Namespace::OfNames)
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_preconditions(),
-        route!(DELETE "/calendars/{calendar}" [DeleteCalendar] delete_calendar => Gone,
+        route!(DELETE "/calendars/{calendar}" [DeleteCalendar] delete_calendar => DeletedObject,
             "Deletes a calendar that no task uses")
-        .namespace(Namespace::OfNames)
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_preconditions(),
     ]
 }
 
-async fn status(input: &Input) -> HandlerResult {
-    let reply = input.call(v1::StatusRequest {}).await?;
-    Ok(json(&StatusView::new(reply)))
+async fn status(input: &ParsedRequest) -> HandlerResult {
+    let reply = input.call_grpc(v1::StatusRequest {}).await?;
+    Ok(json_response(&StatusView::new(reply)))
 }
 
-async fn check(input: &Input) -> HandlerResult {
-    let reply = input.call(v1::CheckRequest::default()).await?;
-    Ok(json(&ClusterCheckView::new(reply)))
+async fn check_cluster_health(input: &ParsedRequest) -> HandlerResult {
+    let reply = input.call_grpc(v1::CheckRequest::default()).await?;
+    Ok(json_response(&ClusterCheckView::new(reply)))
 }
 
-fn node_list(input: &Input, reply: v1::NodesReply) -> HandlerResult {
+fn node_list_response(input: &ParsedRequest, reply: v1::NodesReply) -> HandlerResult {
     page_response(input, reply.nodes.into_iter().map(NodeView::new), "")
 }
 
-async fn nodes(input: &Input) -> HandlerResult {
-    let reply = input.call(v1::NodesRequest {}).await?;
-    node_list(input, reply)
+async fn list_nodes(input: &ParsedRequest) -> HandlerResult {
+    let reply = input.call_grpc(v1::NodesRequest {}).await?;
+    node_list_response(input, reply)
 }
 
-async fn change_members(input: &Input, change: Change) -> HandlerResult {
+async fn change_members(input: &ParsedRequest, change: Change) -> HandlerResult {
     let request = v1::ChangeMembersRequest { change: Some(change) };
-    let reply = input.call(request).await?;
-    node_list(input, reply)
+    let reply = input.call_grpc(request).await?;
+    node_list_response(input, reply)
 }
 
-async fn promote(input: &Input) -> HandlerResult {
+async fn promote(input: &ParsedRequest) -> HandlerResult {
     change_members(input, Change::Promote(input.path_number("node")?)).await
 }
 
-async fn demote(input: &Input) -> HandlerResult {
+async fn demote(input: &ParsedRequest) -> HandlerResult {
     change_members(input, Change::Demote(input.path_number("node")?)).await
 }
 
-async fn remove(input: &Input) -> HandlerResult {
+async fn remove_node(input: &ParsedRequest) -> HandlerResult {
     change_members(input, Change::Remove(input.path_number("node")?)).await
 }
 
 #[derive(Deserialize, JsonSchema)]
-struct Replace {
+struct ReplaceNodeRequest {
     /// Number of the node that votes instead
     new: String,
 }
 
-async fn replace(input: &Input, Replace { new }: Replace) -> HandlerResult {
-    let (old, new) = (input.path_number("node")?, number("new", &new)?);
+async fn replace_node(input: &ParsedRequest, ReplaceNodeRequest { new }: ReplaceNodeRequest) -> HandlerResult {
+    let (old, new) = (input.path_number("node")?, parse_number("new", &new)?);
     change_members(input, Change::Replace(ReplaceMember { old, new })).await
 }
 
 #[derive(Deserialize, JsonSchema)]
-struct HandOver {
+struct TransferLeadershipRequest {
     /// Number of the node that leads now; if another one does, nothing happens
     from: String,
 }
 
-async fn hand_over(input: &Input, HandOver { from }: HandOver) -> HandlerResult {
-    let from = number("from", &from)?;
+async fn transfer_leadership(
+    input: &ParsedRequest,
+    TransferLeadershipRequest { from }: TransferLeadershipRequest,
+) -> HandlerResult {
+    let from = parse_number("from", &from)?;
     change_members(input, Change::HandOver(v1::HandOver { from })).await
 }
 
-async fn workers(input: &Input, page: Page) -> HandlerResult {
-    page.answer(input, v1::WorkersRequest::default(), WorkerView::new).await
+async fn list_workers(input: &ParsedRequest, page: Page) -> HandlerResult {
+    page.fetch_and_respond(input, v1::WorkersRequest::default(), WorkerView::new)
+        .await
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
 #[serde(default)]
-struct Drain {
+struct DrainWorkerBody {
     /// Free text
     note: String,
 }
 
-async fn drain(input: &Input, Drain { note }: Drain) -> HandlerResult {
+async fn drain(input: &ParsedRequest, DrainWorkerBody { note }: DrainWorkerBody) -> HandlerResult {
     let worker = input.path_param("worker").to_owned();
     let request = v1::DrainWorkerRequest {
         request: None,
         worker: worker.clone(),
         note,
     };
-    input.call(request).await?;
-    Ok(json(&WorkerDrainView { worker, drained: true }))
+    input.call_grpc(request).await?;
+    Ok(json_response(&WorkerDrainView { worker, drained: true }))
 }
 
-async fn undrain(input: &Input) -> HandlerResult {
+async fn undrain(input: &ParsedRequest) -> HandlerResult {
     let worker = input.path_param("worker").to_owned();
     let request = v1::UndrainWorkerRequest {
         request: None,
         worker: worker.clone(),
     };
-    input.call(request).await?;
-    Ok(json(&WorkerDrainView { worker, drained: false }))
+    input.call_grpc(request).await?;
+    Ok(json_response(&WorkerDrainView { worker, drained: false }))
 }
 
-async fn spool(input: &Input, page: Page) -> HandlerResult {
-    page.answer(input, v1::ShowSpoolRequest::default(), SpoolView::new)
+async fn list_spool(input: &ParsedRequest, page: Page) -> HandlerResult {
+    page.fetch_and_respond(input, v1::ShowSpoolRequest::default(), SpoolView::new)
         .await
 }
 
-async fn clear_spool(input: &Input) -> HandlerResult {
+async fn clear_spool(input: &ParsedRequest) -> HandlerResult {
     let request = v1::ClearSpoolRequest { request: None };
-    let removed = input.call(request).await?.removed;
-    Ok(json(&ClearedSpoolView { removed }))
+    let removed = input.call_grpc(request).await?.removed;
+    Ok(json_response(&ClearedSpoolView { removed }))
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -180,33 +184,33 @@ struct Shutdown {
     message: String,
 }
 
-async fn shutdown(input: &Input, Shutdown { message }: Shutdown) -> HandlerResult {
+async fn shutdown(input: &ParsedRequest, Shutdown { message }: Shutdown) -> HandlerResult {
     let request = v1::ShutdownRequest { request: None, message };
-    input.call(request).await?;
-    Ok(json(&SchedulerState { state: "SHUTDOWN" }))
+    input.call_grpc(request).await?;
+    Ok(json_response(&SchedulerState { state: "SHUTDOWN" }))
 }
 
-async fn start(input: &Input) -> HandlerResult {
+async fn start_scheduler(input: &ParsedRequest) -> HandlerResult {
     let request = v1::StartRequest { request: None };
-    input.call(request).await?;
-    Ok(json(&SchedulerState { state: "RUNNING" }))
+    input.call_grpc(request).await?;
+    Ok(json_response(&SchedulerState { state: "RUNNING" }))
 }
 
-async fn reset_clock(input: &Input) -> HandlerResult {
+async fn reset_clock(input: &ParsedRequest) -> HandlerResult {
     let request = v1::ResetClockRequest { request: None };
-    let reply = input.call(request).await?;
-    Ok(json(&ClockView {
+    let reply = input.call_grpc(request).await?;
+    Ok(json_response(&ClockView {
         now: format_instant(reply.now_unix_ms),
     }))
 }
 
-fn setting_list(input: &Input, reply: v1::ConfigReply) -> HandlerResult {
+fn setting_list_response(input: &ParsedRequest, reply: v1::ConfigReply) -> HandlerResult {
     page_response(input, reply.settings.into_iter().map(SettingView::from), "")
 }
 
-async fn config(input: &Input) -> HandlerResult {
-    let reply = input.call(v1::GetConfigRequest {}).await?;
-    setting_list(input, reply)
+async fn get_config(input: &ParsedRequest) -> HandlerResult {
+    let reply = input.call_grpc(v1::GetConfigRequest {}).await?;
+    setting_list_response(input, reply)
 }
 
 /// Returns the texts of a setting's value.
@@ -231,7 +235,7 @@ fn setting_values(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
 }
 
 /// Sets the settings of the body; `null` returns one to its built-in value.
-async fn set_config(input: &Input) -> HandlerResult {
+async fn set_config(input: &ParsedRequest) -> HandlerResult {
     let (mut set, mut unset) = (Vec::new(), Vec::new());
     for (key, value) in &input.fields {
         if value.is_null() {
@@ -249,26 +253,26 @@ async fn set_config(input: &Input) -> HandlerResult {
         set,
         unset,
     };
-    let reply = input.call(request).await?;
-    setting_list(input, reply)
+    let reply = input.call_grpc(request).await?;
+    setting_list_response(input, reply)
 }
 
-async fn calendars(input: &Input) -> HandlerResult {
+async fn list_calendars(input: &ParsedRequest) -> HandlerResult {
     let namespace = input.namespace().to_owned();
-    let reply = input.call(v1::ListCalendarsRequest { namespace }).await?;
+    let reply = input.call_grpc(v1::ListCalendarsRequest { namespace }).await?;
     let calendars = reply.calendars.into_iter();
     page_response(input, calendars.map(CalendarSummary::from), "")
 }
 
-async fn calendar(input: &Input) -> HandlerResult {
+async fn get_calendar(input: &ParsedRequest) -> HandlerResult {
     let request = v1::GetCalendarRequest {
         namespace: input.namespace().to_owned(),
         name: input.path_param("calendar").to_owned(),
     };
-    let reply = input.call(request).await?;
+    let reply = input.call_grpc(request).await?;
     let generation = reply.generation;
     let view = CalendarView::new(input.path_param("calendar"), reply);
-    Ok(with_generation(json(&view), generation))
+    Ok(with_generation_etag(json_response(&view), generation))
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -361,8 +365,8 @@ impl Calendar {
     }
 }
 
-async fn set_calendar(input: &Input, calendar: Calendar) -> HandlerResult {
-    let calendar = calendar.into_message(&input.scope())?;
+async fn set_calendar(input: &ParsedRequest, calendar: Calendar) -> HandlerResult {
+    let calendar = calendar.into_message(&input.request_scope())?;
     let name = input.path_param("calendar").to_owned();
     let request = v1::SetCalendarRequest {
         request: None,
@@ -371,15 +375,15 @@ async fn set_calendar(input: &Input, calendar: Calendar) -> HandlerResult {
         calendar: Some(calendar),
         generation: input.condition.generation()?,
     };
-    let reply = input.call(request).await?;
+    let reply = input.call_grpc(request).await?;
     let generation = reply.generation;
-    Ok(with_generation(
-        json(&ChangedCalendarView::new(&name, reply)),
+    Ok(with_generation_etag(
+        json_response(&ChangedCalendarView::new(&name, reply)),
         generation,
     ))
 }
 
-async fn delete_calendar(input: &Input) -> HandlerResult {
+async fn delete_calendar(input: &ParsedRequest) -> HandlerResult {
     let name = input.path_param("calendar").to_owned();
     let request = v1::DeleteCalendarRequest {
         request: None,
@@ -387,6 +391,6 @@ async fn delete_calendar(input: &Input) -> HandlerResult {
         name: name.clone(),
         generation: input.condition.generation()?,
     };
-    input.call(request).await?;
-    Ok(json(&Gone { deleted: name }))
+    input.call_grpc(request).await?;
+    Ok(json_response(&DeletedObject { deleted: name }))
 }

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_callers_are_texts_of_limited_length() {
+    fn caller_idempotency_keys_must_be_text_of_limited_length() {
         let read = |value: &str| {
             let headers = HeaderMap::from_iter([(
                 axum::http::HeaderName::from_static(IDEMPOTENCY_KEY),

@@ -38,7 +38,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     let mut router = Router::new();
     for route in table::routes() {
         let node = node.clone();
-        let answer = move |request: Request| route.answer(node.clone(), request);
+        let answer = move |request: Request| route.handle_request(node.clone(), request);
         // The table has only usual methods.
         let Ok(method) = MethodFilter::try_from(route.method.clone()) else {
             continue;

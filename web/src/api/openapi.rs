@@ -1,7 +1,7 @@
 //! The description of the API as OpenAPI 3.1, generated from the table of routes and the types of the documents.
 
 use super::key::IDEMPOTENCY_KEY;
-use super::route::{BodyKind, HandlerResult, Input, ResponseKind, Route, route};
+use super::route::{BodyKind, HandlerResult, ParsedRequest, ResponseKind, Route, route};
 use super::table::routes;
 use crate::problem;
 use axum::http::{Method, header};
@@ -14,11 +14,11 @@ use std::sync::LazyLock;
 
 static OPENAPI_JSON: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", build_document()));
 
-pub(super) fn own_routes() -> Vec<Route> {
-    vec![route!(GET "/openapi.json" [] get => Map<String, Value>, "Describes this API")]
+pub(super) fn openapi_routes() -> Vec<Route> {
+    vec![route!(GET "/openapi.json" [] get_openapi_document => Map<String, Value>, "Describes this API")]
 }
 
-async fn get(_: &Input) -> HandlerResult {
+async fn get_openapi_document(_: &ParsedRequest) -> HandlerResult {
     Ok(([(header::CONTENT_TYPE, "application/json")], OPENAPI_JSON.as_str()).into_response())
 }
 
@@ -28,11 +28,11 @@ fn build_document() -> Value {
         settings.meta_schema = None;
     });
     let mut generator = settings.into_generator();
-    let problem = generator.subschema_for::<problem::Document<'_>>().to_value();
+    let problem = generator.subschema_for::<problem::ProblemDocument<'_>>().to_value();
     let mut paths = Map::new();
     for route in routes() {
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
-        path[route.method.as_str().to_lowercase()] = operation(route, &mut generator, &problem);
+        path[route.method.as_str().to_lowercase()] = describe_operation(route, &mut generator, &problem);
     }
     json!({
         "openapi": "3.1.0",
@@ -63,7 +63,7 @@ pub(super) fn operation_id(route: &Route) -> String {
     )
 }
 
-fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
+fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
     let names = route
         .path
         .split('/')
@@ -222,14 +222,14 @@ fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Va
         }
     };
     let mut answer = json!({ "description": "Done", "content": { (kind): { "schema": schema } } });
-    if let Some(links) = links(route) {
+    if let Some(links) = response_links(route) {
         answer["links"] = links;
     }
     answer
 }
 
 /// Returns the links to operations on the task or run of an answer.
-fn links(route: &Route) -> Option<Value> {
+fn response_links(route: &Route) -> Option<Value> {
     let (path, id) = match (&route.method, route.path) {
         (&Method::POST, "/tasks") | (&Method::PUT, "/tasks/{task}") => ("task", "$response.body#/id"),
         (&Method::POST, "/tasks/{task}/run") => ("run", "$response.body#/run"),

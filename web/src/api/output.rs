@@ -1,6 +1,6 @@
 //! The output of a run, as text.
 
-use super::route::{HandlerResult, Input, Route, route};
+use super::route::{HandlerResult, ParsedRequest, Route, route};
 use super::runs::run_id_from_path;
 use crate::problem::Problem;
 use axum::body::Body;
@@ -20,14 +20,14 @@ const TAIL_ONLY_HEADER: &str = "sched-tail-only";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(GET "/runs/{run}/output" [Logs] output(query: Logs) => String, "Reads the output of a run")
+        route!(GET "/runs/{run}/output" [Logs] stream_run_output(query: OutputQuery) => String, "Reads the output of a run")
             .with_text_response("text/plain"),
     ]
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
 #[serde(default)]
-struct Logs {
+struct OutputQuery {
     /// From 1; the newest by default
     attempt: u32,
     /// First byte
@@ -39,7 +39,7 @@ struct Logs {
 }
 
 /// Sends the output as it comes. After an error in the middle, the response is cut off, so that it does not look complete.
-async fn output(input: &Input, logs: Logs) -> HandlerResult {
+async fn stream_run_output(input: &ParsedRequest, logs: OutputQuery) -> HandlerResult {
     let request = LogsRequest {
         run: Some(run_id_from_path(input)?),
         attempt: logs.attempt,
@@ -47,7 +47,7 @@ async fn output(input: &Input, logs: Logs) -> HandlerResult {
         follow: logs.follow,
         tail: logs.tail,
     };
-    let mut chunks = input.stream(request).await?;
+    let mut chunks = input.call_grpc_streaming(request).await?;
     let first: LogsChunk = chunks.message().await?.unwrap_or_default();
     let (attempt, offset, is_tail) = (first.attempt, first.offset, first.tail_only);
     let rest = chunks.map(|chunk| chunk.map(|chunk| chunk.data));

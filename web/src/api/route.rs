@@ -2,7 +2,7 @@
 
 use super::key::{IDEMPOTENCY_KEY, IdempotencyKey};
 use super::schema::Schema;
-use crate::backend::{BODY_MEMORY_BYTES_MAX, Backend, Transport, compute};
+use crate::backend::{BODY_MEMORY_BYTES_MAX, Backend, InProcessTransport, run_blocking_with_result};
 use crate::problem::Problem;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::extract::{FromRequestParts, RawPathParams, Request};
@@ -36,7 +36,7 @@ const INLINE_PARSE_BYTES_MAX: usize = 4096;
 /// Result of a handler.
 pub(super) type HandlerResult = Result<Response, Problem>;
 /// Answers a request whose parameters and body were read.
-type Handler = fn(Input) -> BoxFuture<'static, HandlerResult>;
+type Handler = fn(ParsedRequest) -> BoxFuture<'static, HandlerResult>;
 /// Returns the schema of a body.
 type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 
@@ -56,7 +56,7 @@ const NAMESPACE: &str = "namespace";
 
 /// Meaning of the parameter `namespace`.
 #[derive(Clone, Copy)]
-pub(super) enum Namespace {
+pub(super) enum NamespaceParameterUse {
     OfNames,
     Filter,
     /// A filter, or the namespace of the parameter `task`.
@@ -146,11 +146,11 @@ impl Route {
     }
 
     /// Adds the parameter `namespace`.
-    pub(super) fn namespace(mut self, meaning: Namespace) -> Self {
+    pub(super) fn with_namespace_parameter(mut self, meaning: NamespaceParameterUse) -> Self {
         let help = match meaning {
-            Namespace::OfNames => "Namespace of names; `default` by default",
-            Namespace::Filter => "Only this namespace",
-            Namespace::OfTasks => "Only this namespace; with a name in `task`, the namespace of that name",
+            NamespaceParameterUse::OfNames => "Namespace of names; `default` by default",
+            NamespaceParameterUse::Filter => "Only this namespace",
+            NamespaceParameterUse::OfTasks => "Only this namespace; with a name in `task`, the namespace of that name",
         };
         let field = serde_json::json!({ "type": "string", "description": help });
         self.query.fields.insert(NAMESPACE.to_owned(), field);
@@ -160,10 +160,10 @@ impl Route {
     /// Takes a request struct as the body.
     pub(super) fn body<T: JsonSchema>(mut self) -> Self {
         self.fields.add::<T>();
-        self.content(BodyKind::Fields)
+        self.with_body_kind(BodyKind::Fields)
     }
 
-    pub(super) fn content(self, body: BodyKind) -> Self {
+    pub(super) fn with_body_kind(self, body: BodyKind) -> Self {
         Self { body, ..self }
     }
 
@@ -206,7 +206,7 @@ impl Route {
 
 impl Route {
     /// Answers a request to a route.
-    pub(super) async fn answer(&'static self, node: Arc<dyn Backend>, request: Request) -> Response {
+    pub(super) async fn handle_request(&'static self, node: Arc<dyn Backend>, request: Request) -> Response {
         let now = node.now();
         let key = match self.is_mutating() {
             true => IdempotencyKey::from_headers(request.headers(), now).map(Some),
@@ -217,7 +217,7 @@ impl Route {
             Err(problem) => return problem.into_response(),
         };
         let header = key.as_ref().and_then(IdempotencyKey::to_header_value);
-        let answer = match self.read(node, request, key, now).await {
+        let answer = match self.parse_request(node, request, key, now).await {
             Ok(input) => (self.handler)(input).await,
             Err(problem) => Err(problem),
         };
@@ -231,13 +231,13 @@ impl Route {
         response
     }
 
-    async fn read(
+    async fn parse_request(
         &'static self,
         node: Arc<dyn Backend>,
         request: Request,
         key: Option<IdempotencyKey>,
         now: Timestamp,
-    ) -> Result<Input, Problem> {
+    ) -> Result<ParsedRequest, Problem> {
         let (mut parts, body) = request.into_parts();
         let access = node.authenticate(&parts, self.calls).await?;
         let path = RawPathParams::from_request_parts(&mut parts, &()).await;
@@ -246,7 +246,7 @@ impl Route {
         let path = path.collect();
         let query = self.query.read_query(parts.uri.query().unwrap_or_default())?;
         let condition = Precondition::from_request(&parts, self.compares)?;
-        let mut input = Input {
+        let mut input = ParsedRequest {
             node: node.clone(),
             path,
             route: self,
@@ -271,7 +271,7 @@ impl Route {
             let parse = move || input.parse_body(&bytes).map(|()| input);
             input = match is_quick {
                 true => parse()?,
-                false => compute(&*node, access.principal, parse).await??,
+                false => run_blocking_with_result(&*node, access.principal, parse).await??,
             };
         }
         Ok(input)
@@ -415,7 +415,7 @@ impl Precondition {
 }
 
 /// A request whose parameters and body were read.
-pub(super) struct Input {
+pub(super) struct ParsedRequest {
     pub(super) node: Arc<dyn Backend>,
     pub(super) parts: Parts,
     path: Vec<(String, String)>,
@@ -435,7 +435,7 @@ pub(super) struct Input {
     memory: Option<OwnedSemaphorePermit>,
 }
 
-impl Input {
+impl ParsedRequest {
     /// Takes the fields or the documents from a body.
     fn parse_body(&mut self, bytes: &[u8]) -> Result<(), Problem> {
         let is_empty = bytes.trim_ascii().is_empty();
@@ -474,21 +474,21 @@ impl Input {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        compute(&*self.node, self.principal, work).await
+        run_blocking_with_result(&*self.node, self.principal, work).await
     }
 
     /// Makes a call. A change without a key of its own gets that of the HTTP request.
-    pub(super) async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
+    pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
         let request = tonic::Request::new(request.with_request_key(|| self.key.to_request_key("")));
-        Ok(Stub::new(Transport::new(&self.node, &self.parts))
+        Ok(Stub::new(InProcessTransport::new(&self.node, &self.parts))
             .unary(request)
             .await?
             .into_inner())
     }
 
     /// Makes a call that has a stream of replies.
-    pub(super) async fn stream<R: Rpc>(&self, request: R) -> Result<Streaming<R::Reply>, Problem> {
-        let stub = Stub::new(Transport::new(&self.node, &self.parts));
+    pub(super) async fn call_grpc_streaming<R: Rpc>(&self, request: R) -> Result<Streaming<R::Reply>, Problem> {
+        let stub = Stub::new(InProcessTransport::new(&self.node, &self.parts));
         Ok(stub.stream(tonic::Request::new(request)).await?.into_inner())
     }
 
@@ -500,16 +500,16 @@ impl Input {
 
     /// Returns a number in the path.
     pub(super) fn path_number(&self, name: &str) -> Result<u64, Problem> {
-        number(name, self.path_param(name))
+        parse_number(name, self.path_param(name))
     }
 
     /// Returns the namespace of names, which is `default` unless the query has another.
     pub(super) fn namespace(&self) -> &str {
-        self.scope().namespace.unwrap_or("default")
+        self.request_scope().namespace.unwrap_or("default")
     }
 
     /// Returns what the names and times of the request refer to.
-    pub(super) fn scope(&self) -> RequestScope<'_> {
+    pub(super) fn request_scope(&self) -> RequestScope<'_> {
         RequestScope {
             namespace: self.query.get(NAMESPACE).and_then(Value::as_str),
             now: self.now,
@@ -518,13 +518,13 @@ impl Input {
     }
 
     /// Returns the task of the path: digits are an id, everything else is a name.
-    pub(super) fn task(&self) -> TaskRef {
+    pub(super) fn task_ref_from_path(&self) -> TaskRef {
         TaskRef::parse(self.path_param("task"), self.namespace())
     }
 }
 
 /// Reads a number that is sent as a text.
-pub(super) fn number(name: &str, text: &str) -> Result<u64, Problem> {
+pub(super) fn parse_number(name: &str, text: &str) -> Result<u64, Problem> {
     let problem = || format!("{:?} is not a number, for example 7", truncate_for_message(text));
     text.parse().map_err(|_| Rejection::invalid(name, problem()).into())
 }
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_compare_generations() {
+    fn if_match_headers_parse_to_generations() {
         let read = |headers: &[(&str, &str)]| Precondition::from_request(&parts(Method::PUT, headers), true);
         assert_eq!(read(&[]).unwrap(), Precondition::None);
         assert_eq!(read(&[("if-match", "\"7\"")]).unwrap(), Precondition::Generation(7));

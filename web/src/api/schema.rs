@@ -23,7 +23,7 @@ impl Schema {
         let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
         let schema = T::json_schema(&mut settings.into_generator()).to_value();
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-            let known = self.fields.insert(name.clone(), normalized(field.clone()));
+            let known = self.fields.insert(name.clone(), normalize_field_schema(field.clone()));
             debug_assert!(known.is_none(), "two fields are named {name}");
         }
         let required = schema["required"].as_array().into_iter().flatten();
@@ -42,9 +42,12 @@ impl Schema {
             if let Some(item) = field.get("items") {
                 let separators: &[char] = if item.get("enum").is_some() { &[','] } else { &[] };
                 if let Value::Array(items) = values.entry(name).or_insert(Value::Array(Vec::new())) {
-                    items.extend(text.split(separators).map(|text| typed(item, text)));
+                    items.extend(text.split(separators).map(|text| parse_query_value(item, text)));
                 }
-            } else if values.insert(name.to_string(), typed(field, &text)).is_some() {
+            } else if values
+                .insert(name.to_string(), parse_query_value(field, &text))
+                .is_some()
+            {
                 return Err(Problem::malformed(&name, format!("{name} is given twice")));
             }
         }
@@ -65,12 +68,12 @@ impl Schema {
             let is_other_word =
                 value.is_string() && field["enum"].as_array().is_some_and(|words| !words.contains(value));
             if is_too_large || is_other_word {
-                return Err(wrong_value(name, value, field));
+                return Err(wrong_value_error(name, value, field));
             }
         }
         values.retain(|_, value| !value.is_null());
         if let Some(name) = self.required.iter().find(|name| !values.contains_key(*name)) {
-            let problem = format!("is missing; expected {}", expected(self.field(name)?));
+            let problem = format!("is missing; expected {}", describe_accepted_values(self.field(name)?));
             return Err(Rejection::invalid(name, problem).into());
         }
         Ok(values)
@@ -86,9 +89,9 @@ impl Schema {
             let name = path.next().map(ToString::to_string).unwrap_or_default();
             match (values.get(&name).zip(self.fields.get(&name)), path.next()) {
                 (Some((value, field)), Some(Segment::Seq { index })) => {
-                    wrong_value(&name, &value[index], &field["items"])
+                    wrong_value_error(&name, &value[index], &field["items"])
                 }
-                (Some((value, field)), _) => wrong_value(&name, value, field),
+                (Some((value, field)), _) => wrong_value_error(&name, value, field),
                 (None, _) => Rejection::invalid("body", error.to_string()).into(),
             }
         })
@@ -109,7 +112,7 @@ impl Schema {
 }
 
 /// Removes `null` and the default from a field's schema, and states the maximum of a number.
-fn normalized(mut field: Value) -> Value {
+fn normalize_field_schema(mut field: Value) -> Value {
     if let Some(kind) = field["type"].get(0).cloned() {
         field["type"] = kind;
     }
@@ -129,7 +132,7 @@ fn normalized(mut field: Value) -> Value {
 }
 
 /// Gives a text of a query the type of its field. A text that does not fit stays one, and is refused later.
-fn typed(field: &Value, text: &str) -> Value {
+fn parse_query_value(field: &Value, text: &str) -> Value {
     let is_instant = field["title"]
         .as_str()
         .is_some_and(|title| title.starts_with("an instant"));
@@ -145,20 +148,20 @@ fn typed(field: &Value, text: &str) -> Value {
     }
 }
 
-fn wrong_value(name: &str, value: &Value, field: &Value) -> Problem {
+fn wrong_value_error(name: &str, value: &Value, field: &Value) -> Problem {
     Rejection::invalid(
         name,
         format!(
             "{} is not {}",
             truncate_for_message(&value.to_string()),
-            expected(field)
+            describe_accepted_values(field)
         ),
     )
     .into()
 }
 
 /// Describes the values that a field accepts.
-fn expected(field: &Value) -> String {
+fn describe_accepted_values(field: &Value) -> String {
     if let Some(title) = field["title"].as_str() {
         return title.to_owned();
     }
@@ -170,7 +173,7 @@ fn expected(field: &Value) -> String {
         Some("boolean") => "true or false".to_owned(),
         Some("integer") if field["maximum"] == u64::MAX => "a whole number, for example 10".to_owned(),
         Some("integer") => format!("a whole number up to {}", field["maximum"]),
-        Some("array") => format!("a list, each item {}", expected(&field["items"])),
+        Some("array") => format!("a list, each item {}", describe_accepted_values(&field["items"])),
         Some("object") => "names with texts, for example {\"size\": \"large\"}".to_owned(),
         _ => "a text".to_owned(),
     }
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn query_becomes_a_message() {
+    fn query_string_converts_to_grpc_message() {
         let request =
             runs("since=1h&until=1970-01-02T01:00:00+01:00&state=FAILED,lost&label=a=b,c%3Dd&label=e=").unwrap();
         assert_eq!(

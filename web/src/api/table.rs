@@ -15,7 +15,7 @@ pub(super) fn routes() -> &'static [Route] {
             watch::routes,
             cluster::routes,
             access::routes,
-            openapi::own_routes,
+            openapi::openapi_routes,
         ];
         parts.into_iter().flat_map(|routes| routes()).collect()
     });

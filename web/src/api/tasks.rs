@@ -1,10 +1,10 @@
 //! Routes of tasks.
 
-use super::answer::{Page, json, page_response, with_generation, with_status};
+use super::answer::{Page, json_response, json_response_with_status, page_response, with_generation_etag};
 use super::key::IdempotencyKey;
-use super::route::{BodyKind, HandlerResult, Input, Namespace, Precondition, Route, route};
-use super::wait::Wait;
-use crate::backend::Transport;
+use super::route::{BodyKind, HandlerResult, NamespaceParameterUse, ParsedRequest, Precondition, Route, route};
+use super::wait::WaitQuery;
+use crate::backend::InProcessTransport;
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -36,61 +36,61 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/tasks" [ListTasks] list(query: ListTasks, query: Page) => TaskView,
             "Lists tasks by ascending id")
-        .namespace(Namespace::Filter)
+        .with_namespace_parameter(NamespaceParameterUse::Filter)
         .with_paged_response("tasks"),
         route!(POST "/tasks" [Submit] submit => ChangedTaskView, "Accepts a task")
-            .namespace(Namespace::OfNames)
-            .content(BodyKind::Task),
+            .with_namespace_parameter(NamespaceParameterUse::OfNames)
+            .with_body_kind(BodyKind::Task),
         // Not below `/tasks`, where any word can be the name of a task.
         route!(POST "/batch" [SubmitMany] submit_batch => ChangedTaskView,
             "Accepts a list of up to 1000 tasks, each on its own")
-        .namespace(Namespace::OfNames)
-        .content(BodyKind::Tasks),
-        route!(GET "/tasks/{task}" [GetTask, Wait] get(query: Wait) => TaskDetails, "Reads a task, by id or name")
-            .namespace(Namespace::OfNames),
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
+        .with_body_kind(BodyKind::Tasks),
+        route!(GET "/tasks/{task}" [GetTask, Wait] get(query: WaitQuery) => TaskDetails, "Reads a task, by id or name")
+            .with_namespace_parameter(NamespaceParameterUse::OfNames),
         route!(PUT "/tasks/{task}" [Apply] put => AppliedTaskView,
             "Creates a task, changes it, or leaves it alone if it is equal")
-        .namespace(Namespace::OfNames)
-        .content(BodyKind::Task)
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
+        .with_body_kind(BodyKind::Task)
         .with_preconditions(),
         route!(PATCH "/tasks/{task}" [Apply] patch => AppliedTaskView,
             "Changes the fields that the body names, and removes those that are null")
-        .namespace(Namespace::OfNames)
-        .content(BodyKind::Patch)
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
+        .with_body_kind(BodyKind::Patch)
         .with_preconditions(),
         route!(DELETE "/tasks/{task}" [Dequeue] dequeue(query: Dequeue) => ChangedTaskView, "Removes a task from the queue")
-            .namespace(Namespace::OfNames),
+            .with_namespace_parameter(NamespaceParameterUse::OfNames),
         route!(POST "/tasks/{task}/pause" [Pause] pause(body: Pause) => ChangedTaskView, "Stops starting a task")
-            .namespace(Namespace::OfNames),
+            .with_namespace_parameter(NamespaceParameterUse::OfNames),
         route!(POST "/tasks/{task}/resume" [Resume] resume => ChangedTaskView, "Starts a paused task again")
-            .namespace(Namespace::OfNames),
+            .with_namespace_parameter(NamespaceParameterUse::OfNames),
         route!(POST "/tasks/{task}/move" [Move] move_task(body: MoveTask) => ChangedTaskView, "Changes a task's start time")
-            .namespace(Namespace::OfNames)
+            .with_namespace_parameter(NamespaceParameterUse::OfNames)
             .with_preconditions(),
-        route!(POST "/tasks/{task}/run" [Trigger] run(body: Trigger) => ChangedRunView, "Starts a run now")
-            .namespace(Namespace::OfNames),
+        route!(POST "/tasks/{task}/run" [Trigger] trigger_run(body: TriggerRunRequest) => ChangedRunView, "Starts a run now")
+            .with_namespace_parameter(NamespaceParameterUse::OfNames),
         route!(POST "/tasks/{task}/backfill" [Backfill] backfill(body: Backfill) => ChangedRunView,
             "Creates runs for the occurrences of a past time range")
-        .namespace(Namespace::OfNames)
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_paged_response("runs"),
-        route!(GET "/tasks/{task}/ledger" [GetTask, ListRuns] ledger(query: Ledger) => OccurrenceView,
+        route!(GET "/tasks/{task}/ledger" [GetTask, ListRuns] list_occurrence_outcomes(query: LedgerQuery) => OccurrenceView,
             "Lists the outcomes of a task's occurrences, newest first")
-        .namespace(Namespace::OfNames)
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_paged_response("occurrences"),
-        route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] next(query: Next) => ScheduleExplanation,
+        route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] list_next_occurrences(query: NextOccurrencesQuery) => ScheduleExplanation,
             "Lists a task's next occurrences, and describes its schedule")
-        .namespace(Namespace::OfNames),
+        .with_namespace_parameter(NamespaceParameterUse::OfNames),
         route!(GET "/tasks/{task}/explain" [Explain] explain => String, "Explains the state of a task")
-            .namespace(Namespace::OfNames)
+            .with_namespace_parameter(NamespaceParameterUse::OfNames)
             .with_paged_response("lines"),
         route!(DELETE "/tasks/{task}/history" [DeleteHistory] delete_history(query: DeleteHistory) => DeletedHistoryView,
             "Deletes ended runs and ledger lines of a task")
-        .namespace(Namespace::OfNames),
+        .with_namespace_parameter(NamespaceParameterUse::OfNames),
     ]
 }
 
 /// Checks a document of a request.
-async fn check_document(input: &Input, document: Document) -> Result<Result<Task, Rejection>, Problem> {
+async fn check_document(input: &ParsedRequest, document: Document) -> Result<Result<Task, Rejection>, Problem> {
     let (zones, now, namespace) = (input.node.time_zones(), input.now, input.namespace().to_owned());
     input
         .offload(move || document.to_task(&Context::for_network_document(&*zones, now, &namespace)))
@@ -98,7 +98,7 @@ async fn check_document(input: &Input, document: Document) -> Result<Result<Task
 }
 
 /// Checks the only document of a request.
-async fn read_task(input: &Input) -> Result<Task, Problem> {
+async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
     let Ok([document]) = <[Document; 1]>::try_from(input.take_documents()) else {
         return Err(Rejection::invalid("body", "has several tasks; expected one, or POST /v1/batch").into());
     };
@@ -106,7 +106,7 @@ async fn read_task(input: &Input) -> Result<Task, Problem> {
 }
 
 /// Checks the documents of a request. A mistake in one refuses all of them.
-async fn read_tasks(input: &Input) -> Result<Vec<Task>, Problem> {
+async fn read_tasks(input: &ParsedRequest) -> Result<Vec<Task>, Problem> {
     let documents = input.take_documents();
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!(
@@ -136,27 +136,27 @@ fn build_submit_request(task: &Task, key: &IdempotencyKey) -> v1::SubmitRequest 
 }
 
 fn created_response<T: Serialize>(location: String, value: &T) -> Response {
-    let mut response = with_status(StatusCode::CREATED, value);
+    let mut response = json_response_with_status(StatusCode::CREATED, value);
     if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(header::LOCATION, location);
     }
     response
 }
 
-async fn submit(input: &Input) -> HandlerResult {
+async fn submit(input: &ParsedRequest) -> HandlerResult {
     let task = read_task(input).await?;
-    let reply = input.call(build_submit_request(&task, &input.key)).await?;
+    let reply = input.call_grpc(build_submit_request(&task, &input.key)).await?;
     let handle = ChangedTaskView::from(reply);
     Ok(created_response(format!("tasks/{}", handle.id), &handle))
 }
 
-async fn submit_batch(input: &Input) -> HandlerResult {
+async fn submit_batch(input: &ParsedRequest) -> HandlerResult {
     let tasks = read_tasks(input).await?;
     let numbered = tasks.iter().enumerate();
     let items = numbered
         .map(|(index, task)| build_submit_request(task, &input.key.for_step(index)))
         .collect();
-    let reply = input.call(v1::SubmitManyRequest { items }).await?;
+    let reply = input.call_grpc(v1::SubmitManyRequest { items }).await?;
     let results = reply.results.into_iter().map(|item| match item.result {
         Some(submit_result::Result::Accepted(reply)) => {
             serde_json::to_value(ChangedTaskView::from(reply)).unwrap_or_default()
@@ -164,21 +164,23 @@ async fn submit_batch(input: &Input) -> HandlerResult {
         Some(submit_result::Result::Refused(failure)) => Problem::from(failure).to_value(),
         None => Problem::new(FailureKind::OutcomeUnknown, "the task was not answered").to_value(),
     });
-    Ok(json(&serde_json::json!({ "results": results.collect::<Vec<Value>>() })))
+    Ok(json_response(
+        &serde_json::json!({ "results": results.collect::<Vec<Value>>() }),
+    ))
 }
 
-async fn list(input: &Input, filter: ListTasks, page: Page) -> HandlerResult {
-    page.answer(input, filter.to_message(&input.scope())?, TaskView::new)
+async fn list(input: &ParsedRequest, filter: ListTasks, page: Page) -> HandlerResult {
+    page.fetch_and_respond(input, filter.to_message(&input.request_scope())?, TaskView::new)
         .await
 }
 
-async fn fetch_task(input: &Input, task: &TaskRef) -> Result<v1::GetTaskReply, Problem> {
+async fn fetch_task(input: &ParsedRequest, task: &TaskRef) -> Result<v1::GetTaskReply, Problem> {
     let task = Some(to_wire::task_ref(task));
-    input.call(v1::GetTaskRequest { task }).await
+    input.call_grpc(v1::GetTaskRequest { task }).await
 }
 
 /// Returns a task and its definition.
-async fn fetch_definition(input: &Input, task: &TaskRef) -> Result<(v1::Task, TaskSpec), Problem> {
+async fn fetch_definition(input: &ParsedRequest, task: &TaskRef) -> Result<(v1::Task, TaskSpec), Problem> {
     let task = fetch_task(input, task).await?.task.unwrap_or_default();
     match decode_task_spec(&task) {
         Some(spec) => Ok((task, spec)),
@@ -189,16 +191,19 @@ async fn fetch_definition(input: &Input, task: &TaskRef) -> Result<(v1::Task, Ta
     }
 }
 
-async fn get(input: &Input, wait: Wait) -> HandlerResult {
-    let task = input.task();
+async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
+    let task = input.task_ref_from_path();
     wait.until_ended(input, Subject::Task(to_wire::task_ref(&task))).await?;
     let reply = fetch_task(input, &task).await?;
     let generation = reply.task.as_ref().map_or(0, |task| task.generation);
-    Ok(with_generation(json(&TaskDetails::new(reply)), generation))
+    Ok(with_generation_etag(
+        json_response(&TaskDetails::new(reply)),
+        generation,
+    ))
 }
 
 /// Answers with a task after a change.
-async fn changed_task_response(input: &Input, reply: v1::TaskReply) -> HandlerResult {
+async fn changed_task_response(input: &ParsedRequest, reply: v1::TaskReply) -> HandlerResult {
     let id = TaskId(reply.id);
     Ok(match fetch_task(input, &TaskRef::Id(id)).await {
         Ok(v1::GetTaskReply { task: Some(task), .. }) => {
@@ -209,16 +214,16 @@ async fn changed_task_response(input: &Input, reply: v1::TaskReply) -> HandlerRe
                 next_run: reply.next_run,
                 ..ChangedTaskView::from(TaskView::new(task))
             };
-            with_generation(json(&handle), generation)
+            with_generation_etag(json_response(&handle), generation)
         }
         // The task was changed, even if this read fails.
-        _ => json(&ChangedTaskView::from(reply)),
+        _ => json_response(&ChangedTaskView::from(reply)),
     })
 }
 
-async fn put(input: &Input) -> HandlerResult {
+async fn put(input: &ParsedRequest) -> HandlerResult {
     let mut task = read_task(input).await?;
-    let reference = match input.task() {
+    let reference = match input.task_ref_from_path() {
         TaskRef::Id(id) => TaskRef::Id(id),
         TaskRef::Name { name, .. } => {
             let own = task.spec.name.get_or_insert_with(|| name.clone());
@@ -236,107 +241,107 @@ async fn put(input: &Input) -> HandlerResult {
         late_ok: task.late_ok,
         ..Default::default()
     };
-    apply(input, &reference, request).await
+    apply_task_change(input, &reference, request).await
 }
 
-async fn patch(input: &Input) -> HandlerResult {
+async fn patch(input: &ParsedRequest) -> HandlerResult {
     let request = v1::ApplyRequest {
         request: None,
         definition: Some(Definition::Patch(Value::Object(input.fields.clone()).to_string())),
         ..Default::default()
     };
-    apply(input, &input.task(), request).await
+    apply_task_change(input, &input.task_ref_from_path(), request).await
 }
 
-async fn apply(input: &Input, task: &TaskRef, mut request: v1::ApplyRequest) -> HandlerResult {
+async fn apply_task_change(input: &ParsedRequest, task: &TaskRef, mut request: v1::ApplyRequest) -> HandlerResult {
     request.task = Some(to_wire::task_ref(task));
     match input.condition {
         Precondition::Exists => request.must_exist = true,
         condition => request.generation = condition.generation()?,
     }
-    let reply = input.call(request).await?;
+    let reply = input.call_grpc(request).await?;
     let (generation, result) = (reply.generation, reply.result());
     let applied = AppliedTaskView::from_reply(reply, false);
     let response = match result {
         v1::ApplyResult::Created => created_response(applied.task.id.to_string(), &applied),
-        _ => json(&applied),
+        _ => json_response(&applied),
     };
-    Ok(with_generation(response, generation))
+    Ok(with_generation_etag(response, generation))
 }
 
-async fn dequeue(input: &Input, request: Dequeue) -> HandlerResult {
+async fn dequeue(input: &ParsedRequest, request: Dequeue) -> HandlerResult {
     let reply = input
-        .call(request.to_message(input.path_param("task"), &input.scope()))
+        .call_grpc(request.to_message(input.path_param("task"), &input.request_scope()))
         .await?;
-    Ok(json(&ChangedTaskView::from(reply)))
+    Ok(json_response(&ChangedTaskView::from(reply)))
 }
 
-async fn pause(input: &Input, request: Pause) -> HandlerResult {
-    let request = request.to_message(input.path_param("task"), &input.scope())?;
-    changed_task_response(input, input.call(request).await?).await
+async fn pause(input: &ParsedRequest, request: Pause) -> HandlerResult {
+    let request = request.to_message(input.path_param("task"), &input.request_scope())?;
+    changed_task_response(input, input.call_grpc(request).await?).await
 }
 
-async fn resume(input: &Input) -> HandlerResult {
+async fn resume(input: &ParsedRequest) -> HandlerResult {
     let request = v1::ResumeRequest {
         request: None,
-        task: Some(to_wire::task_ref(&input.task())),
+        task: Some(to_wire::task_ref(&input.task_ref_from_path())),
     };
-    let reply = input.call(request).await?;
+    let reply = input.call_grpc(request).await?;
     changed_task_response(input, reply).await
 }
 
-async fn move_task(input: &Input, request: MoveTask) -> HandlerResult {
-    let mut request = request.to_message(input.path_param("task"), &input.scope())?;
+async fn move_task(input: &ParsedRequest, request: MoveTask) -> HandlerResult {
+    let mut request = request.to_message(input.path_param("task"), &input.request_scope())?;
     request.generation = input.condition.generation()?;
-    changed_task_response(input, input.call(request).await?).await
+    changed_task_response(input, input.call_grpc(request).await?).await
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
 #[serde(default)]
-struct Trigger {
+struct TriggerRunRequest {
     /// Parameters, which the command gets as `SCHED_PARAM_*`
     params: BTreeMap<String, String>,
 }
 
-async fn run(input: &Input, trigger: Trigger) -> HandlerResult {
+async fn trigger_run(input: &ParsedRequest, trigger: TriggerRunRequest) -> HandlerResult {
     let params: Vec<_> = trigger.params.into_iter().collect();
     let request = v1::TriggerRequest {
         request: None,
-        task: Some(to_wire::task_ref(&input.task())),
+        task: Some(to_wire::task_ref(&input.task_ref_from_path())),
         params: to_wire::trigger_params(&params),
     };
-    let handle = ChangedRunView::from(input.call(request).await?);
+    let handle = ChangedRunView::from(input.call_grpc(request).await?);
     Ok(match &handle.run {
         Some(run) => created_response(format!("../../runs/{run}"), &handle),
         // It waits in the spool until the scheduler is started.
-        None => with_status(StatusCode::ACCEPTED, &handle),
+        None => json_response_with_status(StatusCode::ACCEPTED, &handle),
     })
 }
 
-async fn backfill(input: &Input, request: Backfill) -> HandlerResult {
-    let request = request.to_message(input.path_param("task"), &input.scope())?;
-    let reply = input.call(request).await?;
+async fn backfill(input: &ParsedRequest, request: Backfill) -> HandlerResult {
+    let request = request.to_message(input.path_param("task"), &input.request_scope())?;
+    let reply = input.call_grpc(request).await?;
     page_response(input, reply.runs.into_iter().map(ChangedRunView::from), "")
 }
 
-async fn explain(input: &Input) -> HandlerResult {
-    let subject = v1::explain_request::Subject::Task(to_wire::task_ref(&input.task()));
+async fn explain(input: &ParsedRequest) -> HandlerResult {
+    let subject = v1::explain_request::Subject::Task(to_wire::task_ref(&input.task_ref_from_path()));
     let request = v1::ExplainRequest { subject: Some(subject) };
-    let reply = input.call(request).await?;
+    let reply = input.call_grpc(request).await?;
     page_response(input, reply.lines, "")
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
 #[serde(default)]
-struct Ledger {
+struct LedgerQuery {
     /// Maximum number of runs: at most 1000; 100 by default
     #[schemars(range(max = 1000))]
     limit: u32,
 }
 
 /// Returns the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
-async fn ledger(input: &Input, Ledger { limit }: Ledger) -> HandlerResult {
-    let task = input.task();
+async fn list_occurrence_outcomes(input: &ParsedRequest, LedgerQuery { limit }: LedgerQuery) -> HandlerResult {
+    let task = input.task_ref_from_path();
     let mut lines = fetch_task(input, &task).await?.ledger;
     let mut readings = 1;
     // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
@@ -346,7 +351,7 @@ async fn ledger(input: &Input, Ledger { limit }: Ledger) -> HandlerResult {
             limit,
             ..v1::ListRunsRequest::default()
         };
-        let runs = input.call(request).await?.runs;
+        let runs = input.call_grpc(request).await?.runs;
         let now = fetch_task(input, &task).await?.ledger;
         let is_done = now == lines || readings == LEDGER_READS_MAX;
         lines = now;
@@ -359,7 +364,7 @@ async fn ledger(input: &Input, Ledger { limit }: Ledger) -> HandlerResult {
 }
 
 #[derive(Deserialize, JsonSchema)]
-struct Next {
+struct NextOccurrencesQuery {
     /// Occurrences: at most 1000; 5 by default
     #[schemars(range(max = 1000))]
     count: Option<u32>,
@@ -368,18 +373,21 @@ struct Next {
 }
 
 /// Returns the next occurrences of a task, and a description of its schedule.
-async fn next(input: &Input, next: Next) -> HandlerResult {
-    let (_, spec) = fetch_definition(input, &input.task()).await?;
+async fn list_next_occurrences(input: &ParsedRequest, next: NextOccurrencesQuery) -> HandlerResult {
+    let (_, spec) = fetch_definition(input, &input.task_ref_from_path()).await?;
     let count = next.count.unwrap_or(OCCURRENCES_DEFAULT);
-    let after = Time::optional_unix_ms(&next.after, "after", &input.scope())?.map_or(input.now, Timestamp::from_millis);
-    let caller = (input.principal, Transport::new(&input.node, &input.parts));
-    Ok(json(&explain_schedule(&*input.node, caller, spec, after, count).await?))
+    let after =
+        Time::optional_unix_ms(&next.after, "after", &input.request_scope())?.map_or(input.now, Timestamp::from_millis);
+    let caller = (input.principal, InProcessTransport::new(&input.node, &input.parts));
+    Ok(json_response(
+        &explain_schedule(&*input.node, caller, spec, after, count).await?,
+    ))
 }
 
-async fn delete_history(input: &Input, request: DeleteHistory) -> HandlerResult {
-    let request = request.to_message(input.path_param("task"), &input.scope())?;
-    let reply = input.call(request).await?;
-    Ok(json(&DeletedHistoryView {
+async fn delete_history(input: &ParsedRequest, request: DeleteHistory) -> HandlerResult {
+    let request = request.to_message(input.path_param("task"), &input.request_scope())?;
+    let reply = input.call_grpc(request).await?;
+    Ok(json_response(&DeletedHistoryView {
         runs: reply.runs,
         ledger_lines: reply.ledger_lines,
     }))

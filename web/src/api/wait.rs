@@ -1,6 +1,6 @@
 //! Waiting for the end of a task or run.
 
-use super::route::Input;
+use super::route::ParsedRequest;
 use crate::problem::Problem;
 use sched_core::Rejection;
 use sched_document::request;
@@ -18,14 +18,14 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct Wait {
+pub(super) struct WaitQuery {
     /// Answer when it has ended, at the latest after this time: 30s; at most 10m
     wait: Option<request::Duration>,
 }
 
-impl Wait {
+impl WaitQuery {
     /// Waits until the subject has ended, if the request asks for it, for at most the requested time. A change of leader does not end the wait.
-    pub(super) async fn until_ended(&self, input: &Input, subject: Subject) -> Result<(), Problem> {
+    pub(super) async fn until_ended(&self, input: &ParsedRequest, subject: Subject) -> Result<(), Problem> {
         let Some(most) = self.wait.map(|wait| Duration::from_millis(wait.ms)) else {
             return Ok(());
         };
@@ -39,7 +39,7 @@ impl Wait {
                 subject: Some(subject.clone()),
                 timeout_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX).min(WAIT_MS_MAX),
             };
-            match input.call(request).await {
+            match input.call_grpc(request).await {
                 Ok(reply) if reply.ended || left.is_zero() => return Ok(()),
                 Ok(_) => {}
                 Err(problem) if left.is_zero() || !is_retryable(problem.failure.kind()) => return Err(problem),

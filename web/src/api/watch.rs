@@ -3,7 +3,7 @@
 //! A client that was disconnected sends the id of its last event (`Last-Event-ID`, which browsers do by themselves), and any node continues from
 //! there.
 
-use super::route::{HandlerResult, Input, Namespace, Route, route};
+use super::route::{HandlerResult, NamespaceParameterUse, ParsedRequest, Route, route};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
 use axum::response::IntoResponse;
@@ -18,20 +18,20 @@ const LAST_EVENT_ID: &str = "last-event-id";
 /// Asks reverse proxies not to buffer events.
 const BUFFERING_HEADER: &str = "x-accel-buffering";
 /// Event that only marks where a client can continue.
-const BOOKMARK: &str = "bookmark";
+const RESUME_POINT_EVENT: &str = "bookmark";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(GET "/watch" [Watch] watch(query: Watch) => EventView,
+        route!(GET "/watch" [Watch] watch(query: WatchQuery) => EventView,
             "Sends changes of tasks and runs as they happen")
-        .namespace(Namespace::OfTasks)
+        .with_namespace_parameter(NamespaceParameterUse::OfTasks)
         .with_text_response("text/event-stream"),
     ]
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
 #[serde(default)]
-struct Watch {
+struct WatchQuery {
     /// Only this task: its id or name
     task: Option<String>,
     /// Only tasks with this label; may be repeated
@@ -50,8 +50,8 @@ enum EventKind {
     Missed = WatchKind::Missed as isize,
 }
 
-async fn watch(input: &Input, watch: Watch) -> HandlerResult {
-    let (scope, task) = (input.scope(), watch.task.as_deref());
+async fn watch(input: &ParsedRequest, watch: WatchQuery) -> HandlerResult {
+    let (scope, task) = (input.request_scope(), watch.task.as_deref());
     let last = input.parts.headers.get(LAST_EVENT_ID);
     let last = last.and_then(|id| id.to_str().ok()).or(watch.after.as_deref());
     let request = WatchRequest {
@@ -61,7 +61,7 @@ async fn watch(input: &Input, watch: Watch) -> HandlerResult {
         namespace: scope.namespace_filter(task),
         task: task.and_then(|task| scope.parse_task_ref(task)),
     };
-    let events = input.stream(request).await?;
+    let events = input.call_grpc_streaming(request).await?;
     // An error ends the response. The client connects again, and learns the reason.
     let mut response = Body::from_stream(events.map(|event| event.map(encode_event))).into_response();
     let headers = response.headers_mut();
@@ -75,7 +75,7 @@ async fn watch(input: &Input, watch: Watch) -> HandlerResult {
 fn encode_event(event: WatchEvent) -> Bytes {
     let id = event.id;
     let (name, data) = match event.event {
-        None => (BOOKMARK, "{}".to_owned()),
+        None => (RESUME_POINT_EVENT, "{}".to_owned()),
         Some(event) => {
             let (name, data) = EventView::new(event);
             // Documents have only texts as keys, so they can always be written.

@@ -9,9 +9,9 @@ use super::format::{format_count, format_number};
 use super::items::{task_name, task_ref_by_id};
 use super::output::parse_run_id;
 use super::runs::{self, group_hash, parse_instant};
-use super::session::{FormKey, with_cookie};
+use super::session::{CsrfToken, with_cookie};
 use super::task::fetch_task;
-use super::visit::{Content, PageRequest, ZONE_COOKIE, read_form};
+use super::visit::{PageContent, PageRequest, ZONE_COOKIE, read_form};
 use super::{error_page_response, redirect, tasks};
 use crate::problem::Problem;
 use askama::Template;
@@ -36,11 +36,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Above this number of items, the user confirms by typing the number.
 const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
 /// Items that are listed with the reason why they were left out.
-const SKIPPED_MAX: usize = 50;
+const SKIPPED_ITEMS_LISTED_MAX: usize = 50;
 
 /// An action of the dashboard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Verb {
+enum ActionKind {
     Run,
     Pause,
     Resume,
@@ -62,7 +62,7 @@ enum Verb {
 
 /// The subject of an action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Subject {
+enum ActionTargetKind {
     Task,
     Run,
     Worker,
@@ -70,64 +70,82 @@ enum Subject {
 }
 
 /// A verb with its name in forms, its subject, its result message, and its confirmation question if it cannot be undone.
-type VerbSpec = (
-    Verb,
+type ActionSpec = (
+    ActionKind,
     &'static str,
-    Subject,
+    ActionTargetKind,
     &'static str,
     Option<(&'static str, &'static str)>,
 );
 
-const VERBS: [VerbSpec; 17] = [
-    (Verb::Run, "run", Subject::Task, "started", None),
-    (Verb::Pause, "pause", Subject::Task, "paused", None),
-    (Verb::Resume, "resume", Subject::Task, "resumed", None),
+const ACTION_SPECS: [ActionSpec; 17] = [
+    (ActionKind::Run, "run", ActionTargetKind::Task, "started", None),
+    (ActionKind::Pause, "pause", ActionTargetKind::Task, "paused", None),
+    (ActionKind::Resume, "resume", ActionTargetKind::Task, "resumed", None),
     (
-        Verb::Dequeue,
+        ActionKind::Dequeue,
         "dequeue",
-        Subject::Task,
+        ActionTargetKind::Task,
         "dequeued",
         Some((
             "Dequeue",
             "There are no further starts, and no way to resume. Runs in progress continue.",
         )),
     ),
-    (Verb::Move, "move", Subject::Task, "moved", None),
+    (ActionKind::Move, "move", ActionTargetKind::Task, "moved", None),
     (
-        Verb::Backfill,
+        ActionKind::Backfill,
         "backfill",
-        Subject::Task,
+        ActionTargetKind::Task,
         "started for the missed times",
         None,
     ),
     (
-        Verb::History,
+        ActionKind::History,
         "history",
-        Subject::Task,
+        ActionTargetKind::Task,
         "without its history",
         Some((
             "Delete the history of",
             "All ended runs with their output, and the ledger, are deleted.",
         )),
     ),
-    (Verb::Retry, "retry", Subject::Run, "retried", None),
+    (ActionKind::Retry, "retry", ActionTargetKind::Run, "retried", None),
     (
-        Verb::Cancel,
+        ActionKind::Cancel,
         "cancel",
-        Subject::Run,
+        ActionTargetKind::Run,
         "cancelled",
         Some(("Cancel", "All processes are ended. Later starts stay as planned.")),
     ),
-    (Verb::Failed, "failed", Subject::Run, "marked as failed", None),
-    (Verb::Finished, "finished", Subject::Run, "marked as finished", None),
-    (Verb::Again, "again", Subject::Run, "started again", None),
-    (Verb::Drain, "drain", Subject::Worker, "drained", None),
-    (Verb::Undrain, "undrain", Subject::Worker, "given runs again", None),
-    (Verb::Start, "start", Subject::Scheduler, "started", None),
     (
-        Verb::Shutdown,
+        ActionKind::Failed,
+        "failed",
+        ActionTargetKind::Run,
+        "marked as failed",
+        None,
+    ),
+    (
+        ActionKind::Finished,
+        "finished",
+        ActionTargetKind::Run,
+        "marked as finished",
+        None,
+    ),
+    (ActionKind::Again, "again", ActionTargetKind::Run, "started again", None),
+    (ActionKind::Drain, "drain", ActionTargetKind::Worker, "drained", None),
+    (
+        ActionKind::Undrain,
+        "undrain",
+        ActionTargetKind::Worker,
+        "given runs again",
+        None,
+    ),
+    (ActionKind::Start, "start", ActionTargetKind::Scheduler, "started", None),
+    (
+        ActionKind::Shutdown,
         "shutdown",
-        Subject::Scheduler,
+        ActionTargetKind::Scheduler,
         "shut down",
         Some((
             "Shut down",
@@ -135,9 +153,9 @@ const VERBS: [VerbSpec; 17] = [
         )),
     ),
     (
-        Verb::ClearSpool,
+        ActionKind::ClearSpool,
         "clear-spool",
-        Subject::Scheduler,
+        ActionTargetKind::Scheduler,
         "rid of all waiting operations",
         Some((
             "Clear the spool of",
@@ -146,39 +164,39 @@ const VERBS: [VerbSpec; 17] = [
     ),
 ];
 
-impl Subject {
+impl ActionTargetKind {
     fn as_str(self) -> &'static str {
         match self {
-            Subject::Task => "task",
-            Subject::Run => "run",
-            Subject::Worker => "worker",
-            Subject::Scheduler => "scheduler",
+            ActionTargetKind::Task => "task",
+            ActionTargetKind::Run => "run",
+            ActionTargetKind::Worker => "worker",
+            ActionTargetKind::Scheduler => "scheduler",
         }
     }
 }
 
 /// An action as a form asks for it.
 struct Action {
-    entry: VerbSpec,
+    entry: ActionSpec,
     /// Tasks, runs or workers.
     items: Vec<String>,
     /// Where the next step continues, if there are more items.
     cursor: String,
     fields: Fields,
-    key: FormKey,
+    key: CsrfToken,
     /// Calls that fail after this instant are not tried again.
     until: Instant,
 }
 
 /// Carries out the action of a form.
 pub(super) async fn handle_action(visit: PageRequest, body: Body) -> Response {
-    let response = handle(&visit, body).await;
+    let response = process_action_form(&visit, body).await;
     response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
 }
 
-async fn handle(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
+async fn process_action_form(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
     let form = read_form(body).await?;
-    let key = FormKey::from_form(&visit.parts.headers, &form)?;
+    let key = CsrfToken::from_form(&visit.parts.headers, &form)?;
     let back = return_path(&form);
     let action = match Action::from_form(visit, &form, key).await? {
         Some(action) => action,
@@ -198,7 +216,9 @@ async fn handle(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
     if outcome.skipped.is_empty() && action.cursor.is_empty() {
         let anchor = match action.items.as_slice() {
             // The row that the button was in.
-            [item] if matches!(action.entry.2, Subject::Task | Subject::Run) => format!("{back}#{item}"),
+            [item] if matches!(action.entry.2, ActionTargetKind::Task | ActionTargetKind::Run) => {
+                format!("{back}#{item}")
+            }
             _ => back,
         };
         return Ok(visit.redirect(&anchor, true, &outcome.text(&action)));
@@ -219,28 +239,28 @@ fn return_path(form: &Fields) -> String {
 
 impl Action {
     /// Reads an action and finds its items. Returns `None` for an unknown one.
-    async fn from_form(visit: &PageRequest, form: &Fields, key: FormKey) -> Result<Option<Self>, Problem> {
+    async fn from_form(visit: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Option<Self>, Problem> {
         let mut words = form.get("do").split_whitespace();
         let mut word = words.next().unwrap_or_default();
         let is_all = word == "all";
         if is_all {
             word = words.next().unwrap_or_default();
         }
-        let Some(entry) = VERBS.into_iter().find(|(_, name, ..)| *name == word) else {
+        let Some(entry) = ACTION_SPECS.into_iter().find(|(_, name, ..)| *name == word) else {
             return Ok(None);
         };
         let mut fields = form.clone();
         // `backfill 42 FROM TO` names the range, too.
         let named: Vec<&str> = words.collect();
-        if let (Verb::Backfill, [_, from, to]) = (entry.0, named.as_slice()) {
+        if let (ActionKind::Backfill, [_, from, to]) = (entry.0, named.as_slice()) {
             fields = fields.with("from", from).with("to", to);
         }
         let (items, cursor) = match (is_all, entry.2) {
-            (_, Subject::Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
-            (true, Subject::Task) => find_matching_tasks(visit, form).await?,
+            (_, ActionTargetKind::Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
+            (true, ActionTargetKind::Task) => find_matching_tasks(visit, form).await?,
             (true, _) => find_matching_runs(visit, form).await?,
             // Names of workers can contain spaces.
-            (false, Subject::Worker) => (vec![named.join(" ")], String::new()),
+            (false, ActionTargetKind::Worker) => (vec![named.join(" ")], String::new()),
             (false, _) => match named.first() {
                 Some(item) => (vec![(*item).to_owned()], String::new()),
                 None => (
@@ -310,9 +330,9 @@ impl Action {
         let task = || task_ref_by_id(item.parse().unwrap_or(0));
         let fields = &self.fields;
         let at = |field: &str| parse_instant(field, fields.get(field), &visit.clock);
-        let mut scheduler = visit.scheduler();
+        let mut scheduler = visit.grpc_client();
         let reply = match verb {
-            Verb::Run => {
+            ActionKind::Run => {
                 let call = v1::TriggerRequest {
                     request,
                     task: task(),
@@ -324,7 +344,7 @@ impl Action {
                     None => "It runs when the scheduler is started.".to_owned(),
                 });
             }
-            Verb::Pause => {
+            ActionKind::Pause => {
                 let call = v1::PauseRequest {
                     request,
                     task: task(),
@@ -333,7 +353,7 @@ impl Action {
                 };
                 scheduler.pause(call).await?.into_inner().name
             }
-            Verb::Resume => {
+            ActionKind::Resume => {
                 let task = task();
                 scheduler
                     .resume(v1::ResumeRequest { request, task })
@@ -341,7 +361,7 @@ impl Action {
                     .into_inner()
                     .name
             }
-            Verb::Dequeue => {
+            ActionKind::Dequeue => {
                 let call = v1::DequeueRequest {
                     request,
                     task: task(),
@@ -349,7 +369,7 @@ impl Action {
                 };
                 scheduler.dequeue(call).await?.into_inner().name
             }
-            Verb::Move => {
+            ActionKind::Move => {
                 let start = at("at")?.ok_or_else(|| Problem::malformed("at", "Choose the new start first."))?;
                 let call = v1::MoveRequest {
                     request,
@@ -359,7 +379,7 @@ impl Action {
                 };
                 scheduler.r#move(call).await?.into_inner().name
             }
-            Verb::Backfill => {
+            ActionKind::Backfill => {
                 let (Some(from), Some(to)) = (at("from")?, at("to")?) else {
                     return Err(Problem::malformed(
                         "from",
@@ -376,7 +396,7 @@ impl Action {
                 let runs = scheduler.backfill(call).await?.into_inner().runs;
                 return Ok(format!("{} created.", format_count(runs.len() as u64, "run")));
             }
-            Verb::History => {
+            ActionKind::History => {
                 let call = v1::DeleteHistoryRequest {
                     request,
                     task: task(),
@@ -385,20 +405,20 @@ impl Action {
                 let deleted = scheduler.delete_history(call).await?.into_inner();
                 return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
             }
-            Verb::Retry => {
+            ActionKind::Retry => {
                 let run = Some(parse_run_id(item)?);
                 scheduler.retry(v1::RetryRequest { request, run }).await?;
                 None
             }
-            Verb::Cancel => {
+            ActionKind::Cancel => {
                 let run = Some(parse_run_id(item)?);
                 scheduler.cancel(v1::CancelRequest { request, run }).await?;
                 None
             }
-            Verb::Failed | Verb::Finished | Verb::Again => {
+            ActionKind::Failed | ActionKind::Finished | ActionKind::Again => {
                 let resolution = match verb {
-                    Verb::Failed => v1::Resolution::Failed,
-                    Verb::Finished => v1::Resolution::Finished,
+                    ActionKind::Failed => v1::Resolution::Failed,
+                    ActionKind::Finished => v1::Resolution::Finished,
                     _ => v1::Resolution::Retry,
                 };
                 let call = v1::ResolveRequest {
@@ -409,7 +429,7 @@ impl Action {
                 scheduler.resolve(call).await?;
                 None
             }
-            Verb::Drain => {
+            ActionKind::Drain => {
                 let call = v1::DrainWorkerRequest {
                     request,
                     worker: item.to_owned(),
@@ -418,23 +438,23 @@ impl Action {
                 scheduler.drain_worker(call).await?;
                 None
             }
-            Verb::Undrain => {
+            ActionKind::Undrain => {
                 let worker = item.to_owned();
                 scheduler
                     .undrain_worker(v1::UndrainWorkerRequest { request, worker })
                     .await?;
                 None
             }
-            Verb::Start => {
+            ActionKind::Start => {
                 scheduler.start(v1::StartRequest { request }).await?;
                 None
             }
-            Verb::Shutdown => {
+            ActionKind::Shutdown => {
                 let message = format!("by {} in the dashboard", visit.access.name);
                 scheduler.shutdown(v1::ShutdownRequest { request, message }).await?;
                 None
             }
-            Verb::ClearSpool => {
+            ActionKind::ClearSpool => {
                 let removed = scheduler
                     .clear_spool(v1::ClearSpoolRequest { request })
                     .await?
@@ -473,7 +493,7 @@ async fn find_matching_tasks(visit: &PageRequest, form: &Fields) -> Result<(Vec<
         cursor: form.get("cursor").to_owned(),
         ..tasks::build_list_request(&filter)
     };
-    let reply = visit.scheduler().list_tasks(request).await?.into_inner();
+    let reply = visit.grpc_client().list_tasks(request).await?.into_inner();
     let old = reply.tasks.iter().filter(|task| task.created_at_unix_ms <= rendered);
     Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
 }
@@ -486,7 +506,7 @@ async fn find_matching_runs(visit: &PageRequest, form: &Fields) -> Result<(Vec<S
     if !form.get("cursor").is_empty() {
         form.get("cursor").clone_into(&mut request.cursor);
     }
-    let reply = visit.scheduler().list_runs(request).await?.into_inner();
+    let reply = visit.grpc_client().list_runs(request).await?.into_inner();
     let reason = form.get("reason");
     let matching = reply.runs.iter().filter(|run| {
         let is_old = run.ended_at_unix_ms.is_none_or(|at| at <= rendered);
@@ -548,8 +568,8 @@ async fn show_confirmation(
 ) -> Result<Response, Problem> {
     let (all, subject) = (action.items.len(), action.entry.2);
     let what = match (action.items.as_slice(), subject) {
-        ([item], Subject::Task) => fetch_task_name(visit, item).await,
-        ([item], Subject::Run) => format!("run {item}"),
+        ([item], ActionTargetKind::Task) => fetch_task_name(visit, item).await,
+        ([item], ActionTargetKind::Run) => format!("run {item}"),
         ([item], _) => item.clone(),
         _ => format_count(all as u64, subject.as_str()),
     };
@@ -569,7 +589,7 @@ async fn show_confirmation(
         button: format!("{question} {what}"),
         back,
     };
-    Ok(visit.respond_with(&Content::new(&page.question, &page)?, &action.key, back))
+    Ok(visit.respond_with(&PageContent::new(&page.question, &page)?, &action.key, back))
 }
 
 #[derive(Template)]
@@ -595,7 +615,7 @@ fn show_result(visit: &PageRequest, action: &Action, outcome: &Outcome, back: &s
     if has_more {
         summary.push("there are more".to_owned());
     }
-    let lines = outcome.skipped.iter().take(SKIPPED_MAX);
+    let lines = outcome.skipped.iter().take(SKIPPED_ITEMS_LISTED_MAX);
     let page = ResultPage {
         heading: format!("{} {done}", format_count(outcome.done, subject.as_str())),
         summary: format!("{}.", summary.join(", ")),
@@ -609,11 +629,11 @@ fn show_result(visit: &PageRequest, action: &Action, outcome: &Outcome, back: &s
         fields: action.resubmit_fields(&action.cursor),
         back,
     };
-    Ok(visit.respond_with(&Content::new(&page.heading, &page)?, &action.key, back))
+    Ok(visit.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, back))
 }
 
 /// Remembers the viewer's time zone, and returns to the page.
-pub(super) async fn set_zone(request: Request) -> Response {
+pub(super) async fn set_time_zone(request: Request) -> Response {
     let form = match read_form(request.into_body()).await {
         Ok(form) => form,
         Err(problem) => return problem.into_response(),
@@ -633,7 +653,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forms_lead_back_to_their_page() {
+    fn form_submission_returns_to_its_page() {
         let of = |text: &str| return_path(&Fields::default().with("back", text));
         for page in ["now", "tasks?q=a%20b", "runs/42:1?from=7", "tasks/42"] {
             assert_eq!(of(page), page);
@@ -653,11 +673,11 @@ mod tests {
     #[test]
     fn irreversible_action_requires_confirming_item_count() {
         let action = |verb: &str, items: usize, fields: &str| Action {
-            entry: VERBS.into_iter().find(|(_, name, ..)| *name == verb).unwrap(),
+            entry: ACTION_SPECS.into_iter().find(|(_, name, ..)| *name == verb).unwrap(),
             items: vec![String::new(); items],
             cursor: String::new(),
             fields: Fields::parse(fields.as_bytes()),
-            key: FormKey {
+            key: CsrfToken {
                 key: String::new(),
                 proof: String::new(),
             },

@@ -1,6 +1,6 @@
 //! Charts, drawn as SVG with one path for each kind of mark. Shapes differ as well as colours, so they can be read in greyscale.
 
-use super::format::{Clock, escape, format_count, format_number};
+use super::format::{ViewerClock, escape, format_count, format_number};
 use sched_proto::v1::{self, Mark};
 use std::fmt::Write as _;
 
@@ -104,7 +104,7 @@ const MINUTE_MS: i64 = 60_000;
 const BARS_MAX: u64 = 288;
 
 /// Draws starts and failures of each few minutes, and after now the expected starts. Minutes without a leader are bars of full height.
-pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &Clock, up: &str) -> String {
+pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &ViewerClock, up: &str) -> String {
     let minutes = (range.length() / MINUTE_MS).unsigned_abs().max(1);
     let per_step = minutes.div_ceil(BARS_MAX);
     let steps = minutes.div_ceil(per_step);
@@ -193,7 +193,7 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
 }
 
 /// Draws the times below a chart. Each links to the timeline of its part of the range.
-fn draw_time_axis(range: Range, clock: &Clock, up: &str) -> String {
+fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> String {
     let minutes = range.length() / MINUTE_MS;
     let step = LABEL_STEP_MINUTES.into_iter().find(|step| minutes / step <= LABELS_MAX);
     let step = step.unwrap_or(2880) * MINUTE_MS;
@@ -325,8 +325,8 @@ mod tests {
 
     const HOUR: i64 = 60 * MINUTE_MS;
 
-    fn clock(now: i64) -> Clock {
-        Clock {
+    fn clock(now: i64) -> ViewerClock {
+        ViewerClock {
             zone: TimeZone::UTC,
             name: "UTC".to_owned(),
             now,
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_strip_ends_with_the_newest_occurrence() {
+    fn history_chart_ends_with_the_newest_occurrence() {
         let drawn = draw_history_strip(&[Mark::Failed, Mark::Finished, Mark::Finished].map(i32::from));
         assert!(drawn.contains("aria-label=\"2 finished, 1 failed\""), "{drawn}");
         assert!(drawn.contains("class=\"no\" d=\"M90 0h4v18h-4z\""), "{drawn}");

@@ -1,8 +1,8 @@
 //! The cluster page: problems, nodes, workers and settings.
 
-use super::format::{Clock, escape, format_count, format_duration, format_number};
+use super::format::{ViewerClock, escape, format_count, format_duration, format_number};
 use super::now::fetch_status;
-use super::visit::{Content, PageRequest};
+use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -11,7 +11,7 @@ use sched_proto::v1::{self, FailureKind, NodeRole, Severity, WorkerState};
 /// Rows of each table. The command line has the rest.
 const ROWS_MAX: u32 = 100;
 /// Number of objects to show for a line of the audit log. Batches can have many.
-const OBJECTS_MAX: usize = 5;
+const AUDIT_OBJECTS_SHOWN_MAX: usize = 5;
 
 #[derive(Template)]
 #[template(path = "cluster.html")]
@@ -19,13 +19,13 @@ struct Page {
     is_bad: bool,
     headline: String,
     checked: String,
-    findings: Vec<Finding>,
+    findings: Vec<HealthCheckFinding>,
     may_manage: bool,
     is_shut_down: bool,
     tables: Vec<Table>,
 }
 
-struct Finding {
+struct HealthCheckFinding {
     kind: &'static str,
     area: String,
     text: String,
@@ -81,7 +81,7 @@ fn button(may: bool, action: &str, subject: &str, text: &str) -> String {
     format!("<button name=\"do\" value=\"{}\">{text}</button>", value.trim_end())
 }
 
-pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (status, check) = tokio::try_join!(fetch_status(visit), run_quick_check(visit))?;
     let clock = &visit.clock;
     let tables = [
@@ -120,7 +120,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
         is_shut_down,
         tables: tables.into_iter().flatten().collect(),
     };
-    Content::new("Cluster", &page)
+    PageContent::new("Cluster", &page)
 }
 
 /// Leaves out what the caller may not see.
@@ -136,14 +136,14 @@ async fn run_quick_check(visit: &PageRequest) -> Result<v1::CheckReply, Problem>
         return Ok(v1::CheckReply::default());
     }
     Ok(visit
-        .scheduler()
+        .grpc_client()
         .check(v1::CheckRequest { quick: true })
         .await?
         .into_inner())
 }
 
-fn to_finding(finding: v1::Finding) -> Finding {
-    Finding {
+fn to_finding(finding: v1::Finding) -> HealthCheckFinding {
+    HealthCheckFinding {
         kind: match finding.severity() {
             Severity::Error | Severity::Warning => "failed",
             Severity::Note | Severity::Unspecified => "",
@@ -198,7 +198,7 @@ async fn workers_table(visit: &PageRequest) -> Result<Table, Problem> {
         limit: ROWS_MAX,
         ..v1::WorkersRequest::default()
     });
-    let reply = visit.scheduler().workers(request).await?.into_inner();
+    let reply = visit.grpc_client().workers(request).await?.into_inner();
     let (may, clock) = (visit.is_allowed(Call::DrainWorker), &visit.clock);
     let rows = reply.workers.iter().map(|worker| {
         let word = worker.state().as_str_name().trim_start_matches("WORKER_STATE_");
@@ -343,7 +343,7 @@ async fn settings_table(visit: &PageRequest) -> Result<Table, Problem> {
     Ok(Table::new(("settings", "Settings"), ["Setting", "Value", "Built in"], rows, "").with_note(note))
 }
 
-async fn audit_table(visit: &PageRequest, clock: &Clock) -> Result<Table, Problem> {
+async fn audit_table(visit: &PageRequest, clock: &ViewerClock) -> Result<Table, Problem> {
     let request = v1::AuditRequest {
         since_unix_ms: Some(clock.now - 86_400_000),
         limit: ROWS_MAX,
@@ -377,7 +377,7 @@ async fn audit_table(visit: &PageRequest, clock: &Clock) -> Result<Table, Proble
 
 /// Returns the first objects, and how many more there are.
 fn format_objects(all: &[String]) -> String {
-    let shown: Vec<&str> = all.iter().take(OBJECTS_MAX).map(String::as_str).collect();
+    let shown: Vec<&str> = all.iter().take(AUDIT_OBJECTS_SHOWN_MAX).map(String::as_str).collect();
     match all.len() - shown.len() {
         0 => shown.join(", "),
         more => format!("{} and {} more", shown.join(", "), format_number(more as u64)),
@@ -389,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_lists_of_objects_are_cut() {
+    fn long_audit_object_lists_are_truncated() {
         let of = |count: u64| format_objects(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>());
         assert_eq!(of(0), "");
         assert_eq!(of(5), "task 1, task 2, task 3, task 4, task 5");

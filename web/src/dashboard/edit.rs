@@ -3,11 +3,11 @@
 use super::error_page_response;
 use super::format::format_number;
 use super::items::{task_name, task_ref_by_id};
-use super::session::FormKey;
+use super::session::CsrfToken;
 use super::task::{definition_yaml, fetch_task};
 use super::timeline::fetch_minutes;
-use super::visit::{Content, PageRequest, read_form};
-use crate::backend::{Transport, compute};
+use super::visit::{PageContent, PageRequest, read_form};
+use crate::backend::{InProcessTransport, run_blocking_with_result};
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
 use askama::Template;
@@ -47,11 +47,11 @@ struct Page {
     problem: String,
     has_preview: bool,
     meaning: String,
-    starts: Vec<Start>,
+    starts: Vec<PreviewedStart>,
     clock_changes: Vec<String>,
 }
 
-struct Start {
+struct PreviewedStart {
     at: String,
     others: String,
 }
@@ -109,7 +109,7 @@ pub(super) async fn show(visit: PageRequest) -> Response {
             None => (EXAMPLE.replace("ZONE", &visit.clock.name), 0),
         };
         let page = build_page(&visit, &stored, document, generation);
-        Content::new(&page.heading, &page)
+        PageContent::new(&page.heading, &page)
     };
     match shown.await {
         Ok(content) => visit.respond(&content),
@@ -119,13 +119,13 @@ pub(super) async fn show(visit: PageRequest) -> Response {
 
 /// Checks or saves the submitted document.
 pub(super) async fn save(visit: PageRequest, body: Body) -> Response {
-    let response = handle(&visit, body).await;
+    let response = process_task_form(&visit, body).await;
     response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
 }
 
-async fn handle(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
+async fn process_task_form(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
     let form = read_form(body).await?;
-    let key = FormKey::from_form(&visit.parts.headers, &form)?;
+    let key = CsrfToken::from_form(&visit.parts.headers, &form)?;
     let stored = fetch_stored_task(visit).await?;
     // Browsers end lines with CR LF.
     let text = form.get(DOCUMENT_FIELD).replace("\r\n", "\n");
@@ -133,7 +133,7 @@ async fn handle(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
     let mut page = build_page(visit, &stored, format!("{text}\n"), generation);
     let outcome = match read_task(visit, &text).await {
         Ok(task) if form.get("do") == "save" => save_task(visit, &key, &stored, task, generation).await.map(Some),
-        Ok(task) => preview(visit, task, &mut page).await.map(|()| None),
+        Ok(task) => add_start_preview(visit, task, &mut page).await.map(|()| None),
         Err(problem) => Err(problem),
     };
     match outcome {
@@ -152,8 +152,8 @@ async fn handle(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
     } else {
         StatusCode::OK
     };
-    let content = Content::new(&page.heading, &page)?;
-    Ok(visit.respond_with(&Content { status, ..content }, &key, form.get("back")))
+    let content = PageContent::new(&page.heading, &page)?;
+    Ok(visit.respond_with(&PageContent { status, ..content }, &key, form.get("back")))
 }
 
 /// Reads the document, which has to describe one task.
@@ -169,13 +169,13 @@ async fn read_task(visit: &PageRequest, text: &str) -> Result<Task, Problem> {
         };
         document.to_task(&Context::for_network_document(&*zones, now, "default"))
     };
-    Ok(compute(&*visit.ui.node, visit.access.principal, read).await??)
+    Ok(run_blocking_with_result(&*visit.ui.node, visit.access.principal, read).await??)
 }
 
 /// Stores the task, unless another one has its name or it has changed since the form was shown. Returns its id and what was done.
 async fn save_task(
     visit: &PageRequest,
-    key: &FormKey,
+    key: &CsrfToken,
     stored: &StoredTask,
     task: Task,
     generation: u64,
@@ -187,7 +187,7 @@ async fn save_task(
             late_ok: task.late_ok,
             document: None,
         };
-        let reply = visit.scheduler().submit(request).await?.into_inner();
+        let reply = visit.grpc_client().submit(request).await?.into_inner();
         let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));
         return Ok((reply.id, format!("{name} was created.")));
     };
@@ -199,7 +199,7 @@ async fn save_task(
         generation: Some(generation),
         ..Default::default()
     };
-    let reply = visit.scheduler().apply(request).await?.into_inner();
+    let reply = visit.grpc_client().apply(request).await?.into_inner();
     let message = match reply.result() {
         v1::ApplyResult::Created => "It had ended with the tasks that it follows, and was created anew.".to_owned(),
         v1::ApplyResult::Unchanged => "Nothing was changed.".to_owned(),
@@ -210,16 +210,16 @@ async fn save_task(
 }
 
 /// Adds the next starts to the page.
-async fn preview(visit: &PageRequest, task: Task, page: &mut Page) -> Result<(), Problem> {
+async fn add_start_preview(visit: &PageRequest, task: Task, page: &mut Page) -> Result<(), Problem> {
     visit.access.check_call(Call::Submit, Some(&task.spec.namespace))?;
     let (node, now) = (&visit.ui.node, Timestamp::from_millis(visit.clock.now));
-    let caller = (visit.access.principal, Transport::new(node, &visit.parts));
+    let caller = (visit.access.principal, InProcessTransport::new(node, &visit.parts));
     let explained = explain_schedule(&**node, caller, task.spec, now, PREVIEW_STARTS_MAX).await?;
     page.has_preview = true;
     page.meaning = explained.meaning;
     page.clock_changes = explained.clock_changes.into_iter().map(|change| change.text).collect();
     for at in explained.times.iter().map(|at| at.0.as_millis()) {
-        page.starts.push(Start {
+        page.starts.push(PreviewedStart {
             at: visit.clock.exact_html(at),
             others: count_starts_in_minute(visit, at).await?,
         });

@@ -7,7 +7,7 @@ use super::visit::PageRequest;
 use axum::response::Response;
 use sched_core::ids::RunId;
 
-pub(super) async fn find(visit: PageRequest) -> Response {
+pub(super) async fn redirect_to_search_result(visit: PageRequest) -> Response {
     let text = visit.query.get("q");
     if let Ok(run) = text.parse::<RunId>() {
         return redirect(&format!("runs/{run}"));

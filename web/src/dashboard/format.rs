@@ -11,7 +11,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// The viewer's clock.
 #[derive(Clone, Debug)]
-pub(super) struct Clock {
+pub(super) struct ViewerClock {
     pub(super) zone: TimeZone,
     /// Name of the zone.
     pub(super) name: String,
@@ -19,7 +19,7 @@ pub(super) struct Clock {
     pub(super) now: i64,
 }
 
-impl Clock {
+impl ViewerClock {
     /// Returns an instant in the viewer's zone, or `None` outside the years that the calendar has.
     pub(super) fn to_zoned(&self, unix_ms: i64) -> Option<Zoned> {
         let at = Timestamp::from_millisecond(unix_ms).ok()?;
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn short_time_omits_current_date_and_year() {
-        let clock = |now: &str| Clock {
+        let clock = |now: &str| ViewerClock {
             zone: TimeZone::get("Europe/Zurich").unwrap(),
             name: "Europe/Zurich".to_owned(),
             now: now.parse::<Timestamp>().unwrap().as_millisecond(),

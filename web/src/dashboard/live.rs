@@ -1,6 +1,6 @@
 //! Live updates: one stream for each browser that signals only that something has changed. The page then loads itself again.
 
-use super::Ui;
+use super::DashboardState;
 use super::renders::PageCache;
 use super::visit::{PageRequest, confirm_quorum};
 use crate::backend::Backend;
@@ -58,7 +58,7 @@ async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quo
     loop {
         sleep(QUORUM_CHECK_INTERVAL).await;
         let had_quorum = std::mem::replace(has_quorum, confirm_quorum(node).await);
-        let has_doubt = renders.take_unconfirmed_render();
+        let has_doubt = renders.take_rendered_without_quorum_flag();
         if *has_quorum != had_quorum || *has_quorum && has_doubt {
             return;
         }
@@ -66,7 +66,7 @@ async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quo
 }
 
 /// Notifies a browser of changes until its login ends.
-pub(super) async fn stream_events(State(ui): State<Ui>, request: Request) -> Response {
+pub(super) async fn stream_events(State(ui): State<DashboardState>, request: Request) -> Response {
     let visit = match PageRequest::authenticate(ui.clone(), request.into_parts().0).await {
         Ok(visit) => visit,
         Err(problem) => return problem.into_response(),

@@ -48,11 +48,11 @@ use renders::PageCache;
 use sched_proto::v1::FailureKind;
 use std::sync::Arc;
 use tokio::sync::watch;
-use visit::{Content, PageRequest};
+use visit::{PageContent, PageRequest};
 
 /// State shared by all pages.
 #[derive(Clone)]
-struct Ui {
+struct DashboardState {
     node: Arc<dyn Backend>,
     renders: Arc<PageCache>,
     /// Counts changes, at most one a second.
@@ -63,7 +63,7 @@ struct Ui {
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     let (renders, (sender, changes)) = (Arc::new(PageCache::default()), watch::channel(0));
     tokio::spawn(live::count_changes(node.clone(), renders.clone(), sender));
-    let ui = Ui {
+    let ui = DashboardState {
         node: node.clone(),
         renders,
         changes,
@@ -78,13 +78,13 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .route("/ui/app.js", get(assets::get))
         .route("/ui/icon.svg", get(assets::get))
         .route("/ui/events", get(live::stream_events))
-        .route("/ui/find", get(find::find))
+        .route("/ui/find", get(find::redirect_to_search_result))
         .route(
             "/ui/act",
             get(|| async { redirect("now") }).post(actions::handle_action),
         )
-        .route("/ui/zone", post(actions::set_zone))
-        .route("/ui/runs/{run}/output", get(output::output))
+        .route("/ui/zone", post(actions::set_time_zone))
+        .route("/ui/runs/{run}/output", get(output::serve_run_output))
         .route("/ui/tasks/new", get(edit::show).post(edit::save))
         .route("/ui/tasks/{task}/edit", get(edit::show).post(edit::save))
         .route("/ui/{*page}", get(show_page))
@@ -102,7 +102,7 @@ fn redirect(to: &str) -> Response {
 
 /// Redirects to the first page. Where a proxy has removed a path, this one may have had no slash at its end, so only the whole path is
 /// right.
-async fn redirect_to_dashboard(State(ui): State<Ui>, request: Request) -> Response {
+async fn redirect_to_dashboard(State(ui): State<DashboardState>, request: Request) -> Response {
     let (parts, _) = request.into_parts();
     match session::base_path(&*ui.node, &parts).as_str() {
         "/" => redirect("ui/now"),
@@ -111,10 +111,10 @@ async fn redirect_to_dashboard(State(ui): State<Ui>, request: Request) -> Respon
 }
 
 /// Answers a request without a valid login: with the login page, or an error for a script or a form.
-impl FromRequestParts<Ui> for PageRequest {
+impl FromRequestParts<DashboardState> for PageRequest {
     type Rejection = Response;
 
-    async fn from_request_parts(parts: &mut Parts, ui: &Ui) -> Result<Self, Response> {
+    async fn from_request_parts(parts: &mut Parts, ui: &DashboardState) -> Result<Self, Response> {
         match Self::authenticate(ui.clone(), parts.clone()).await {
             Ok(visit) => Ok(visit),
             Err(problem) if problem.status == StatusCode::UNAUTHORIZED && parts.method == Method::GET => {
@@ -170,8 +170,8 @@ fn error_page_response(visit: &PageRequest, problem: &Problem) -> Response {
         text: &problem.failure.message,
         back: format!("{}now", visit.up),
     };
-    match Content::new(heading, &page) {
-        Ok(content) => visit.respond(&Content {
+    match PageContent::new(heading, &page) {
+        Ok(content) => visit.respond(&PageContent {
             status: problem.status,
             retry_after_s: problem.retry_after_s(),
             ..content
@@ -181,7 +181,7 @@ fn error_page_response(visit: &PageRequest, problem: &Problem) -> Response {
 }
 
 /// Renders the page that a request names.
-async fn render(visit: &PageRequest) -> Result<Arc<Content>, Problem> {
+async fn render(visit: &PageRequest) -> Result<Arc<PageContent>, Problem> {
     let path = visit.parts.uri.path().strip_prefix("/ui/").unwrap_or_default();
     let parts: Vec<String> = path.split('/').map(decode_path_segment).collect();
     let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
@@ -200,7 +200,7 @@ async fn render(visit: &PageRequest) -> Result<Arc<Content>, Problem> {
         visit.ui.renders.record_unconfirmed_render();
         warning = visit.stale_data_warning().await;
     }
-    content.map(|content| Arc::new(Content { warning, ..content }))
+    content.map(|content| Arc::new(PageContent { warning, ..content }))
 }
 
 /// Decodes a part of a path.

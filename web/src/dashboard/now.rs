@@ -1,11 +1,11 @@
 //! The first page: what needs attention, and what the last and the next day look like.
 
 use super::charts::{Range, draw_history_strip, draw_starts_chart};
-use super::format::{Clock, escape, format_count, format_duration, format_number};
+use super::format::{ViewerClock, escape, format_count, format_duration, format_number};
 use super::items::{display_name, failures_in_a_row, run_duration_ms, run_link, task_name};
 use super::missed::{MissedStarts, find_missed_starts};
 use super::timeline::fetch_minutes;
-use super::visit::{Content, PageRequest};
+use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -15,7 +15,7 @@ use sched_proto::v1::{self, RunState, TaskOrder};
 /// Rows of each section. The heading links to the rest.
 const ROWS_MAX: u32 = 10;
 /// Maximum number of runs to check for ones that take too long.
-const RUNNING_MAX: u32 = 1000;
+const RUNNING_RUNS_CHECKED_MAX: u32 = 1000;
 const DAY_MS: i64 = 86_400_000;
 const MINUTE_MS: i64 = 60_000;
 /// A minute with more starts than this, and many times the average, is worth spreading.
@@ -50,7 +50,7 @@ struct Table {
 
 impl Table {
     /// Whether runs can be selected, to be retried together.
-    fn has_picks(&self) -> bool {
+    fn has_selectable_rows(&self) -> bool {
         self.rows.iter().any(|row| row.has_pick)
     }
 }
@@ -75,7 +75,7 @@ fn button(may: bool, action: &str, text: &str, key: &str) -> String {
     format!("<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>")
 }
 
-pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (status, failing, missed, running, charts) = tokio::try_join!(
         fetch_status(visit),
         fetch_tasks(visit, TaskOrder::Failing),
@@ -120,7 +120,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
         ahead_note,
         ahead,
     };
-    Content::new("Now", &page)
+    PageContent::new("Now", &page)
 }
 
 fn format_count_with_verb(number: u64, thing: &str) -> String {
@@ -130,7 +130,7 @@ fn format_count_with_verb(number: u64, thing: &str) -> String {
 
 pub(super) async fn fetch_status(visit: &PageRequest) -> Result<v1::StatusReply, Problem> {
     let request = visit.leader_request(v1::StatusRequest {});
-    Ok(visit.scheduler().status(request).await?.into_inner())
+    Ok(visit.grpc_client().status(request).await?.into_inner())
 }
 
 fn format_health(status: &v1::StatusReply) -> String {
@@ -222,7 +222,7 @@ fn failing_table(visit: &PageRequest, tasks: &[v1::Task], all: u64) -> Table {
 }
 
 /// Returns since when a task has been failing, as HTML.
-fn format_failing_since(clock: &Clock, task: &v1::Task) -> String {
+fn format_failing_since(clock: &ViewerClock, task: &v1::Task) -> String {
     let mut since = match failures_in_a_row(task) {
         0 => String::new(),
         16 => "16 or more in a row, ".to_owned(),
@@ -279,10 +279,10 @@ fn missed_table(visit: &PageRequest, missed: &[MissedStarts]) -> Table {
 async fn fetch_running_runs(visit: &PageRequest) -> Result<Vec<v1::Run>, Problem> {
     let request = visit.leader_request(v1::ListRunsRequest {
         states: vec![RunState::Running.into()],
-        limit: RUNNING_MAX,
+        limit: RUNNING_RUNS_CHECKED_MAX,
         ..v1::ListRunsRequest::default()
     });
-    Ok(visit.scheduler().list_runs(request).await?.into_inner().runs)
+    Ok(visit.grpc_client().list_runs(request).await?.into_inner().runs)
 }
 
 /// Shows the runs that take much longer than usual, the longest first.

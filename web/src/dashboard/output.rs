@@ -1,6 +1,6 @@
 //! The output of runs: windows of it in pages, new lines while a run is in progress, and the whole file as text.
 
-use super::Ui;
+use super::DashboardState;
 use super::text::AnsiRenderer;
 use super::visit::PageRequest;
 use crate::problem::Problem;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 /// Output in one page. Lines without an end are cut, so that browsers stay fast.
-pub(super) const WINDOW_BYTES: u64 = 32 * 1024;
+pub(super) const EXCERPT_BYTES: u64 = 32 * 1024;
 /// How long a page waits for the worker that has the output.
 const TIMEOUT: Duration = Duration::from_millis(800);
 /// Maximum distance to search for the line that begins a window.
@@ -25,7 +25,7 @@ const LINE_BYTES_MAX: usize = 4096;
 
 /// A part of the output of one attempt.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Window {
+pub(super) struct OutputExcerpt {
     pub(super) data: Vec<u8>,
     pub(super) from: u64,
     /// More output follows it.
@@ -34,7 +34,7 @@ pub(super) struct Window {
     pub(super) is_tail: bool,
 }
 
-impl Window {
+impl OutputExcerpt {
     pub(super) fn end_offset(&self) -> u64 {
         self.from + self.data.len() as u64
     }
@@ -54,7 +54,7 @@ impl Window {
 
     /// Cuts the window to its size, and to the beginning of a line.
     fn trim(&mut self) {
-        let most = usize::try_from(WINDOW_BYTES).unwrap_or(usize::MAX);
+        let most = usize::try_from(EXCERPT_BYTES).unwrap_or(usize::MAX);
         self.has_more |= self.data.len() > most;
         self.data.truncate(most);
         if self.from > 0 {
@@ -82,28 +82,28 @@ pub(super) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
 }
 
 /// Reads the output from a place on, or its end. Returns `None` if the worker that has it does not answer soon.
-pub(super) async fn fetch_window(
+pub(super) async fn fetch_output_excerpt(
     visit: &PageRequest,
     run: v1::RunId,
     attempt: u32,
     from: Option<u64>,
-) -> Option<Window> {
+) -> Option<OutputExcerpt> {
     let request = LogsRequest {
         run: Some(run),
         attempt,
         offset: from.unwrap_or(0),
         follow: false,
-        tail: from.is_none().then_some(WINDOW_BYTES),
+        tail: from.is_none().then_some(EXCERPT_BYTES),
     };
     let read = async {
-        let mut chunks = visit.scheduler().logs(request).await.ok()?.into_inner();
-        let mut window = Window {
+        let mut chunks = visit.grpc_client().logs(request).await.ok()?.into_inner();
+        let mut window = OutputExcerpt {
             from: from.unwrap_or(0),
-            ..Window::default()
+            ..OutputExcerpt::default()
         };
         while let Some(chunk) = chunks.message().await.ok()? {
             window.append_chunk(&chunk);
-            if window.data.len() as u64 > WINDOW_BYTES {
+            if window.data.len() as u64 > EXCERPT_BYTES {
                 break;
             }
         }
@@ -121,7 +121,11 @@ pub(super) async fn fetch_window(
 }
 
 /// Sends output: the whole file as text, or with `lines` the new lines, as HTML for the script.
-pub(super) async fn output(State(ui): State<Ui>, Path(run): Path<String>, request: Request) -> Response {
+pub(super) async fn serve_run_output(
+    State(ui): State<DashboardState>,
+    Path(run): Path<String>,
+    request: Request,
+) -> Response {
     let visit = match PageRequest::authenticate(ui, request.into_parts().0).await {
         Ok(visit) => visit,
         Err(problem) => return problem.into_response(),
@@ -136,7 +140,7 @@ pub(super) async fn output(State(ui): State<Ui>, Path(run): Path<String>, reques
             follow: is_html,
             tail: None,
         };
-        Ok::<_, Problem>(visit.scheduler().logs(request).await?.into_inner())
+        Ok::<_, Problem>(visit.grpc_client().logs(request).await?.into_inner())
     };
     let chunks = match logs.await {
         Ok(chunks) => chunks,
@@ -172,9 +176,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_begin_with_a_line() {
+    fn output_excerpt_starts_at_a_line_boundary() {
         let window = |from: u64, text: &str| {
-            let mut window = Window::default();
+            let mut window = OutputExcerpt::default();
             let chunk = LogsChunk {
                 offset: from,
                 data: text.as_bytes().to_vec().into(),
@@ -198,7 +202,7 @@ mod tests {
         let endless = window(10, &"x".repeat(40_000));
         assert_eq!(
             (endless.from, endless.data.len() as u64, endless.has_more),
-            (10, WINDOW_BYTES, true)
+            (10, EXCERPT_BYTES, true)
         );
     }
 

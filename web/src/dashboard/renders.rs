@@ -4,7 +4,7 @@
 //! its age.
 
 use super::format::format_duration;
-use super::visit::Content;
+use super::visit::PageContent;
 use crate::problem::Problem;
 use parking_lot::Mutex;
 use sched_proto::v1::FailureKind;
@@ -17,13 +17,13 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 /// How long a page is sent again.
-const AGE_MAX: Duration = Duration::from_secs(1);
+const CACHED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of cached pages.
 const PAGES_MAX: usize = 256;
 /// Number of old pages to keep. They are sent only while the node is too busy for new ones.
 const OLD_PAGES_MAX: usize = 32;
 
-type RenderResult = Result<Arc<Content>, Problem>;
+type RenderResult = Result<Arc<PageContent>, Problem>;
 
 /// Pages by the key of their view.
 #[derive(Default)]
@@ -41,12 +41,12 @@ struct Entry {
     change: u64,
     page: OnceCell<RenderResult>,
     /// The last good page before this one, and when it was begun.
-    last: Option<(Instant, Arc<Content>)>,
+    last: Option<(Instant, Arc<PageContent>)>,
 }
 
 impl Entry {
     /// Returns the newest good page.
-    fn newest_good_page(&self) -> Option<(Instant, Arc<Content>)> {
+    fn newest_good_page(&self) -> Option<(Instant, Arc<PageContent>)> {
         match self.page.get() {
             Some(Ok(content)) if content.retry_after_s.is_none() => Some((self.began, content.clone())),
             _ => self.last.clone(),
@@ -63,10 +63,10 @@ impl Entry {
         if !content.warning.is_empty() {
             warning = format!("{warning} {}", content.warning);
         }
-        Ok(Arc::new(Content {
+        Ok(Arc::new(PageContent {
             warning,
             retry_after_s: problem.retry_after_s(),
-            ..Content::clone(content)
+            ..PageContent::clone(content)
         }))
     }
 }
@@ -97,7 +97,7 @@ impl PageCache {
 
     fn entry(&self, key: String, change: u64) -> Arc<Entry> {
         let mut kept = self.kept.lock();
-        let is_new = |entry: &Arc<Entry>| entry.change >= change && entry.began.elapsed() < AGE_MAX;
+        let is_new = |entry: &Arc<Entry>| entry.change >= change && entry.began.elapsed() < CACHED_PAGE_AGE_MAX;
         let before = kept.get(&key);
         if let Some(entry) = before.filter(|entry| is_new(entry)) {
             return entry.clone();
@@ -129,7 +129,7 @@ impl PageCache {
     }
 
     /// Returns whether there was such a page since the last call.
-    pub(super) fn take_unconfirmed_render(&self) -> bool {
+    pub(super) fn take_rendered_without_quorum_flag(&self) -> bool {
         self.has_doubt.swap(false, Ordering::Relaxed)
     }
 }
@@ -157,7 +157,7 @@ mod tests {
             get(key, change).await.unwrap();
             assert_eq!(count.load(Ordering::Relaxed), expected);
         }
-        tokio::time::advance(AGE_MAX).await;
+        tokio::time::advance(CACHED_PAGE_AGE_MAX).await;
         get("now", 2).await.unwrap();
         assert_eq!(count.load(Ordering::Relaxed), 4);
     }
@@ -168,9 +168,9 @@ mod tests {
         let get = |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
         let overloaded = || Err(Problem::new(FailureKind::Overloaded, "too many calls"));
         assert!(get(1, overloaded()).await.is_err());
-        let good = Content {
+        let good = PageContent {
             html: "rows".to_owned(),
-            ..Content::default()
+            ..PageContent::default()
         };
         get(2, Ok(Arc::new(good))).await.unwrap();
         for (change, age) in [(3, "5 s"), (4, "10 s")] {

@@ -3,9 +3,9 @@
 use super::format::{escape, format_count, format_duration, link};
 use super::items::{display_name, format_lateness, run_duration_ms, run_state_class, task_ref_by_id};
 use super::now::format_progress;
-use super::output::{WINDOW_BYTES, Window, fetch_window, parse_run_id};
+use super::output::{EXCERPT_BYTES, OutputExcerpt, fetch_output_excerpt, parse_run_id};
 use super::task::explain;
-use super::visit::{Content, PageRequest};
+use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -16,7 +16,7 @@ use sched_proto::v1::{self, RunState};
 /// Attempts with a link. A run can have hundreds.
 const ATTEMPTS_MAX: u32 = 10;
 /// Failed runs that a failure is compared with.
-const FAILURES_MAX: u32 = 100;
+const COMPARED_FAILURES_MAX: u32 = 100;
 
 #[derive(Template)]
 #[template(path = "run.html")]
@@ -40,10 +40,10 @@ struct Page {
     follow: String,
     output: String,
     no_output: &'static str,
-    facts: Vec<Fact>,
+    facts: Vec<DetailRow>,
     result: String,
     success: String,
-    differences: Vec<Fact>,
+    differences: Vec<DetailRow>,
 }
 
 struct Button {
@@ -53,23 +53,23 @@ struct Button {
 }
 
 /// A name with its value as HTML.
-pub(super) struct Fact {
+pub(super) struct DetailRow {
     pub(super) name: String,
     pub(super) value: String,
 }
 
-fn fact(name: &str, value: String) -> Fact {
+fn detail_row(name: &str, value: String) -> DetailRow {
     let name = name.to_owned();
-    Fact { name, value }
+    DetailRow { name, value }
 }
 
-pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, Problem> {
     let id = parse_run_id(run)?;
     let (reply, newest, success, failed, lines) = tokio::try_join!(
         fetch_run(visit, id),
         fetch_newest_runs(visit, id.task, None, 1),
         fetch_newest_runs(visit, id.task, Some(RunState::Finished), 1),
-        fetch_newest_runs(visit, id.task, Some(RunState::Failed), FAILURES_MAX),
+        fetch_newest_runs(visit, id.task, Some(RunState::Failed), COMPARED_FAILURES_MAX),
         explain(visit, Subject::Run(id)),
     )?;
     let run = reply.run.unwrap_or_default();
@@ -80,10 +80,10 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<Content, Prob
     let from: Option<u64> = query.get("from").parse().ok();
     let read = match run.attempts_count {
         0 => None,
-        _ => fetch_window(visit, id, attempt, from).await,
+        _ => fetch_output_excerpt(visit, id, attempt, from).await,
     };
     let has_worker = read.is_some();
-    let output = read.unwrap_or_else(|| Window {
+    let output = read.unwrap_or_else(|| OutputExcerpt {
         // The record keeps the end of the newest attempt.
         data: if attempt == 0 {
             reply.output_tail.to_vec()
@@ -91,7 +91,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<Content, Prob
             Vec::new()
         },
         is_tail: true,
-        ..Window::default()
+        ..OutputExcerpt::default()
     });
     let success = success.into_iter().find(|success| success.id != run.id);
     let differences = success
@@ -131,7 +131,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<Content, Prob
             _ if has_worker => "It wrote nothing.",
             _ => "The worker that has the output does not answer.",
         },
-        facts: facts(visit, &run),
+        facts: build_detail_rows(visit, &run),
         result,
         success: success
             .and_then(|success| success.id)
@@ -140,7 +140,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<Content, Prob
         differences,
         id: text.clone(),
     };
-    Content::new(&text, &page)
+    PageContent::new(&text, &page)
 }
 
 fn run_link(visit: &PageRequest, run: v1::RunId) -> String {
@@ -153,7 +153,7 @@ async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunRepl
     let request = || v1::GetRunRequest { run: Some(run) };
     let reply = visit.read_local(request()).await?;
     if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)
-        && let Ok(newer) = visit.scheduler().get_run(request()).await
+        && let Ok(newer) = visit.grpc_client().get_run(request()).await
     {
         return Ok(newer.into_inner());
     }
@@ -246,7 +246,7 @@ fn neighbour_links(visit: &PageRequest, run: v1::RunId, newest: Option<&v1::Run>
     links.join(" ")
 }
 
-fn output_links(run: &v1::Run, attempt: u32, output: &Window, file: &str) -> String {
+fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt, file: &str) -> String {
     let newest = run.attempts_count;
     let shown = if attempt == 0 { newest } else { attempt };
     let mut parts = Vec::new();
@@ -258,7 +258,7 @@ fn output_links(run: &v1::Run, attempt: u32, output: &Window, file: &str) -> Str
         parts.push(format!("attempt {}", attempts.collect::<Vec<_>>().join(" ")));
     }
     if output.from > 0 && !output.is_tail {
-        let from = output.from.saturating_sub(WINDOW_BYTES);
+        let from = output.from.saturating_sub(EXCERPT_BYTES);
         parts.push(link(&format!("?attempt={attempt}&from={from}"), "earlier"));
     }
     if output.has_more {
@@ -276,12 +276,12 @@ fn output_links(run: &v1::Run, attempt: u32, output: &Window, file: &str) -> Str
     parts.join(" · ")
 }
 
-fn facts(visit: &PageRequest, run: &v1::Run) -> Vec<Fact> {
+fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     let clock = &visit.clock;
-    let mut facts = vec![fact("Due", clock.exact_html(run.scheduled_at_unix_ms))];
+    let mut facts = vec![detail_row("Due", clock.exact_html(run.scheduled_at_unix_ms))];
     let mut time = |name: &str, at: Option<i64>| {
         if let Some(at) = at {
-            facts.push(fact(name, clock.exact_html(at)));
+            facts.push(detail_row(name, clock.exact_html(at)));
         }
     };
     time("Started", run.started_at_unix_ms);
@@ -300,7 +300,7 @@ fn facts(visit: &PageRequest, run: &v1::Run) -> Vec<Fact> {
         ("Definition", format!("generation {}", run.generation)),
     ];
     let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
-    facts.extend(texts.map(|(name, text)| fact(name, text)));
+    facts.extend(texts.map(|(name, text)| detail_row(name, text)));
     let first = run.attempts_count as usize - run.attempts.len().min(run.attempts_count as usize);
     for (number, attempt) in (first + 1..).zip(&run.attempts) {
         let end = match attempt.ended() {
@@ -316,14 +316,18 @@ fn facts(visit: &PageRequest, run: &v1::Run) -> Vec<Fact> {
             clock.short_html(attempt.assigned_at_unix_ms),
             escape(&attempt.worker)
         );
-        facts.push(fact(&format!("Attempt {number}"), value));
+        facts.push(detail_row(&format!("Attempt {number}"), value));
     }
-    facts.extend(run.params.iter().map(|param| fact(&param.key, escape(&param.value))));
+    facts.extend(
+        run.params
+            .iter()
+            .map(|param| detail_row(&param.key, escape(&param.value))),
+    );
     facts
 }
 
 /// Returns the differences from the task's last finished run.
-fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run) -> Vec<Fact> {
+fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run) -> Vec<DetailRow> {
     let ran = |run: &v1::Run| run_duration_ms(visit, run).map(format_duration).unwrap_or_default();
     let params = |run: &v1::Run| {
         let params = run.params.iter().map(|param| format!("{}={}", param.key, param.value));
@@ -344,6 +348,6 @@ fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run)
         }
     };
     different
-        .map(|(name, then, now)| fact(name, format!("{} → {}", shown(&then), shown(&now))))
+        .map(|(name, then, now)| detail_row(name, format!("{} → {}", shown(&then), shown(&now))))
         .collect()
 }

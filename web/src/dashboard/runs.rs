@@ -1,11 +1,11 @@
 //! Runs, grouped by what happened to them. So a task that runs every minute does not hide one that runs every night.
 
 use super::fields::Fields;
-use super::format::{Clock, format_count, format_number, link};
+use super::format::{ViewerClock, format_count, format_number, link};
 use super::items::{RunRow, run_state_class};
 use super::search::Search;
-use super::tasks::{Choice, choices};
-use super::visit::{Content, PageRequest};
+use super::tasks::{SelectOption, build_select_options};
+use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -39,7 +39,7 @@ const STATE_FILTERS: [(&str, &str); 7] = [
 #[derive(Template)]
 #[template(path = "runs.html")]
 struct Page {
-    choices: Vec<Choice>,
+    choices: Vec<SelectOption>,
     since: String,
     until: String,
     query: String,
@@ -47,12 +47,12 @@ struct Page {
     count: String,
     limit: String,
     filter: String,
-    groups: Vec<Group>,
+    groups: Vec<RunsWithSameReason>,
     more: String,
 }
 
 /// Runs with the same reason.
-struct Group {
+struct RunsWithSameReason {
     hash: String,
     is_open: bool,
     count: String,
@@ -72,7 +72,7 @@ struct Group {
 ///
 /// # Errors
 /// It is none of these.
-pub(super) fn parse_instant(field: &str, text: &str, clock: &Clock) -> Result<Option<i64>, Problem> {
+pub(super) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Result<Option<i64>, Problem> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -92,7 +92,7 @@ pub(super) fn parse_instant(field: &str, text: &str, clock: &Clock) -> Result<Op
 }
 
 /// Returns the call behind the filters of a link.
-pub(super) fn build_list_request(fields: &Fields, clock: &Clock) -> Result<v1::ListRunsRequest, Problem> {
+pub(super) fn build_list_request(fields: &Fields, clock: &ViewerClock) -> Result<v1::ListRunsRequest, Problem> {
     let search = Search::parse(fields.get("q"));
     let state = match fields.get("state") {
         "" => STATE_FILTERS[0].0,
@@ -164,7 +164,7 @@ pub(super) fn group_hash(run: &v1::Run) -> String {
     format!("{:016x}", hash::stable_hash(text.as_bytes()))
 }
 
-pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (fields, clock) = (&visit.query, &visit.clock);
     let request = build_list_request(fields, clock)?;
     let (since_ms, is_first) = (request.since_unix_ms, request.cursor.is_empty());
@@ -204,7 +204,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
         filter = filter.with("until", &clock.now.to_string());
     }
     let page = Page {
-        choices: choices(&STATE_FILTERS, state),
+        choices: build_select_options(&STATE_FILTERS, state),
         since: format_time_filter(effective_since(fields, state), clock),
         until: format_time_filter(fields.get("until"), clock),
         query: fields.get("q").to_owned(),
@@ -225,11 +225,11 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
             false => String::new(),
         },
     };
-    Content::new("Runs", &page)
+    PageContent::new("Runs", &page)
 }
 
 /// Returns a filter as people read it.
-fn format_time_filter(text: &str, clock: &Clock) -> String {
+fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
     text.parse()
         .map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
@@ -239,7 +239,7 @@ fn count_distinct_tasks(runs: &[&v1::Run]) -> u64 {
     tasks.len() as u64
 }
 
-fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], is_single: bool) -> Group {
+fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], is_single: bool) -> RunsWithSameReason {
     let clock = &visit.clock;
     let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
     let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
@@ -258,7 +258,7 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], is_single: bo
         ROWS_MAX.min(runs.len())
     };
     let rest = (runs.len() - shown) as u64;
-    Group {
+    RunsWithSameReason {
         hash: hash.to_owned(),
         is_open: is_single,
         count: size,
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn instant_parses_from_local_time_rfc3339_millis_or_age() {
-        let clock = Clock {
+        let clock = ViewerClock {
             zone: TimeZone::get("Europe/Zurich").unwrap(),
             name: "Europe/Zurich".to_owned(),
             now: 100_000_000,
@@ -336,7 +336,7 @@ mod tests {
 
     #[test]
     fn query_filters_map_to_list_runs_request() {
-        let clock = Clock {
+        let clock = ViewerClock {
             zone: TimeZone::UTC,
             name: "UTC".to_owned(),
             now: 100_000_000,

@@ -10,8 +10,8 @@
 use super::assets::{self, respond};
 use super::fields::Fields;
 use super::visit::{read_form, render_template};
-use super::{Ui, redirect};
-use crate::backend::{Backend, Transport};
+use super::{DashboardState, redirect};
+use crate::backend::{Backend, InProcessTransport};
 use crate::problem::Problem;
 use askama::Template;
 use axum::extract::{Request, State};
@@ -74,7 +74,7 @@ fn session_cookie_name(root: &str) -> &'static str {
 }
 
 /// Turns the session of a request into its authorization. Returns whether it has one, and no other authorization.
-pub(super) fn authorize(request: &mut Parts, root: &str) -> bool {
+pub(super) fn set_authorization_from_cookie(request: &mut Parts, root: &str) -> bool {
     if request.headers.contains_key(header::AUTHORIZATION) {
         return false;
     }
@@ -89,7 +89,7 @@ pub(super) fn authorize(request: &mut Parts, root: &str) -> bool {
 
 /// The form key of one page.
 #[derive(Clone, Debug)]
-pub(super) struct FormKey {
+pub(super) struct CsrfToken {
     pub(super) key: String,
     pub(super) proof: String,
 }
@@ -101,7 +101,7 @@ fn form_signing_key(headers: &HeaderMap) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, token)
 }
 
-impl FormKey {
+impl CsrfToken {
     /// Returns a new key for a caller.
     pub(super) fn new(headers: &HeaderMap) -> Self {
         let key = HEXLOWER.encode(&rand::random::<[u8; 12]>());
@@ -180,14 +180,14 @@ pub(super) async fn show_login_form(request: Request) -> Response {
 }
 
 /// Exchanges a one-time token for a session.
-pub(super) async fn log_in(State(ui): State<Ui>, request: Request) -> Response {
+pub(super) async fn log_in(State(ui): State<DashboardState>, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
     let form = match read_form(body).await {
         Ok(form) => form,
         Err(problem) => return problem.into_response(),
     };
     let to = form.get("to");
-    match exchange_token(&ui, &mut parts, form.get("token")).await {
+    match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
         Ok(token) => {
             let cookie = session_cookie(&base_path(&*ui.node, &parts), &token.to_text(), SESSION_LIFETIME_S);
             with_cookie(redirect(safe_redirect_target(to)), cookie)
@@ -196,7 +196,11 @@ pub(super) async fn log_in(State(ui): State<Ui>, request: Request) -> Response {
     }
 }
 
-async fn exchange_token(ui: &Ui, parts: &mut Parts, given: &str) -> Result<Token, Problem> {
+async fn exchange_login_token_for_session(
+    ui: &DashboardState,
+    parts: &mut Parts,
+    given: &str,
+) -> Result<Token, Problem> {
     let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
     let one_time: Token = given
         .parse()
@@ -214,7 +218,7 @@ async fn exchange_token(ui: &Ui, parts: &mut Parts, given: &str) -> Result<Token
     let parts = &*parts;
     // The same key: the token is used once.
     let reply = retry_unknown_outcome(|| {
-        Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
+        Stub::new(InProcessTransport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
     });
     let id = reply.await?.into_inner().token.map_or(0, |token| token.id);
     Ok(Token::new(one_time.cluster, id, secret))
@@ -235,16 +239,16 @@ async fn retry_unknown_outcome<T, F: Future<Output = Result<T, Status>>>(call: i
 }
 
 /// Ends a session on all nodes. This browser forgets it in any case.
-pub(super) async fn log_out(State(ui): State<Ui>, request: Request) -> Response {
+pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
     let root = base_path(&*ui.node, &parts);
     // The token of `schedcli ui` is not a session, and stays.
-    let is_session = authorize(&mut parts, &root);
+    let is_session = set_authorization_from_cookie(&mut parts, &root);
     let form = match read_form(body).await {
         Ok(form) => form,
         Err(problem) => return problem.into_response(),
     };
-    if let Err(problem) = FormKey::from_form(&parts.headers, &form) {
+    if let Err(problem) = CsrfToken::from_form(&parts.headers, &form) {
         return problem.into_response();
     }
     let ended = if is_session {
@@ -263,12 +267,12 @@ pub(super) async fn log_out(State(ui): State<Ui>, request: Request) -> Response 
 }
 
 /// Revokes the token of a session.
-async fn revoke_session(ui: &Ui, parts: &Parts) -> Result<(), Problem> {
+async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Problem> {
     let request = LogoutRequest {
         request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())),
     };
     let reply = retry_unknown_outcome(|| {
-        Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
+        Stub::new(InProcessTransport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
     });
     match reply.await {
         // It was revoked already, perhaps by a try whose answer was lost.
@@ -306,11 +310,11 @@ mod tests {
     }
 
     #[test]
-    fn form_key_is_valid_only_for_its_session() {
+    fn csrf_token_is_valid_only_for_its_session() {
         let ann = headers(&[("authorization", "Bearer ann")]);
-        let made = FormKey::new(&ann);
+        let made = CsrfToken::new(&ann);
         let form = Fields::default().with("key", &made.key).with("proof", &made.proof);
-        let read = FormKey::from_form(&ann, &form).unwrap();
+        let read = CsrfToken::from_form(&ann, &form).unwrap();
         assert_eq!(read.step_request_key("retry 1:2"), made.step_request_key("retry 1:2"));
         assert_ne!(made.step_request_key("retry 1:2"), made.step_request_key("retry 1:3"));
         let bob = headers(&[("authorization", "Bearer bob")]);
@@ -322,7 +326,7 @@ mod tests {
             (&ann, Fields::default()),
         ] {
             assert_eq!(
-                FormKey::from_form(headers, &form).unwrap_err().status,
+                CsrfToken::from_form(headers, &form).unwrap_err().status,
                 StatusCode::FORBIDDEN
             );
         }

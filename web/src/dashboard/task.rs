@@ -1,13 +1,13 @@
 //! One task: its state and the reason, its history, its next occurrences, and its definition.
 
 use super::charts::{Occurrence, draw_occurrences};
-use super::format::{Clock, escape, format_duration};
+use super::format::{ViewerClock, escape, format_duration};
 use super::items::{
     RunRow, describe_schedule, non_default_namespace, run_duration_ms, run_link, state_label_and_class, task_name,
     task_ref_by_id,
 };
 use super::run::fetch_newest_runs;
-use super::visit::{Content, PageRequest};
+use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::Timestamp;
@@ -77,7 +77,7 @@ pub(super) async fn fetch_task(visit: &PageRequest, task: &str) -> Result<v1::Ge
     visit.read_local(v1::GetTaskRequest { task }).await
 }
 
-pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
     let reply = fetch_task(visit, task).await?;
     let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
     let (lines, runs, ahead) = tokio::try_join!(
@@ -112,16 +112,16 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<Content, Pro
             next if next.is_empty() => "It has no further start.".to_owned(),
             next => next.join(", "),
         },
-        clock_changes: clock_changes(visit, &task),
+        clock_changes: describe_daylight_saving_effects(visit, &task),
         history,
-        created: format_creation(&visit.clock, &task),
+        created: format_creation_info(&visit.clock, &task),
         definition: definition_yaml(&task)?,
         name: name.clone(),
     };
-    Content::new(&name, &page)
+    PageContent::new(&name, &page)
 }
 
-fn format_creation(clock: &Clock, task: &v1::Task) -> String {
+fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
     let at = clock.exact_html(task.created_at_unix_ms);
     let by = if task.by.is_empty() {
         String::new()
@@ -172,7 +172,7 @@ async fn fetch_upcoming(visit: &PageRequest, task: &v1::Task) -> Result<Vec<i64>
 }
 
 /// Returns the effect of the next clock changes on the schedule.
-fn clock_changes(visit: &PageRequest, task: &v1::Task) -> Vec<String> {
+fn describe_daylight_saving_effects(visit: &PageRequest, task: &v1::Task) -> Vec<String> {
     let changes = || {
         let spec = decode_task_spec(task)?;
         let zone = spec.time_zone().unwrap_or("UTC");

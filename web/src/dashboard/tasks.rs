@@ -4,7 +4,7 @@ use super::fields::Fields;
 use super::format::{format_count, format_number, link};
 use super::items::TaskRow;
 use super::search::Search;
-use super::visit::{Content, PageRequest};
+use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -15,15 +15,15 @@ use sched_proto::v1::{self, TaskOrder, TaskState};
 const ROWS_PER_PAGE: u32 = 50;
 
 /// An entry of a selection.
-pub(super) struct Choice {
+pub(super) struct SelectOption {
     pub(super) value: &'static str,
     pub(super) name: &'static str,
     pub(super) is_current: bool,
 }
 
 /// Returns the entries of a selection.
-pub(super) fn choices(all: &[(&'static str, &'static str)], current: &str) -> Vec<Choice> {
-    let choice = |(value, name): &(&'static str, &'static str)| Choice {
+pub(super) fn build_select_options(all: &[(&'static str, &'static str)], current: &str) -> Vec<SelectOption> {
+    let choice = |(value, name): &(&'static str, &'static str)| SelectOption {
         value,
         name,
         is_current: *value == current,
@@ -50,7 +50,7 @@ struct Page {
     may_change: bool,
     may_submit: bool,
     query: String,
-    choices: Vec<Choice>,
+    choices: Vec<SelectOption>,
     count: String,
     filter: String,
     rows: Vec<TaskRow>,
@@ -96,7 +96,7 @@ pub(super) fn build_list_request(fields: &Fields) -> v1::ListTasksRequest {
     }
 }
 
-pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let mut fields = visit.query.clone();
     let mut reply = visit.read_local(build_list_request(&fields)).await?;
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
@@ -107,7 +107,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
     }
     let status = visit.read_local(v1::StatusRequest {}).await?;
     let rows: Vec<_> = reply.tasks.iter().map(|task| TaskRow::new(visit, task)).collect();
-    let total = total(&fields, &status);
+    let total = total_task_count(&fields, &status);
     let is_whole = reply.cursor.is_empty() && fields.get("cursor").is_empty();
     let all = total.or(is_whole.then_some(rows.len() as u64));
     let at_most = u64::from(PAGE_ITEMS_MAX);
@@ -129,7 +129,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
         may_change: visit.is_allowed(Call::Pause),
         may_submit: visit.is_allowed(Call::Submit),
         query: fields.get("q").to_owned(),
-        choices: choices(&TASK_FILTERS, fields.get("show")),
+        choices: build_select_options(&TASK_FILTERS, fields.get("show")),
         count: match total {
             Some(total) => format!(
                 "{} of {}",
@@ -151,11 +151,11 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
         all_count: all.map_or_else(|| format!("the first {}", format_number(at_most)), format_number),
         more,
     };
-    Content::new("Tasks", &page)
+    PageContent::new("Tasks", &page)
 }
 
 /// Returns how many tasks there are on all pages, if the cluster counts them.
-fn total(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
+fn total_task_count(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
     if status.counts_hidden || !fields.get("q").is_empty() {
         return None;
     }

@@ -1,11 +1,11 @@
 //! Past and future runs in a range of time: all tasks on one scale.
 
 use super::charts::{Range, draw_starts_chart, draw_timeline_row};
-use super::format::{Clock, format_count, format_duration, link};
+use super::format::{ViewerClock, format_count, format_duration, link};
 use super::items::display_name;
 use super::runs::parse_instant;
 use super::search::Search;
-use super::visit::{Content, PageRequest};
+use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -33,7 +33,7 @@ struct Page {
     more: String,
     has_lateness: bool,
     hours: Vec<String>,
-    lateness: Vec<Day>,
+    lateness: Vec<DayLateness>,
     lateness_link: String,
 }
 
@@ -47,18 +47,18 @@ struct Row {
 }
 
 /// Lateness of the hours of a day.
-struct Day {
+struct DayLateness {
     name: String,
-    hours: Vec<Hour>,
+    hours: Vec<HourLateness>,
 }
 
 #[derive(Clone, Default)]
-struct Hour {
+struct HourLateness {
     text: String,
     is_late: bool,
 }
 
-pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (fields, clock) = (&visit.query, &visit.clock);
     let from = parse_instant("from", fields.get("from"), clock)?;
     let to = parse_instant("to", fields.get("to"), clock)?;
@@ -127,7 +127,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
             false => String::new(),
         },
     };
-    Content::new("Timeline", &page)
+    PageContent::new("Timeline", &page)
 }
 
 pub(super) async fn fetch_minutes(visit: &PageRequest, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
@@ -179,7 +179,7 @@ fn range_links(visit: &PageRequest, range: Range) -> String {
 }
 
 /// Returns the beginning and end of the current night, or of the next one during the day.
-fn night_range(clock: &Clock) -> (i64, i64) {
+fn night_range(clock: &ViewerClock) -> (i64, i64) {
     let at = |unix_ms: i64, time: &str| {
         let day = clock
             .to_zoned(unix_ms)
@@ -195,7 +195,7 @@ fn night_range(clock: &Clock) -> (i64, i64) {
 }
 
 /// Returns the 99th percentile of lateness for each hour of each day.
-fn hourly_lateness(reply: &v1::MinutesReply, clock: &Clock) -> Vec<Day> {
+fn hourly_lateness(reply: &v1::MinutesReply, clock: &ViewerClock) -> Vec<DayLateness> {
     let mut days: BTreeMap<String, Vec<Vec<u64>>> = BTreeMap::new();
     for minute in &reply.past {
         let Some(at) = clock.to_zoned(minute.begins_unix_ms) else {
@@ -215,7 +215,7 @@ fn hourly_lateness(reply: &v1::MinutesReply, clock: &Clock) -> Vec<Day> {
     let hour = |buckets: &Vec<u64>| {
         let all: u64 = buckets.iter().sum();
         if all == 0 {
-            return Hour::default();
+            return HourLateness::default();
         }
         let mut left = all - all / 100;
         let bucket = buckets.iter().position(|runs| {
@@ -223,12 +223,12 @@ fn hourly_lateness(reply: &v1::MinutesReply, clock: &Clock) -> Vec<Day> {
             left == 0
         });
         let most = bucket.and_then(|bucket| reply.late_ms_max.get(bucket)).copied();
-        Hour {
+        HourLateness {
             text: most.map_or_else(|| "later".to_owned(), format_duration),
             is_late: most.is_none_or(|most| most > LATE_THRESHOLD_MS),
         }
     };
-    let day = |(name, hours): (String, Vec<Vec<u64>>)| Day {
+    let day = |(name, hours): (String, Vec<Vec<u64>>)| DayLateness {
         name,
         hours: hours.iter().map(hour).collect(),
     };
@@ -240,8 +240,8 @@ mod tests {
     use super::*;
     use jiff::tz::TimeZone;
 
-    fn clock(now: &str) -> Clock {
-        Clock {
+    fn clock(now: &str) -> ViewerClock {
+        ViewerClock {
             zone: TimeZone::get("Europe/Zurich").unwrap(),
             name: "Europe/Zurich".to_owned(),
             now: now.parse::<jiff::Timestamp>().unwrap().as_millisecond(),

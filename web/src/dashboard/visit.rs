@@ -2,10 +2,10 @@
 
 use super::assets::{self, HTML_CONTENT_TYPE, respond};
 use super::fields::Fields;
-use super::format::{Clock, escape, format_duration};
-use super::session::{self, FormKey, with_cookie};
-use super::{Ui, redirect};
-use crate::backend::{Backend, Transport};
+use super::format::{ViewerClock, escape, format_duration};
+use super::session::{self, CsrfToken, with_cookie};
+use super::{DashboardState, redirect};
+use crate::backend::{Backend, InProcessTransport};
 use crate::problem::Problem;
 use askama::Template;
 use axum::body::{Body, to_bytes};
@@ -38,11 +38,11 @@ const FORM_FIELDS_PLACEHOLDER: &str = "<!--form-->";
 
 /// A request to the dashboard.
 pub(super) struct PageRequest {
-    pub(super) ui: Ui,
+    pub(super) ui: DashboardState,
     pub(super) parts: Parts,
     pub(super) access: Access,
     pub(super) query: Fields,
-    pub(super) clock: Clock,
+    pub(super) clock: ViewerClock,
     /// Relative path from the page to the folder of all pages: empty, or `../`.
     pub(super) up: String,
     /// A quorum has confirmed this node's tables. Otherwise the page shows what they have.
@@ -55,7 +55,7 @@ pub(super) struct PageRequest {
 
 /// A rendered page, before the parts that differ between viewers.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Content {
+pub(super) struct PageContent {
     pub(super) status: StatusCode,
     pub(super) title: String,
     pub(super) html: String,
@@ -65,7 +65,7 @@ pub(super) struct Content {
     pub(super) retry_after_s: Option<u64>,
 }
 
-impl Content {
+impl PageContent {
     /// Renders the content of a page.
     ///
     /// # Errors
@@ -107,7 +107,7 @@ const TABS: [(&str, &str); 5] = [
     ("Cluster", "cluster"),
 ];
 
-struct Note {
+struct PageNotice {
     kind: &'static str,
     text: String,
 }
@@ -122,7 +122,7 @@ struct Layout<'a> {
     zone: &'a str,
     is_session: bool,
     user: &'a str,
-    notes: Vec<Note>,
+    notes: Vec<PageNotice>,
     content: &'a str,
 }
 
@@ -132,17 +132,17 @@ impl PageRequest {
     ///
     /// # Errors
     /// The caller has no valid token.
-    pub(super) async fn authenticate(ui: Ui, mut parts: Parts) -> Result<Self, Problem> {
+    pub(super) async fn authenticate(ui: DashboardState, mut parts: Parts) -> Result<Self, Problem> {
         let is_confirmed = confirm_quorum(&*ui.node).await;
         let root = session::base_path(&*ui.node, &parts);
-        let is_session = session::authorize(&mut parts, &root);
+        let is_session = session::set_authorization_from_cookie(&mut parts, &root);
         let access = ui.node.authenticate(&parts, &[]).await?;
         let query = Fields::parse(parts.uri.query().unwrap_or_default().as_bytes());
         let (zone, name) = viewer_zone(&ui, &parts, &query);
         let now = ui.node.now().as_millis();
         Ok(Self {
             up: relative_path_to_ui_root(parts.uri.path()),
-            clock: Clock { zone, name, now },
+            clock: ViewerClock { zone, name, now },
             ui,
             parts,
             access,
@@ -154,8 +154,8 @@ impl PageRequest {
     }
 
     /// Returns a client with the caller's rights.
-    pub(super) fn scheduler(&self) -> SchedulerClient<Transport> {
-        SchedulerClient::new(Transport::new(&self.ui.node, &self.parts))
+    pub(super) fn grpc_client(&self) -> SchedulerClient<InProcessTransport> {
+        SchedulerClient::new(InProcessTransport::new(&self.ui.node, &self.parts))
     }
 
     /// Returns a call that this node answers from its own tables. They were brought up to date once for all calls of a page.
@@ -170,7 +170,7 @@ impl PageRequest {
 
     /// Makes a [local request](Self::local_request), and returns its reply.
     pub(super) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
-        let stub = Stub::new(Transport::new(&self.ui.node, &self.parts));
+        let stub = Stub::new(InProcessTransport::new(&self.ui.node, &self.parts));
         Ok(stub.unary(self.local_request(message)).await?.into_inner())
     }
 
@@ -184,7 +184,7 @@ impl PageRequest {
 
     /// Returns a warning with the age of a page's data, if no quorum has confirmed it.
     pub(super) async fn stale_data_warning(&self) -> String {
-        let Ok(status) = self.scheduler().status(self.local_request(StatusRequest {})).await else {
+        let Ok(status) = self.grpc_client().status(self.local_request(StatusRequest {})).await else {
             return "No quorum has confirmed this page. Changes are not possible.".to_owned();
         };
         let StatusReply {
@@ -228,17 +228,17 @@ impl PageRequest {
     }
 
     /// Completes a page for this viewer.
-    pub(super) fn respond(&self, content: &Content) -> Response {
-        self.respond_with(content, &FormKey::new(&self.parts.headers), &self.relative_url())
+    pub(super) fn respond(&self, content: &PageContent) -> Response {
+        self.respond_with(content, &CsrfToken::new(&self.parts.headers), &self.relative_url())
     }
 
     /// Completes a page. Its forms have this key, and lead back to `back`.
-    pub(super) fn respond_with(&self, content: &Content, key: &FormKey, back: &str) -> Response {
+    pub(super) fn respond_with(&self, content: &PageContent, key: &CsrfToken, back: &str) -> Response {
         let message = session::cookie(&self.parts.headers, MESSAGE_COOKIE);
         let message = Fields::parse(message.unwrap_or_default().as_bytes());
         let note = |kind: &'static str, text: &str| {
             let text = text.to_owned();
-            (!text.is_empty()).then_some(Note { kind, text })
+            (!text.is_empty()).then_some(PageNotice { kind, text })
         };
         let notes = [
             note("bad", &content.warning),
@@ -310,7 +310,7 @@ pub(super) fn relative_path_to_ui_root(path: &str) -> String {
 }
 
 /// Returns the viewer's time zone: the one in the link, or the one that the browser remembers.
-fn viewer_zone(ui: &Ui, parts: &Parts, query: &Fields) -> (TimeZone, String) {
+fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone, String) {
     let remembered = Fields::parse(
         session::cookie(&parts.headers, ZONE_COOKIE)
             .unwrap_or_default()

@@ -4,7 +4,7 @@ use crate::api::ApiContext;
 use crate::api::lists::page_size;
 use crate::api::reads::read_barrier;
 use crate::auth::Caller;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::access::{AuditLine, first_line_since};
@@ -61,7 +61,7 @@ pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) 
         }
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
-            () = api.stopping.cancelled() => return Err(status::stopping().into()),
+            () = api.stopping.cancelled() => return Err(status::node_stopping().into()),
         }
     }
 }
@@ -91,7 +91,7 @@ fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
 impl Query {
     /// Returns the lines, the oldest first, and the number with which to continue.
     fn read_lines(&self, view: &impl View) -> Result<(Vec<NumberedLine>, u64), StorageFault> {
-        let heads = state::meta(view)?.audit;
+        let heads = state::read_counters_and_flags(view)?.audit;
         let (mut lines, mut next) = (Vec::new(), 0);
         for log in &self.logs {
             let head = &heads[*log as usize];
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_read_in_pages_without_gaps() {
+    fn one_audit_log_is_read_in_pages_without_gaps() {
         let tables = tables();
         let mut call = AuditRequest {
             part: AuditPart::Tasks.into(),
@@ -194,12 +194,12 @@ mod tests {
         assert_eq!(lines.len(), 5);
         assert_eq!(
             hash,
-            state::meta(&tables).unwrap().audit[AuditLogPart::Tasks as usize].hash
+            state::read_counters_and_flags(&tables).unwrap().audit[AuditLogPart::Tasks as usize].hash
         );
     }
 
     #[test]
-    fn both_parts_are_merged_by_time() {
+    fn both_audit_logs_are_merged_by_time() {
         use AuditLog::{Cluster, Tasks};
         let tables = tables();
         let call = AuditRequest {

@@ -45,8 +45,8 @@ serve! {
         set_secret(SetSecretRequest) -> SetSecretReply = secrets::set;
         delete_secret(DeleteSecretRequest) -> DeleteSecretReply = secrets::delete;
         list_secrets(ListSecretsRequest) -> ListSecretsReply = secrets::list;
-        rotate_key(RotateKeyRequest) -> TrustReply = trust::rotate;
-        get_trust(GetTrustRequest) -> TrustReply = trust::get;
+        rotate_key(RotateKeyRequest) -> TrustReply = trust::rotate_cluster_key;
+        get_trust(GetTrustRequest) -> TrustReply = trust::get_key_status;
     }
 
     async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditReply> {
@@ -62,7 +62,7 @@ serve! {
             let problem = "only nodes report, which have the cluster key".to_owned();
             return Err(status::from_reject(&Rejection::Denied { problem }));
         }
-        let recorded = reporter::record(&self.api, &call).await;
+        let recorded = reporter::record_node_report(&self.api, &call).await;
         recorded.map_err(|error| status::from_propose_error(&error))?;
         Ok(Response::new(ReportReply {}))
     }

@@ -5,7 +5,7 @@ use crate::api::changes::propose;
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::read_barrier;
 use crate::auth::Caller;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use sched_core::access::Namespace;
 use sched_core::call::Call;

@@ -1,12 +1,12 @@
 //! Secrets. Their values are encrypted before they are proposed, and no call returns them.
 
 use crate::api::ApiContext;
-use crate::api::changes::{propose, remembered};
+use crate::api::changes::{propose, reply_for_repeated_request};
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::read_barrier;
 use crate::auth::Caller;
-use crate::secrets::{SecretId, key_for_epoch, newest_key, seal};
-use crate::shared::{OrStop, offload};
+use crate::secrets::{SecretId, encrypt, key_for_epoch, newest_key};
+use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::{state, status};
 use bytes::Bytes;
@@ -27,9 +27,9 @@ use sched_raft::ProposeError;
 use sched_trust::ClusterKey;
 
 /// Attempts to set a secret while others change it.
-const CONFLICTS_MAX: usize = 5;
+const TRIES_ON_CONFLICT_MAX: usize = 5;
 /// Bytes that encryption adds to a value.
-const TAG_BYTES: usize = 16;
+const ENCRYPTION_TAG_BYTES: usize = 16;
 
 fn namespace_or_default(name: String) -> String {
     if name.is_empty() {
@@ -56,16 +56,16 @@ pub(super) async fn set(
     caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
     new.check()?;
     asked.content = new.content_hash(&api.keys.newest_cluster_key(), asked.content);
-    for _ in 0..CONFLICTS_MAX {
+    for _ in 0..TRIES_ON_CONFLICT_MAX {
         let (version, command) = {
             let view = api.replica.view();
             let version = secret_version(&view, &new.namespace, &new.name).or_stop();
-            if remembered(&view, &asked, Call::SetSecret)?.is_some() {
+            if reply_for_repeated_request(&view, &asked, Call::SetSecret)?.is_some() {
                 return Ok(SetSecretReply { version });
             }
-            let (epoch, key) = newest_key(&api.keys, &state::trust(&view).or_stop())?;
-            let sealed = new.to_sealed_command((epoch, &*key), version + 1);
-            let command = sealed.ok_or_else(|| status::internal("a secret could not be encrypted"))?;
+            let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(&view).or_stop())?;
+            let sealed = new.to_encrypted_set_command((epoch, &*key), version + 1);
+            let command = sealed.ok_or_else(|| status::internal_error("a secret could not be encrypted"))?;
             (version + 1, command)
         };
         match propose(api, &asked, command).await {
@@ -97,7 +97,7 @@ impl NewSecret {
     /// Checks what decides about the size of the command. `apply` checks the rest.
     fn check(&self) -> Result<(), Rejection> {
         validate::validate_name("name", &self.name)?;
-        let (size, most) = (self.value.len(), SECRET_BYTES_MAX - TAG_BYTES);
+        let (size, most) = (self.value.len(), SECRET_BYTES_MAX - ENCRYPTION_TAG_BYTES);
         if size <= most {
             return Ok(());
         }
@@ -112,7 +112,7 @@ impl NewSecret {
     }
 
     /// Returns the command that sets a version of the secret.
-    fn to_sealed_command(&self, key: (u32, &ClusterKey), version: u64) -> Option<Command> {
+    fn to_encrypted_set_command(&self, key: (u32, &ClusterKey), version: u64) -> Option<Command> {
         let place = SecretId {
             namespace: &self.namespace,
             name: &self.name,
@@ -122,7 +122,7 @@ impl NewSecret {
             namespace: self.namespace.clone(),
             name: self.name.clone(),
             version,
-            value: seal(key, place, &self.value)?,
+            value: encrypt(key, place, &self.value)?,
             hosts: self.hosts.clone(),
         })))
     }
@@ -154,7 +154,7 @@ pub(super) async fn list(
     if let Some(namespace) = &namespace {
         access.check_call(Call::ListSecrets, Some(namespace))?;
     }
-    let trust = state::trust(&view).or_stop();
+    let trust = state::read_cluster_key_record(&view).or_stop();
     let keys = api.keys.clone();
     let secrets = offload(move || {
         let is_locked = |secret: &Secret| key_for_epoch(&keys, &trust, secret.value.epoch).is_none();

@@ -6,7 +6,7 @@ use crate::api::idempotency::RequestContext;
 use crate::api::lists::page_size;
 use crate::api::reads::read_barrier;
 use crate::auth::Caller;
-use crate::shared::OrStop;
+use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::access::{AccessToken, Principal};

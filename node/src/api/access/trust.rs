@@ -11,12 +11,12 @@
 //! invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the leader.
 
 use crate::api::ApiContext;
-use crate::api::changes::{propose, remembered};
+use crate::api::changes::{propose, reply_for_repeated_request};
 use crate::api::idempotency::RequestContext;
 use crate::api::reads::read_barrier;
 use crate::auth::Caller;
 use crate::leader::reencrypt_secrets;
-use crate::shared::{OrStop, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::access::ClusterKeyRecord;
@@ -36,7 +36,11 @@ const KEY_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between looks at who has stored it.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) async fn get(api: &ApiContext, caller: &Caller, _: GetTrustRequest) -> Result<TrustReply, ApiError> {
+pub(super) async fn get_key_status(
+    api: &ApiContext,
+    caller: &Caller,
+    _: GetTrustRequest,
+) -> Result<TrustReply, ApiError> {
     read_barrier(api).await?;
     caller.authorize(&api.replica.view(), Call::GetTrust)?;
     current_trust_reply(api).await
@@ -49,7 +53,7 @@ async fn current_trust_reply(api: &ApiContext) -> Result<TrustReply, ApiError> {
 }
 
 fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, StorageFault> {
-    let trust = state::trust(view)?;
+    let trust = state::read_cluster_key_record(view)?;
     let key = |(epoch, fingerprint): (&u32, &[u8; 16])| ClusterKeyInfo {
         epoch: *epoch,
         fingerprint: Fingerprint(*fingerprint).to_string(),
@@ -72,13 +76,13 @@ fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, Stora
     Ok(left)
 }
 
-pub(super) async fn rotate(
+pub(super) async fn rotate_cluster_key(
     api: &Arc<ApiContext>,
     caller: &Caller,
     mut call: RotateKeyRequest,
 ) -> Result<TrustReply, ApiError> {
     let mut asked = RequestContext::from_request(caller, &mut call)?;
-    if remembered(&api.replica.view(), &asked, Call::RotateKey)?.is_none() {
+    if reply_for_repeated_request(&api.replica.view(), &asked, Call::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {
             Some(fingerprint) => fingerprint,
             None => create_cluster_key(api, call.now).await?,
@@ -113,7 +117,7 @@ async fn propose_add_key(
 
 /// Returns the fingerprint of a key that the leader has stored, and could not record yet.
 fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
-    let trust = state::trust(&api.replica.view()).or_stop();
+    let trust = state::read_cluster_key_record(&api.replica.view()).or_stop();
     let own = api.keys.fingerprint();
     let is_new = trust.find_epoch(&own.0).is_none() && !trust.invalid.contains(&own.0);
     (is_new && !trust.keys.is_empty()).then_some(own)
@@ -121,7 +125,7 @@ fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
 
 /// Makes and stores a new cluster key, and returns its fingerprint. `alone` says that the old key does not sign it.
 async fn create_cluster_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiError> {
-    let trust = state::trust(&api.replica.view()).or_stop();
+    let trust = state::read_cluster_key_record(&api.replica.view()).or_stop();
     let keys = api.keys.clone();
     let (stored, members) = count_members_with_key(api);
     check_can_add_key(&trust, keys.fingerprint(), stored > members / 2)?;
@@ -167,7 +171,7 @@ fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) 
 
 /// Returns how many members have stored the newest key, and how many there are.
 fn count_members_with_key(api: &ApiContext) -> (usize, usize) {
-    let stored_by = state::trust(&api.replica.view()).or_stop().stored_by;
+    let stored_by = state::read_cluster_key_record(&api.replica.view()).or_stop().stored_by;
     let members = api.replica.members();
     let stored = members.iter().filter(|member| stored_by.contains(&member.node)).count();
     (stored, members.len())

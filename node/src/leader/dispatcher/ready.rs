@@ -15,12 +15,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
 /// Entries per read of a part.
-const ENTRIES_PER_PAGE: usize = 32;
+const ENTRIES_PER_PARTITION_READ: usize = 32;
 /// Reads after which a round ends. The next one continues.
-const ROUND_READS_MAX: usize = 256;
+const READS_PER_BATCH_MAX: usize = 256;
 
 /// Class and priority.
-type PartId = (u64, i8);
+type PartitionId = (u64, i8);
 /// Order of the runs within a part.
 type SortKey = (Timestamp, RunId);
 
@@ -28,7 +28,7 @@ type SortKey = (Timestamp, RunId);
 const SORT_KEY_MAX: SortKey = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
 
 /// A part that may have runs.
-struct Part {
+struct ReadyListPartition {
     /// All ready runs before this are being assigned.
     head: SortKey,
     /// Absent until a run of the part is read.
@@ -44,13 +44,13 @@ pub(super) struct PlannedAssignment {
 /// See the module docs.
 #[derive(Default)]
 pub(super) struct ReadyList {
-    parts: BTreeMap<PartId, Part>,
+    parts: BTreeMap<PartitionId, ReadyListPartition>,
     /// Parts with known demands, by queue.
-    by_queue: BTreeMap<String, BTreeSet<PartId>>,
+    by_queue: BTreeMap<String, BTreeSet<PartitionId>>,
     /// Parts whose first run may fit a free slot.
-    changed: BTreeSet<PartId>,
+    changed: BTreeSet<PartitionId>,
     /// Parts whose first run cannot be prefetched, and waits for a slot of a worker that prefetches. Later runs must not take its place.
-    waiting: BTreeSet<PartId>,
+    waiting: BTreeSet<PartitionId>,
     /// Runs in proposals that are in flight, and their latest places.
     assigning: HashMap<RunId, ReadyPosition>,
     /// Key at which the search for parts continues.
@@ -59,7 +59,7 @@ pub(super) struct ReadyList {
     is_cut: bool,
 }
 
-fn ready_place((class, priority): PartId, (due, run): SortKey) -> ReadyPosition {
+fn to_ready_position((class, priority): PartitionId, (due, run): SortKey) -> ReadyPosition {
     ReadyPosition {
         class,
         priority,
@@ -68,12 +68,12 @@ fn ready_place((class, priority): PartId, (due, run): SortKey) -> ReadyPosition 
     }
 }
 
-fn decode(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
+fn decode_ready_key(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
     decode_ready_list_key(key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))
 }
 
 fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> {
-    let found = state::run(view, id)?.zip(state::status(view, id.task)?);
+    let found = state::read_run(view, id)?.zip(state::read_task_status(view, id.task)?);
     Ok(found.is_some_and(|(run, task)| run.may_be_prefetched(&task)))
 }
 
@@ -81,7 +81,10 @@ impl ReadyList {
     /// Notes a run that has become ready.
     pub(super) fn add(&mut self, place: ReadyPosition) {
         let (id, head) = ((place.class, place.priority), (place.due, place.run));
-        let part = self.parts.entry(id).or_insert(Part { head, demands: None });
+        let part = self
+            .parts
+            .entry(id)
+            .or_insert(ReadyListPartition { head, demands: None });
         part.head = part.head.min(head);
         self.changed.insert(id);
     }
@@ -95,12 +98,12 @@ impl ReadyList {
     pub(super) fn requeue(&mut self, planned: &PlannedAssignment) {
         let latest = self.assigning.remove(&planned.item.run);
         // Two classes can have the same number, so the demands may have been those of another run.
-        self.forget_demands((planned.place.class, planned.place.priority));
+        self.forget_worker_requirements((planned.place.class, planned.place.priority));
         self.add(latest.unwrap_or(planned.place));
     }
 
     /// Begins a search for all parts, which replaces effects that are missing.
-    pub(super) fn start_search(&mut self) {
+    pub(super) fn start_full_scan(&mut self) {
         self.search = Some(Vec::new());
     }
 
@@ -125,29 +128,29 @@ impl ReadyList {
     }
 
     /// Whether another round is needed even if nothing else happens.
-    pub(super) fn has_more(&self) -> bool {
+    pub(super) fn needs_another_batch(&self) -> bool {
         self.is_cut || self.search.is_some()
     }
 
     /// Reserves slots for the first runs of the changed parts, by priority and due time.
-    pub(super) fn plan(
+    pub(super) fn plan_assignments(
         &mut self,
         view: &impl View,
         slots: &mut Slots<'_>,
     ) -> Result<Vec<PlannedAssignment>, StorageFault> {
         let mut planned = Vec::new();
         // Parts that the search has not found yet may have higher priorities. It takes one round unless there are hundreds.
-        self.continue_search(view)?;
-        let rank = |id: PartId, head: SortKey| (id.1, Reverse(head), id.0);
+        self.continue_full_scan(view)?;
+        let rank = |id: PartitionId, head: SortKey| (id.1, Reverse(head), id.0);
         self.changed.append(&mut self.waiting);
         let mut waiting = Vec::new();
         let changed = std::mem::take(&mut self.changed).into_iter();
         let mut firsts: BinaryHeap<_> = changed
             .filter_map(|id| Some(rank(id, self.parts.get(&id)?.head)))
             .collect();
-        let (mut pages, mut reads) = (BTreeMap::<PartId, VecDeque<SortKey>>::new(), 0);
+        let (mut pages, mut reads) = (BTreeMap::<PartitionId, VecDeque<SortKey>>::new(), 0);
         while planned.len() < ITEMS_PER_COMMAND_MAX
-            && reads < ROUND_READS_MAX
+            && reads < READS_PER_BATCH_MAX
             && let Some((priority, _, class)) = firsts.pop()
         {
             let id = (class, priority);
@@ -177,7 +180,7 @@ impl ReadyList {
                         .front()
                         .copied()
                         .unwrap_or((due, RunId::new(run.task, run.number + 1)));
-                    let (item, place) = (AssignItem { run, session, prefetch }, ready_place(id, (due, run)));
+                    let (item, place) = (AssignItem { run, session, prefetch }, to_ready_position(id, (due, run)));
                     if self.assigning.insert(run, place).is_none() {
                         slots.hold(session, run, None);
                         planned.push(PlannedAssignment { item, place });
@@ -185,12 +188,12 @@ impl ReadyList {
                 }
                 _ => {
                     reads += 1;
-                    *page = self.read_part(view, id)?;
+                    *page = self.read_partition(view, id)?;
                 }
             }
             match self.parts.get(&id).map(|part| part.head) {
                 Some(head) if head != SORT_KEY_MAX => firsts.push(rank(id, head)),
-                _ => self.remove(id),
+                _ => self.remove_partition(id),
             }
         }
         self.is_cut = !firsts.is_empty();
@@ -200,23 +203,23 @@ impl ReadyList {
     }
 
     /// Returns the first runs of a part, followed by [`SORT_KEY_MAX`] if it has no others. Updates its head and its demands.
-    fn read_part(&mut self, view: &impl View, id: PartId) -> Result<VecDeque<SortKey>, StorageFault> {
-        let mut page = VecDeque::with_capacity(ENTRIES_PER_PAGE);
+    fn read_partition(&mut self, view: &impl View, id: PartitionId) -> Result<VecDeque<SortKey>, StorageFault> {
+        let mut page = VecDeque::with_capacity(ENTRIES_PER_PARTITION_READ);
         let Some(part) = self.parts.get_mut(&id) else {
             return Ok(page);
         };
-        let [from, to] = [part.head, SORT_KEY_MAX].map(|order| Key::Ready(ready_place(id, order)).encode());
-        for (key, _) in view.scan(Table::Ready, &from, &to, ENTRIES_PER_PAGE)? {
-            let ReadyPosition { due, run, .. } = decode(&key)?;
+        let [from, to] = [part.head, SORT_KEY_MAX].map(|order| Key::Ready(to_ready_position(id, order)).encode());
+        for (key, _) in view.scan(Table::Ready, &from, &to, ENTRIES_PER_PARTITION_READ)? {
+            let ReadyPosition { due, run, .. } = decode_ready_key(&key)?;
             page.push_back((due, run));
         }
         part.head = page.front().copied().unwrap_or(SORT_KEY_MAX);
-        if page.len() < ENTRIES_PER_PAGE {
+        if page.len() < ENTRIES_PER_PARTITION_READ {
             page.push_back(SORT_KEY_MAX);
         }
         if part.demands.is_none() && part.head != SORT_KEY_MAX {
             let first = part.head.1;
-            let run = state::run(view, first)?;
+            let run = state::read_run(view, first)?;
             let run = run.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {first} has no record")))?;
             let queue = run.queue.clone().unwrap_or_default();
             self.by_queue.entry(queue).or_default().insert(id);
@@ -225,19 +228,19 @@ impl ReadyList {
         Ok(page)
     }
 
-    fn continue_search(&mut self, view: &impl View) -> Result<(), StorageFault> {
-        for _ in 0..ROUND_READS_MAX {
+    fn continue_full_scan(&mut self, view: &impl View) -> Result<(), StorageFault> {
+        for _ in 0..READS_PER_BATCH_MAX {
             let Some(from) = self.search.take() else { break };
             if let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.first() {
-                let first = decode(key)?;
+                let first = decode_ready_key(key)?;
                 self.add(first);
-                self.search = Some(Key::Ready(ready_place((first.class, first.priority), SORT_KEY_MAX)).encode());
+                self.search = Some(Key::Ready(to_ready_position((first.class, first.priority), SORT_KEY_MAX)).encode());
             }
         }
         Ok(())
     }
 
-    fn forget_demands(&mut self, id: PartId) {
+    fn forget_worker_requirements(&mut self, id: PartitionId) {
         let Some(demands) = self.parts.get_mut(&id).and_then(|part| part.demands.take()) else {
             return;
         };
@@ -250,8 +253,8 @@ impl ReadyList {
         }
     }
 
-    fn remove(&mut self, id: PartId) {
-        self.forget_demands(id);
+    fn remove_partition(&mut self, id: PartitionId) {
+        self.forget_worker_requirements(id);
         self.parts.remove(&id);
     }
 }

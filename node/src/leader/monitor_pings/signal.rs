@@ -12,11 +12,11 @@ use sched_core::{StorageFault, Timestamp};
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum number of signals that wait or are in flight. Further ones are dropped.
-const SIGNALS_MAX: usize = 8192;
+const PENDING_PINGS_MAX: usize = 8192;
 
 /// A signal to a monitoring service.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Signal {
+pub(super) struct MonitorPing {
     /// Address of the check.
     pub(super) url: String,
     /// Last part of the path; empty for success.
@@ -31,7 +31,7 @@ pub(super) struct Signal {
     pub(super) rules: Option<NamespaceRules>,
 }
 
-impl Signal {
+impl MonitorPing {
     /// Returns the signal that the scheduler works.
     pub(super) fn for_cluster(url: &str) -> Self {
         Self {
@@ -65,8 +65,8 @@ impl Signal {
 }
 
 /// Returns the signal for the start or the end of a run. There is none if it or its task was deleted or has changed meanwhile.
-pub(super) fn signal_for_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<Signal>, StorageFault> {
-    let (Some(run), Some(status)) = (state::run(view, id)?, state::status(view, id.task)?) else {
+pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<MonitorPing>, StorageFault> {
+    let (Some(run), Some(status)) = (state::read_run(view, id)?, state::read_task_status(view, id.task)?) else {
         return Ok(None);
     };
     let Some(url) = status.policy.heartbeat_url else {
@@ -81,7 +81,7 @@ pub(super) fn signal_for_run(view: &impl View, id: RunId, ended: bool) -> Result
         // An operator has retried the run, and it will end again.
         _ => return Ok(None),
     };
-    Ok(Some(Signal {
+    Ok(Some(MonitorPing {
         url,
         event,
         text: describe_run(&run),
@@ -112,20 +112,20 @@ fn run_uuid((run, round): (RunId, u32), scheduled_at: Timestamp) -> String {
 
 /// Signals by address. Those to one address are sent one after the other, because an end before its start would count as a new start.
 #[derive(Default)]
-pub(super) struct SignalQueues {
+pub(super) struct PingQueues {
     /// An address with a request in flight has an entry, with the signals that wait for it.
-    waiting: HashMap<String, VecDeque<Signal>>,
+    waiting: HashMap<String, VecDeque<MonitorPing>>,
     /// Signals that wait or are in flight.
     count: usize,
 }
 
-impl SignalQueues {
+impl PingQueues {
     /// Adds a signal, and returns it if it can be sent now.
     ///
     /// # Errors
     /// Returns the signal if there are too many.
-    pub(super) fn push(&mut self, signal: Signal) -> Result<Option<Signal>, Box<Signal>> {
-        if self.count >= SIGNALS_MAX {
+    pub(super) fn push(&mut self, signal: MonitorPing) -> Result<Option<MonitorPing>, Box<MonitorPing>> {
+        if self.count >= PENDING_PINGS_MAX {
             return Err(signal.into());
         }
         self.count += 1;
@@ -138,7 +138,7 @@ impl SignalQueues {
     }
 
     /// Notes that the signal to an address was sent or given up, and returns the next one.
-    pub(super) fn finish_and_pop(&mut self, url: &str) -> Option<Signal> {
+    pub(super) fn finish_and_pop(&mut self, url: &str) -> Option<MonitorPing> {
         self.count = self.count.saturating_sub(1);
         let next = self.waiting.get_mut(url).and_then(VecDeque::pop_front);
         if next.is_none() {
@@ -152,16 +152,16 @@ impl SignalQueues {
 mod tests {
     use super::*;
 
-    fn signal(url: &str, event: &'static str) -> Signal {
-        Signal {
+    fn signal(url: &str, event: &'static str) -> MonitorPing {
+        MonitorPing {
             event,
             run_id: (event != "log").then(|| "1".to_owned()),
-            ..Signal::for_cluster(url)
+            ..MonitorPing::for_cluster(url)
         }
     }
 
     #[test]
-    fn the_event_is_the_last_part_of_the_path() {
+    fn ping_url_path_ends_with_the_event_name() {
         for (url, event, expected) in [
             ("https://hc-ping.com/uuid", "", "https://hc-ping.com/uuid?rid=1"),
             (
@@ -195,8 +195,8 @@ mod tests {
     }
 
     #[test]
-    fn signals_to_one_address_keep_their_order() {
-        let mut lines = SignalQueues::default();
+    fn pings_to_one_address_keep_their_order() {
+        let mut lines = PingQueues::default();
         assert_eq!(lines.push(signal("a", "start")), Ok(Some(signal("a", "start"))));
         assert_eq!(lines.push(signal("a", "")), Ok(None));
         assert_eq!(lines.push(signal("b", "start")), Ok(Some(signal("b", "start"))));
@@ -206,9 +206,9 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_signals_is_bounded() {
-        let mut lines = SignalQueues::default();
-        for _ in 0..SIGNALS_MAX {
+    fn the_number_of_pending_pings_is_limited() {
+        let mut lines = PingQueues::default();
+        for _ in 0..PENDING_PINGS_MAX {
             assert!(lines.push(signal("a", "start")).is_ok());
         }
         assert_eq!(lines.push(signal("b", "start")), Err(signal("b", "start").into()));

@@ -273,7 +273,7 @@ mod tests {
         let (reply, _) = log.apply(Command::NoticesDone { numbers: vec![0, 1, 1] });
         assert_eq!(reply, Reply::Count { count: 2, more: false });
         assert_eq!(notice_numbers(&log.tables, 0), [2, 3]);
-        assert_eq!(state::meta(&log.tables).unwrap().notice_head, 2);
+        assert_eq!(state::read_counters_and_flags(&log.tables).unwrap().notice_head, 2);
     }
 
     #[test]

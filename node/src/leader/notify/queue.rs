@@ -48,7 +48,7 @@ impl Queue {
         self.waiting.push_back(waiting);
     }
 
-    /// Takes the oldest notification that can be sent now. The caller must call [`Queue::release`] afterwards.
+    /// Takes the oldest notification that can be sent now. The caller must call [`Queue::mark_send_finished`] afterwards.
     pub(super) fn take_sendable(&mut self, now: Instant) -> Option<PendingNotice> {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
@@ -78,7 +78,7 @@ impl Queue {
     }
 
     /// Marks a notification as no longer in flight.
-    pub(super) fn release(&mut self, waiting: &PendingNotice) {
+    pub(super) fn mark_send_finished(&mut self, waiting: &PendingNotice) {
         if let Some(index) = self.in_flight.iter().position(|to| *to == waiting.to) {
             self.in_flight.swap_remove(index);
         }
@@ -111,7 +111,7 @@ mod tests {
         let taken: Vec<_> = std::iter::from_fn(|| queue.take_sendable(now)).collect();
         let numbers: Vec<_> = taken.iter().map(|waiting| waiting.number).collect();
         assert_eq!(numbers, [0, 1, 2, 3, 100]);
-        queue.release(&taken[0]);
+        queue.mark_send_finished(&taken[0]);
         assert_eq!(queue.take_sendable(now).unwrap().number, 4);
         assert!(queue.take_sendable(now).is_none());
     }
@@ -150,7 +150,7 @@ mod tests {
         let later = now + Duration::from_secs(1);
         queue.push(1, webhook("http://x"));
         let mut first = queue.take_sendable(now).unwrap();
-        queue.release(&first);
+        queue.mark_send_finished(&first);
         first.not_before = Some(later);
         queue.requeue(first);
         assert_eq!(queue.next_due(), Some(later));

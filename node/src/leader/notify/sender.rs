@@ -4,7 +4,7 @@ use super::notice::Notice;
 use super::signature::sign;
 use crate::clock;
 use crate::rules::check_recipient;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use bytes::Bytes;
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_TYPE;
@@ -40,10 +40,13 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    pub(super) fn new(shared: &Shared) -> Self {
+    pub(super) fn new(shared: &SharedNodeState) -> Self {
         let options = shared.mail_options();
         Self {
-            mail: MailExecutor::new(options.clone(), WorkerClock::new(clock::time_since_boot, clock::wall)),
+            mail: MailExecutor::new(
+                options.clone(),
+                WorkerClock::new(clock::time_since_boot, clock::wall_clock_now),
+            ),
             options,
             web_url: shared.config.web_url.clone(),
         }
@@ -117,7 +120,7 @@ async fn post_webhook(
         Ok(client) => client,
         Err(problem) => return SendOutcome::Refused(problem),
     };
-    let (body, seconds) = (body.to_string(), clock::wall().as_millis() / 1000);
+    let (body, seconds) = (body.to_string(), clock::wall_clock_now().as_millis() / 1000);
     let mut request = client
         .post(url)
         .timeout(WEBHOOK_TIMEOUT)

@@ -5,7 +5,7 @@
 
 use super::notice::Notice;
 use crate::leader::starts::decrypt_secret;
-use crate::shared::Shared;
+use crate::shared::SharedNodeState;
 use bytes::Bytes;
 use data_encoding::{BASE64, BASE64_NOPAD};
 use reqwest::Url;
@@ -21,7 +21,7 @@ const SECRET_PREFIX: &str = "whsec_";
 /// Returns the secrets that sign a notification: those of the task's namespace, or of the default namespace for an alarm. The inner error says
 /// why one cannot be used.
 pub(super) fn load_signing_secrets(
-    shared: &Shared,
+    shared: &SharedNodeState,
     view: &impl View,
     notice: &Notice,
 ) -> Result<Result<Vec<Bytes>, String>, StorageFault> {

@@ -14,13 +14,13 @@ use sched_core::tables::View;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Order in which workers get runs: those that only prefetch last, and the least loaded one first.
-type Rank = (bool, u32, SessionId);
+type AssignmentRank = (bool, u32, SessionId);
 
 /// Workers with free slots.
 #[derive(Default)]
 pub(super) struct FreeSlotIndex {
     /// By queue. The empty name stands for runs without one.
-    by_queue: BTreeMap<String, BTreeSet<Rank>>,
+    by_queue: BTreeMap<String, BTreeSet<AssignmentRank>>,
     /// Those that got a free slot since the dispatcher's last round.
     freed: BTreeSet<SessionId>,
     /// The dispatcher knows runs that may fit free slots.
@@ -33,11 +33,11 @@ impl SessionEntry {
         self.queues.iter().map(String::as_str).chain(unnamed)
     }
 
-    pub(super) fn matches_demands(&self, demands: &WorkerRequirements) -> bool {
+    pub(super) fn meets_requirements(&self, demands: &WorkerRequirements) -> bool {
         demands.allows_worker(&self.queues, &self.labels, &self.namespaces)
     }
 
-    fn rank(&self, id: SessionId) -> Option<Rank> {
+    fn rank(&self, id: SessionId) -> Option<AssignmentRank> {
         let has_place = self.accepts_runs() && self.used_slots() < self.slots + self.prefetch;
         (has_place && !self.is_drained).then_some((self.free_slots() == 0, self.used_slots(), id))
     }
@@ -46,15 +46,15 @@ impl SessionEntry {
     pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), StorageFault> {
         self.held.retain(|_, token| token.is_none());
         for run in state::runs_held_by(view, id)? {
-            let holder = state::run(view, run)?.and_then(|run| run.state.current_attempt_and_session());
+            let holder = state::read_run(view, run)?.and_then(|run| run.state.current_attempt_and_session());
             self.held.extend(holder.map(|(token, _)| (run, Some(token))));
         }
-        self.forget_stray_progress();
+        self.forget_progress_of_runs_without_slot();
         Ok(())
     }
 
     /// Forgets the progress of runs without a slot, once no reservation can turn out to be theirs.
-    fn forget_stray_progress(&mut self) {
+    fn forget_progress_of_runs_without_slot(&mut self) {
         if self.reserved == 0 {
             self.progress.retain(|run, _| self.held.contains_key(run));
         }
@@ -88,7 +88,7 @@ impl State {
                 self.index.by_queue.remove(queue);
             }
         }
-        let has_slot = |rank: Option<Rank>| rank.map(|(is_full, ..)| !is_full);
+        let has_slot = |rank: Option<AssignmentRank>| rank.map(|(is_full, ..)| !is_full);
         if has_slot(before) < has_slot(after) {
             self.index.freed.insert(id);
         }
@@ -122,7 +122,8 @@ impl Slots<'_> {
         demands: &WorkerRequirements,
         waiting: &[WorkerRequirements],
     ) -> Option<SessionId> {
-        let is_spare = |(_, entry): &(_, &SessionEntry)| !waiting.iter().any(|waiting| entry.matches_demands(waiting));
+        let is_spare =
+            |(_, entry): &(_, &SessionEntry)| !waiting.iter().any(|waiting| entry.meets_requirements(waiting));
         self.matching_workers(demands, true).find(is_spare).map(|(id, _)| id)
     }
 
@@ -138,7 +139,7 @@ impl Slots<'_> {
             .flat_map(move |ranks| ranks.range((is_full, 0, SessionId::default())..));
         let ranks = ranks.take_while(move |rank| rank.0 == is_full);
         let entries = ranks.filter_map(|&(.., id)| Some((id, self.0.sessions.get(&id)?)));
-        entries.filter(|(_, entry)| entry.matches_demands(demands))
+        entries.filter(|(_, entry)| entry.meets_requirements(demands))
     }
 
     /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots.
@@ -152,7 +153,7 @@ impl Slots<'_> {
         self.0
             .sessions
             .get(&id)
-            .is_some_and(|entry| entry.matches_demands(demands))
+            .is_some_and(|entry| entry.meets_requirements(demands))
     }
 
     /// Returns the queues of a worker, with the empty name for runs without one.
@@ -188,7 +189,7 @@ impl Slots<'_> {
         for id in std::mem::take(&mut self.0.ended_reservations) {
             self.0.update_session(id, |entry| {
                 entry.reserved = entry.reserved.saturating_sub(1);
-                entry.forget_stray_progress();
+                entry.forget_progress_of_runs_without_slot();
             });
         }
     }

@@ -8,14 +8,14 @@ fn run(n: u64) -> RunId {
 }
 
 /// Connects a worker that holds nothing according to the tables.
-fn connect(registry: &Registry, index: u64, opened: SessionParams, link: &Arc<Link>) -> bool {
+fn connect(registry: &WorkerRegistry, index: u64, opened: SessionParams, link: &Arc<Link>) -> bool {
     registry
         .attach_link(session(index), opened, link, MemTables::new)
         .unwrap()
 }
 
 /// Plans a run with these demands, and returns the index of its session.
-fn place_run(registry: &Registry, n: u64, demands: &WorkerRequirements) -> Option<u64> {
+fn place_run(registry: &WorkerRegistry, n: u64, demands: &WorkerRequirements) -> Option<u64> {
     let mut slots = registry.slots();
     let chosen = slots.choose_worker(demands)?;
     slots.hold(chosen, run(n), None);
@@ -44,12 +44,12 @@ fn session(index: u64) -> SessionId {
     SessionId(AttemptToken { index, position: 0 })
 }
 
-fn registry() -> Registry {
-    Registry::load(&MemTables::new(), Arc::default()).unwrap()
+fn registry() -> WorkerRegistry {
+    WorkerRegistry::load(&MemTables::new(), Arc::default()).unwrap()
 }
 
 /// Confirms the quorum once a second after `from`. Returns the first expiry, and after how many seconds it is due.
-fn first_expiry(registry: &Registry, from: Duration) -> (u64, Expiry) {
+fn first_expiry(registry: &WorkerRegistry, from: Duration) -> (u64, DueSessionExpiry) {
     let due = |after| {
         Some((
             after,
@@ -79,7 +79,10 @@ fn runs_go_to_connected_workers_with_free_slots() {
     registry.detach_link(session(2), &a);
     assert_eq!(registry.capacity().0, 1, "the end of an old connection has no effect");
     registry.drain(session(2), &a);
-    assert!(!registry.contact(session(2)).unwrap().leaving, "nor has its goodbye");
+    assert!(
+        !registry.session_contact_state(session(2)).unwrap().leaving,
+        "nor has its goodbye"
+    );
     registry.drain(session(2), &b);
     assert_eq!(registry.slots().choose_worker(&no_demands()), None);
 }
@@ -226,7 +229,7 @@ fn time_without_a_quorum_does_not_count_against_leases() {
     let (after, second) = first_expiry(&registry, back);
     assert_eq!((after, second.silence.as_secs(), second.is_first), (5, 17, false));
     registry.schedule_next_expiry(session(1), first.bound, silence(17_000, 19_000));
-    let (after, third) = first_expiry(&registry, back + SILENCE_RECORD_INTERVAL);
+    let (after, third) = first_expiry(&registry, back + WORKER_SILENCE_COMMIT_INTERVAL);
     assert_eq!((after, third.silence.as_secs()), (2, 19));
 }
 
@@ -251,7 +254,7 @@ fn a_large_fleet_gets_time_to_reconnect() {
 }
 
 #[tokio::test]
-async fn end_of_term_redirects_workers_and_rejects_new_links() {
+async fn end_of_term_redirects_workers_and_rejects_new_connections() {
     let registry = registry();
     let (link, mut rx) = Link::new();
     connect(&registry, 1, session_params("a", 1), &link);

@@ -53,14 +53,14 @@ impl Cluster {
         self.apply(1000, fire_command(vec![fire]));
     }
 
-    fn plan(&self, planner: &mut Planner, head: i64, now: i64) -> Round {
+    fn plan(&self, planner: &mut Planner, head: i64, now: i64) -> DueBatch {
         planner
-            .plan(&self.tables, [(0, at(head))].into(), at(now), false)
+            .plan_due_batch(&self.tables, [(0, at(head))].into(), at(now), false)
             .unwrap()
     }
 }
 
-impl Round {
+impl DueBatch {
     fn next_due(&self) -> Option<Timestamp> {
         self.heads.values().min().copied()
     }
@@ -103,16 +103,16 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
             panic!("not fired at {now}");
         };
         for run in runs {
-            let run = state::run(&cluster.tables, run).unwrap().unwrap();
+            let run = state::read_run(&cluster.tables, run).unwrap().unwrap();
             assert_eq!(run.occurrence, sched_core::run::RunOrigin::Scheduled);
         }
-        cluster.apply(now, round.burst_command().unwrap());
+        cluster.apply(now, round.backlog_status_command().unwrap());
     }
-    state::meta(&cluster.tables).unwrap().missed
+    state::read_counters_and_flags(&cluster.tables).unwrap().missed
 }
 
 #[test]
-fn occurrences_are_missed_after_an_outage_but_not_within_a_burst() {
+fn occurrences_are_missed_after_an_outage_but_not_during_a_backlog() {
     let round = ITEMS_PER_COMMAND_MAX as u64;
     for (rounds, missed) in [
         ([0, 14, 28, 42], 0),
@@ -135,9 +135,9 @@ fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
     }
     loop {
         let round = cluster.plan(&mut planner(), 0, now);
-        let Some(burst) = round.burst_command() else {
+        let Some(burst) = round.backlog_status_command() else {
             assert!(round.fires.is_empty(), "the burst has ended too early");
-            return state::meta(&cluster.tables).unwrap().missed;
+            return state::read_counters_and_flags(&cluster.tables).unwrap().missed;
         };
         cluster.apply(now, fire_command(round.fires));
         cluster.apply(now, burst);
@@ -145,7 +145,7 @@ fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
 }
 
 #[test]
-fn a_frequent_task_catches_up_after_a_burst_within_limits() {
+fn a_frequent_task_catches_up_after_a_backlog_within_limits() {
     assert_eq!(missed_after_burst(60_000, None), 0);
     assert_eq!(missed_after_burst(60_000, Some(20_000)), 4, "too late to finish");
     assert_eq!(
@@ -195,7 +195,7 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
 }
 
 #[test]
-fn a_round_is_bounded_and_the_next_one_continues() {
+fn due_tasks_beyond_the_batch_limit_go_into_the_next_batch() {
     let mut cluster = Cluster::default();
     for n in 0..ITEMS_PER_COMMAND_MAX as i64 + 10 {
         cluster.submit(0, Schedule::At(at(n)), n);
@@ -232,7 +232,7 @@ fn a_pause_ends_at_its_time() {
 }
 
 #[test]
-fn a_search_that_gave_up_continues_later() {
+fn abandoned_next_run_search_continues_later() {
     let mut cluster = Cluster::default();
     let id = cluster.submit(0, every(1000), 1000);
     let next = NextRun::GaveUp {
@@ -254,7 +254,7 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
     cluster.submit(0, Schedule::At(at(1)), 1);
     let mut planner = planner();
     let held = planner
-        .plan(&cluster.tables, [(0, at(0))].into(), at(10), true)
+        .plan_due_batch(&cluster.tables, [(0, at(0))].into(), at(10), true)
         .unwrap();
     assert!(held.shut_down && held.is_empty());
     cluster.apply(5, Command::Shutdown { message: "m".into() });
@@ -263,7 +263,7 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
 }
 
 #[test]
-fn a_missing_time_zone_delays_the_search_but_not_the_run() {
+fn missing_time_zone_delays_next_run_search_but_not_the_due_run() {
     let mut cluster = Cluster::default();
     let id = submit_with_missing_zone(&mut cluster, Policy::default());
     let round = cluster.plan(&mut planner(), 0, 1500);
@@ -273,7 +273,7 @@ fn a_missing_time_zone_delays_the_search_but_not_the_run() {
 }
 
 #[test]
-fn a_higher_priority_overtakes_a_burst() {
+fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
     let mut cluster = Cluster::default();
     let mut submit = |priority, due| {
         let mut policy = Policy::default();
@@ -286,7 +286,7 @@ fn a_higher_priority_overtakes_a_burst() {
     let wake = TickerWaker::default();
     wake.request_full_scan();
     let round = planner()
-        .plan(&cluster.tables, wake.take_due(at(1500)), at(1500), false)
+        .plan_due_batch(&cluster.tables, wake.take_due_priorities(at(1500)), at(1500), false)
         .unwrap();
     let fired: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(fired[..3], [urgent, plain, burst[0]]);
@@ -300,11 +300,11 @@ fn only_the_earliest_entry_of_a_priority_wakes_the_ticker() {
         wake.notify_due(priority, at(due));
         assert_eq!(wake.notify.notified().now_or_never().is_some(), is_woken, "{due}");
     }
-    assert_eq!(wake.take_due(at(8)), [(0, at(3))].into());
+    assert_eq!(wake.take_due_priorities(at(8)), [(0, at(3))].into());
     // An entry arrives during the round.
     wake.notify_due(0, at(6));
-    wake.merge_heads([(0, at(7))].into());
-    assert_eq!(wake.take_due(at(9)), [(0, at(6)), (1, at(9))].into());
+    wake.merge_earliest_due_times([(0, at(7))].into());
+    assert_eq!(wake.take_due_priorities(at(9)), [(0, at(6)), (1, at(9))].into());
 }
 
 #[tokio::test(start_paused = true)]
@@ -314,7 +314,7 @@ async fn ticker_wakes_soon_for_tasks_that_became_due_during_suspend() {
     let wall_ms = now_ms.clone();
     let clock = Clock::new(|| Duration::ZERO, move || at(wall_ms.load(Ordering::Relaxed)));
     let (wake, began) = (TickerWaker::default(), tokio::time::Instant::now());
-    wake.merge_heads([(0, at(HOUR_MS))].into());
+    wake.merge_earliest_due_times([(0, at(HOUR_MS))].into());
     let mut sleeping = Box::pin(sleep_until_due(&clock, &wake));
     assert!(futures::poll!(&mut sleeping).is_pending());
     // The timers have stood still.
@@ -373,7 +373,7 @@ fn refused_occurrences_are_not_counted() {
 }
 
 #[test]
-fn a_search_is_repeated_even_after_a_shutdown() {
+fn next_run_search_is_retried_even_after_a_shutdown() {
     let mut cluster = Cluster::default();
     let id = cluster.submit(0, every(1000), 1000);
     let next = NextRun::GaveUp {
@@ -393,7 +393,7 @@ fn a_search_is_repeated_even_after_a_shutdown() {
         round.is_empty() && round.next_due() == Some(at(91_000)),
         "found, and not searched again"
     );
-    let status = state::status(&cluster.tables, id).unwrap().unwrap();
+    let status = state::read_task_status(&cluster.tables, id).unwrap().unwrap();
     assert_eq!(status.generation, 1, "the task's definition is unchanged");
 }
 

@@ -1,6 +1,6 @@
 use super::*;
 use crate::leader::link::Link;
-use crate::leader::registry::{Registry, SessionParams};
+use crate::leader::registry::{SessionParams, WorkerRegistry};
 use crate::testing::submit_command;
 use sched_core::LeaderHint;
 use sched_core::access::AllowList;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Tables, workers and the index, without a log.
 struct Leader {
     tables: MemTables,
-    registry: Registry,
+    registry: WorkerRegistry,
     list: ReadyList,
     index: u64,
     reads: Cell<usize>,
@@ -49,7 +49,7 @@ impl Leader {
     }
 
     fn with_prefetch(slots: u32, prefetch: u32) -> Self {
-        let registry = Registry::load(&MemTables::new(), Arc::default()).unwrap();
+        let registry = WorkerRegistry::load(&MemTables::new(), Arc::default()).unwrap();
         let opened = SessionParams {
             worker: "w".into(),
             journal: 1,
@@ -112,10 +112,10 @@ impl Leader {
             self.list.mark_parts_for_freed_slots(&mut slots);
             planned.extend(
                 self.list
-                    .plan(&CountingView(&self.tables, &self.reads), &mut slots)
+                    .plan_assignments(&CountingView(&self.tables, &self.reads), &mut slots)
                     .unwrap(),
             );
-            if !self.list.has_more() {
+            if !self.list.needs_another_batch() {
                 return planned;
             }
         }
@@ -150,25 +150,25 @@ fn a_refused_run_is_planned_again_and_one_in_flight_is_not() {
     let mut leader = Leader::new(9);
     (0..3).for_each(|_| leader.submit("a", 0));
     let planned = leader.plan();
-    leader.list.start_search();
+    leader.list.start_full_scan();
     assert_eq!(leader.plan_task_ids(), [0; 0]);
     leader.list.requeue(&planned[1]);
     assert_eq!(leader.plan_task_ids(), [2]);
 }
 
 #[test]
-fn search_finds_all_ready_runs_across_several_rounds() {
+fn full_scan_finds_all_ready_runs_across_several_batches() {
     let runs = 2 * ITEMS_PER_COMMAND_MAX + 1;
     let mut leader = Leader::new(10_000);
     (0..runs).for_each(|_| leader.submit("a", 0));
-    (0..3 * ROUND_READS_MAX).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
+    (0..3 * READS_PER_BATCH_MAX).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
     leader.list = ReadyList::default();
-    leader.list.start_search();
+    leader.list.start_full_scan();
     assert_eq!(leader.plan_task_ids(), Vec::from_iter(1..=runs as u64));
 }
 
 #[test]
-fn freed_slot_costs_one_read_regardless_of_unserved_queues() {
+fn freed_slot_costs_one_read_despite_queues_without_workers() {
     let mut leader = Leader::new(1);
     (0..1000).for_each(|_| leader.submit("a", 0));
     (0..1000).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
@@ -214,7 +214,10 @@ fn a_run_that_moves_while_it_is_being_assigned_is_planned_again() {
     spec.action.queue = Some("b".to_owned());
     leader.apply(Command::Update {
         task: TaskRef::Id(TaskId(1)),
-        generation: state::status(&leader.tables, TaskId(1)).unwrap().unwrap().generation,
+        generation: state::read_task_status(&leader.tables, TaskId(1))
+            .unwrap()
+            .unwrap()
+            .generation,
         spec: Box::new(spec),
         policy: Box::default(),
         next: None,
