@@ -211,7 +211,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn ratios_are_computed_per_round() {
+    fn ratios_are_computed_per_benchmark_round() {
         let compared = Comparison {
             name: ["enqueue", "256 callers", "rate, /s"].map(str::to_owned),
             before: vec![100.0, 200.0, 0.0, 400.0],

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missed_targets_show_their_factor() {
+    fn missed_target_shows_by_what_factor_it_was_missed() {
         let slow = Figure::new("rate", 5000.0, "/s").at_least(10_000.0);
         assert_eq!(slow.miss_factor(), Some(2.0));
         assert_eq!(slow.format_measurement(), "rate 5,000/s (**missed**, by 2.00×)");

@@ -161,7 +161,7 @@ fn crates_depend_only_on_lower_layers() {
 }
 
 #[test]
-fn modules_of_node_form_no_circle() {
+fn node_modules_have_no_dependency_cycle() {
     let top = |module: &String| module.split("::").nth(1).unwrap_or_default().to_owned();
     let mut graph = Graph::new();
     for (module, used) in module_graph("node") {
@@ -174,7 +174,7 @@ fn modules_of_node_form_no_circle() {
 }
 
 #[test]
-fn circles_of_core_are_small() {
+fn dependency_cycles_in_core_are_small() {
     let graph = module_graph("core");
     assert!(graph["crate::apply::fire"].contains("crate::apply::ctx"));
     let largest = circles(&graph).into_iter().next().unwrap_or_default();
@@ -182,7 +182,7 @@ fn circles_of_core_are_small() {
 }
 
 #[test]
-fn circle_is_found_in_a_graph() {
+fn cycle_is_found_in_a_graph() {
     let edge = |from: &str, to: &str| (from.to_owned(), BTreeSet::from([to.to_owned()]));
     let graph = Graph::from([edge("a", "b"), edge("b", "c"), edge("c", "b")]);
     assert_eq!(circles(&graph).iter().map(BTreeSet::len).collect::<Vec<_>>(), [2]);

@@ -138,7 +138,7 @@ async fn run_scenario() {
 }
 
 #[test]
-fn duties_finish_backlogs_larger_than_one_round() {
+fn leader_background_jobs_finish_backlogs_larger_than_one_batch() {
     for seed in 0..3u64 {
         let mut runtime = Builder::new_current_thread();
         runtime.enable_time().start_paused(true);

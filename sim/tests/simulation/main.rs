@@ -116,7 +116,7 @@ const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 10] = [
 ];
 
 #[test]
-fn mutants_are_caught() {
+fn simulation_detects_every_injected_bug() {
     for mutant in Mutant::ALL {
         let known = MUTANT_CATCHING_SEEDS
             .iter()

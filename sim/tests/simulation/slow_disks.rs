@@ -47,7 +47,7 @@ async fn wait_for_leader(hosts: &[Arc<Host>], within: Duration) -> &Arc<Host> {
 }
 
 #[test]
-fn a_leader_stays_and_confirms_heartbeats_while_all_disks_are_slow() {
+fn leader_keeps_leadership_and_confirms_heartbeats_while_all_disks_are_slow() {
     run_on_clusters(3, async |hosts| {
         let replica = wait_for_leader(hosts, Duration::from_secs(10))
             .await

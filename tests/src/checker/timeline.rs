@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_lease_counts_from_the_last_fault_before_its_silence_is_stored() {
+    fn long_lease_counts_from_last_fault_before_worker_timeout_is_stored() {
         let extended = |faults: &[(i64, i64)], longer| timeline(faults).short_lease_start_ms(100_000, 15_000, longer);
         assert_eq!(extended(&[], 40_000), 140_000);
         assert_eq!(extended(&[(110_000, 111_000), (120_000, 121_000)], 40_000), 161_000);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_count_from_the_heal_of_blocking_faults() {
+    fn deadlines_count_from_the_end_of_blocking_faults() {
         // Faults, since, deadline.
         #[allow(clippy::type_complexity, reason = "a table, read once")]
         let cases: &[(&[(i64, i64)], i64, i64)] = &[

@@ -41,7 +41,7 @@ fn path_to_str(path: &Path) -> Result<&str> {
 }
 
 #[test]
-fn a_restored_cluster_waits_for_start_and_repeats_nothing() {
+fn restored_cluster_waits_for_start_command_and_repeats_no_run() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let deliveries = ["at-most-once", "at-least-once"];

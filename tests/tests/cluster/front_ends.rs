@@ -90,7 +90,7 @@ async fn save_in_editor(cluster: &Cluster, path: &str, document: &str) -> Result
 }
 
 #[test]
-fn every_front_end_gives_the_same_answer_to_a_document() {
+fn every_client_interface_gives_the_same_answer_to_a_task_document() {
     scenario(
         Plan::nodes(1).with_arg("--slots=0"),
         2 * SCENARIO_TIMEOUT,

@@ -110,7 +110,7 @@ fn dependent_tasks_wait_and_fail_when_their_condition_cannot_be_met() {
 }
 
 #[test]
-fn bounds_end_a_schedule_and_backfill_runs_past_occurrences() {
+fn schedule_ends_at_its_limits_and_backfill_runs_past_occurrences() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let flags = [
             "--every",

@@ -171,7 +171,7 @@ fn lists_respect_their_limit() {
 }
 
 #[tokio::test]
-async fn local_commands_need_no_cluster() -> Result<()> {
+async fn offline_cli_commands_work_without_a_cluster() -> Result<()> {
     for shell in ["bash", "zsh", "fish"] {
         let script = cli::run_without_cluster(&["completions", shell])
             .await?

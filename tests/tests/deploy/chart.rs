@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use sched_tests::binaries;
-use serde::Deserialize;
 use serde_json::Value;
 use tokio::process::Command;
 

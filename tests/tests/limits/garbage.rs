@@ -139,7 +139,7 @@ fn idle_connections_are_closed_and_harmless() {
 }
 
 #[test]
-fn reset_connections_leak_no_files() {
+fn reset_connections_leak_no_file_descriptors() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let pid = cluster.nodes[0].pid()?;
         let before = open_files(pid)?;

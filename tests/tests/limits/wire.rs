@@ -271,7 +271,7 @@ fn expired_request_key_is_rejected() {
 }
 
 #[test]
-fn reads_are_bounded() {
+fn list_requests_cannot_exceed_the_page_size_limit() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut api = cluster.nodes[0].api();
         for limit in [1001, u32::MAX] {

@@ -17,7 +17,7 @@ async fn wait_for_attempt(worker: &mut FakeWorker) -> Result<pb::Attempt> {
 }
 
 #[test]
-fn reports_of_foreign_attempts_and_repeats_have_no_effect() {
+fn duplicate_reports_and_reports_for_other_workers_attempts_are_ignored() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         let mut own = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
@@ -177,7 +177,7 @@ fn worker_of_another_cluster_is_rejected() {
 
 /// A worker whose folder was copied joins as a new worker.
 #[test]
-fn copied_worker_folder_gets_a_new_worker() {
+fn copied_worker_folder_registers_as_a_new_worker() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster.run_sample_task().await?;
         let status = cluster.sigterm(0).await?;

@@ -19,13 +19,16 @@ const BALANCER: &str = "10.77.0.1:7000";
 const NAMESPACE_VARIABLE: &str = "SCHED_TEST_NAMESPACE";
 
 #[test]
-fn a_worker_returns_through_a_balancer_that_takes_turns() {
-    run_in_namespace("a_worker_returns_through_a_balancer_that_takes_turns", "roundrobin");
+fn worker_reconnects_through_a_round_robin_load_balancer() {
+    run_in_namespace("worker_reconnects_through_a_round_robin_load_balancer", "roundrobin");
 }
 
 #[test]
-fn a_worker_returns_through_a_balancer_that_prefers_a_follower() {
-    run_in_namespace("a_worker_returns_through_a_balancer_that_prefers_a_follower", "first");
+fn worker_reconnects_through_a_load_balancer_that_prefers_a_follower() {
+    run_in_namespace(
+        "worker_reconnects_through_a_load_balancer_that_prefers_a_follower",
+        "first",
+    );
 }
 
 fn run_in_namespace(test: &str, balance: &str) {

@@ -77,7 +77,7 @@ fn every_task_starts_despite_leader_kills() {
 }
 
 #[test]
-fn clean_stop_of_the_leader_causes_only_a_short_gap() {
+fn clean_stop_of_the_leader_causes_only_a_short_outage() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
         let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start(cluster, &recorder, "")?;
@@ -121,7 +121,7 @@ fn clean_stop_of_the_leader_causes_only_a_short_gap() {
 }
 
 #[test]
-fn killed_follower_causes_only_a_short_gap() {
+fn killed_follower_causes_only_a_short_outage() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
         let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
         let feed = Feed::start(cluster, &recorder, "exec sleep 0.2")?;

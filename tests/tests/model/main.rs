@@ -78,7 +78,7 @@ fn at_least_once_never_overlaps_under_the_lease_rule() {
 }
 
 #[test]
-fn a_long_lease_outlasts_the_session_and_never_overlaps() {
+fn run_with_long_lease_outlasts_its_session_and_attempts_never_overlap() {
     assert_state_count_near(explore("long lease", Protocol::with_long_lease(Mutant::None)), 779_000);
 }
 

@@ -18,7 +18,7 @@ const SCENARIO_TIMEOUT: Duration = Duration::from_secs(240);
 const CLOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_cluster_whose_clocks_are_thirty_years_off_serves() {
+fn cluster_serves_requests_with_clocks_thirty_years_off() {
     for off_ms in [-30 * YEAR_MS, 30 * YEAR_MS] {
         scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
             let clocks = start(cluster, off_ms).await?;

@@ -202,7 +202,7 @@ fn client_ignores_redirect_to_an_untrusted_server() {
 
 /// Only nodes can pass on calls for other callers.
 #[test]
-fn forged_metadata_is_ignored() {
+fn forged_forwarding_metadata_from_clients_is_ignored() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let token = token(cluster, "submitter", |_| {}).await?;
         let follower = &cluster.nodes[cluster.follower().await?];

@@ -149,7 +149,7 @@ fn workers_cannot_share_a_folder_or_journal() {
 }
 
 #[test]
-fn restored_journal_makes_a_new_worker() {
+fn worker_with_restored_old_journal_registers_as_a_new_worker() {
     scenario(plan_without_slots(), SCENARIO_TIMEOUT, async |cluster| {
         let mut a1 = start_worker(cluster, "a1", &[]).await?;
         let journal = a1.data.join("worker/journal");
