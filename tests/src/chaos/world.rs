@@ -7,7 +7,7 @@ use super::recorder::{Clock, Recorder};
 use super::shim::{Shim, Tools};
 use super::workload::{LONG_LEASE_PREFIX, Rates, Workload};
 use super::{read, watch};
-use crate::checker::{self, Bounds, FORMAT_VERSION, Fault, FaultKind, History, Process};
+use crate::checker::{self, Bounds, FORMAT_VERSION, Fault, FaultKind, History, Process, last_heal_ms};
 use crate::{Cluster, Node, Plan, Site, eventually};
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
@@ -244,12 +244,7 @@ impl World {
         tokio::time::sleep_until(self.load_ends).await;
         let workload = self.workload.take().context("finished twice")?;
         let (tasks, operations) = workload.stop().await?;
-        let healed = self
-            .faults
-            .iter()
-            .filter_map(|fault| fault.healed_at_ms)
-            .max()
-            .unwrap_or_default();
+        let healed = last_heal_ms(&self.faults).unwrap_or_default();
         let settled = healed + bounds.heal_ms_max - self.clock.now_ms();
         sleep(Duration::from_millis(u64::try_from(settled.max(0))? + 500)).await;
         // Not an error here: the checker reports runs that did not end.

@@ -238,6 +238,11 @@ pub struct Fault {
     pub evidence: Vec<Evidence>,
 }
 
+/// Returns the time at which the last of these faults was healed.
+pub fn last_heal_ms(faults: &[Fault]) -> Option<i64> {
+    faults.iter().filter_map(|fault| fault.healed_at_ms).max()
+}
+
 /// Kinds of faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -26,7 +26,7 @@ mod validity;
 
 pub use history::{
     Answer, Bounds, Call, Death, Delivery, Evidence, EvidenceKind, FORMAT_VERSION, Fault, FaultKind, History,
-    Operation, Plan, Process, RecordedCall, Replica, Reply, StoredRun, StoredTask, SubmittedTask,
+    Operation, Plan, Process, RecordedCall, Replica, Reply, StoredRun, StoredTask, SubmittedTask, last_heal_ms,
 };
 pub use report::{Figures, Report, Verdict, Violation, ViolationClass};
 

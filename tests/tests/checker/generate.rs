@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sched_tests::checker::{
     Answer, Bounds, Death, Delivery, Evidence, FORMAT_VERSION, Fault, FaultKind, History, Plan, Process, RecordedCall,
-    Replica, StoredRun, StoredTask, SubmittedTask,
+    Replica, StoredRun, StoredTask, SubmittedTask, last_heal_ms,
 };
 
 const FAULT_KINDS: [FaultKind; 14] = [
@@ -55,11 +55,7 @@ pub(crate) fn history(seed: u64) -> GeneratedHistory {
     let mut rng = StdRng::seed_from_u64(seed);
     let started = 1_700_000_000_000 + rng.random_range(0..1_000_000);
     let faults = faults(&mut rng, started);
-    let last = faults
-        .iter()
-        .filter_map(|fault| fault.healed_at_ms)
-        .max()
-        .unwrap_or(started);
+    let last = last_heal_ms(&faults).unwrap_or(started);
     let ended = last + FAULT_FREE_TAIL_MS + rng.random_range(0..30_000);
     let nodes: Vec<String> = (1..=if rng.random_bool(0.3) { 5 } else { 3 })
         .map(|n| format!("n{n}"))
@@ -120,6 +116,31 @@ fn faults(rng: &mut StdRng, started: i64) -> Vec<Fault> {
         at += rng.random_range(5_000..90_000);
     }
     faults
+}
+
+pub(crate) fn queued_task(key: String, id: u64, runs: Vec<StoredRun>) -> StoredTask {
+    StoredTask {
+        key,
+        id,
+        state: "QUEUED".to_owned(),
+        runs,
+        ledger: Vec::new(),
+    }
+}
+
+/// Returns a run whose first attempt has succeeded.
+pub(crate) fn finished_run(run: String, scheduled_at_ms: i64, manual: bool) -> StoredRun {
+    StoredRun {
+        run,
+        state: "FINISHED".to_owned(),
+        scheduled_at_ms,
+        manual,
+        waits: false,
+        attempts: 1,
+        success_token: None,
+        stale_reports: 0,
+        losses: 0,
+    }
 }
 
 impl GeneratedHistory {
@@ -260,13 +281,10 @@ impl GeneratedHistory {
             Answer::Unknown | Answer::Refused { .. } => None,
         }));
         due.sort_unstable();
-        let mut found = StoredTask {
-            key: task.key.clone(),
-            id,
-            state: if gone.is_some() { "TERMINATED" } else { "QUEUED" }.to_owned(),
-            runs: Vec::new(),
-            ledger: Vec::new(),
-        };
+        let mut found = queued_task(task.key.clone(), id, Vec::new());
+        if gone.is_some() {
+            found.state = "TERMINATED".to_owned();
+        }
         for (at, manual) in due {
             if task.may_skip && !manual && self.chance(0.2) {
                 found.ledger.push((at, at));
@@ -326,15 +344,9 @@ impl GeneratedHistory {
         // Runs that had not started when the task was dequeued never do, unless a worker already had them.
         if start >= gone && self.chance(0.8) {
             return Some(StoredRun {
-                run: run.to_owned(),
                 state: "TERMINATED".to_owned(),
-                scheduled_at_ms: due,
-                manual,
-                waits: false,
                 attempts: 0,
-                success_token: None,
-                stale_reports: 0,
-                losses: 0,
+                ..finished_run(run.to_owned(), due, manual)
             });
         }
         if start >= ended {
@@ -357,17 +369,7 @@ impl GeneratedHistory {
             due_ms: due,
             healed_ms,
         });
-        let mut found = StoredRun {
-            run: run.to_owned(),
-            state: "FINISHED".to_owned(),
-            scheduled_at_ms,
-            manual,
-            waits: false,
-            attempts: 1,
-            success_token: None,
-            stale_reports: 0,
-            losses: 0,
-        };
+        let mut found = finished_run(run.to_owned(), scheduled_at_ms, manual);
         if !task.watched {
             return Some(found);
         }

@@ -4,10 +4,9 @@ mod calls;
 mod generate;
 mod mutate;
 
+use generate::{finished_run, queued_task};
 use mutate::Mutation;
-use sched_tests::checker::{
-    Answer, Delivery, History, Plan, Process, StoredRun, StoredTask, SubmittedTask, Verdict, ViolationClass, check,
-};
+use sched_tests::checker::{Answer, Delivery, History, Plan, Process, SubmittedTask, Verdict, ViolationClass, check};
 use std::collections::BTreeMap;
 
 const VALID_HISTORIES: u64 = 1_500;
@@ -194,13 +193,6 @@ fn long_history_is_checked_in_seconds() {
         dequeued: None,
         triggers: Vec::new(),
     };
-    let found = |key: String, id, runs| StoredTask {
-        key,
-        id,
-        state: "QUEUED".to_owned(),
-        runs,
-        ledger: Vec::new(),
-    };
     let every = Plan::Every {
         first_ms: started + 100,
         every_ms: 100,
@@ -210,19 +202,13 @@ fn long_history_is_checked_in_seconds() {
     history
         .tasks
         .extend((1..=SUBMITS).map(|n| asked(format!("t{n}"), n, Plan::Manual)));
-    let run = |n: i64| StoredRun {
-        run: format!("{id}:{n}"),
-        state: "FINISHED".to_owned(),
-        scheduled_at_ms: started + n * 100,
-        manual: false,
-        waits: false,
-        attempts: 1,
-        success_token: None,
-        stale_reports: 0,
-        losses: 0,
-    };
-    let mut tasks = vec![found("often".to_owned(), id, (1..=OCCURRENCES).map(run).collect())];
-    tasks.extend((1..=SUBMITS).map(|n| found(format!("t{n}"), n, Vec::new())));
+    let run = |n: i64| finished_run(format!("{id}:{n}"), started + n * 100, false);
+    let mut tasks = vec![queued_task(
+        "often".to_owned(),
+        id,
+        (1..=OCCURRENCES).map(run).collect(),
+    )];
+    tasks.extend((1..=SUBMITS).map(|n| queued_task(format!("t{n}"), n, Vec::new())));
     let process = |n: i64| Process {
         key: "often".to_owned(),
         run: format!("{id}:{n}"),

@@ -1,11 +1,12 @@
 //! Mutations of valid histories. Each must lead to one kind of violation, or make the history inconclusive.
 
 use crate::calls;
-use crate::generate::{GeneratedHistory, GeneratedRun};
+use crate::generate::{GeneratedHistory, GeneratedRun, queued_task};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use sched_tests::checker::{
     Answer, Delivery, EvidenceKind, Plan, Process, RecordedCall, StoredRun, StoredTask, SubmittedTask, ViolationClass,
+    last_heal_ms,
 };
 
 /// Corrupts a history. Returns a description, or `None` if the mutation does not apply.
@@ -122,6 +123,11 @@ impl GeneratedHistory {
         tasks.filter(|task| task.key == key).for_each(&mut change);
     }
 
+    fn find_task_key(&self, which: impl Fn(&SubmittedTask) -> bool) -> Option<String> {
+        let task = self.history.tasks.iter().find(|task| which(task))?;
+        Some(task.key.clone())
+    }
+
     fn remove_run(&mut self, fact: &GeneratedRun) {
         self.history.processes.retain(|process| process.run != fact.run);
         for task in self.history.replicas.iter_mut().flat_map(|replica| &mut replica.tasks) {
@@ -229,30 +235,15 @@ fn add_second_run_of_occurrence(made: &mut GeneratedHistory) -> Option<&'static 
 }
 
 fn add_process_of_refused_task(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let task = made
-        .history
-        .tasks
-        .iter()
-        .find(|task| matches!(task.answer, Answer::Refused { .. }))?;
-    let key = task.key.clone();
+    let key = made.find_task_key(|task| matches!(task.answer, Answer::Refused { .. }))?;
     let process = random_process(made, &key, "901:1");
     made.history.processes.push(process);
     Some("a refused task ran")
 }
 
-fn stored_task(key: &str, id: u64) -> StoredTask {
-    StoredTask {
-        key: key.to_owned(),
-        id,
-        state: "QUEUED".to_owned(),
-        runs: Vec::new(),
-        ledger: Vec::new(),
-    }
-}
-
 fn add_unknown_task(made: &mut GeneratedHistory) -> Option<&'static str> {
     for replica in &mut made.history.replicas {
-        replica.tasks.push(stored_task("nobody's", 902));
+        replica.tasks.push(queued_task("nobody's".to_owned(), 902, Vec::new()));
     }
     Some("an unknown task")
 }
@@ -260,7 +251,7 @@ fn add_unknown_task(made: &mut GeneratedHistory) -> Option<&'static str> {
 fn duplicate_task(made: &mut GeneratedHistory) -> Option<&'static str> {
     let key = made.history.replicas[0].tasks.first()?.key.clone();
     for replica in &mut made.history.replicas {
-        replica.tasks.push(stored_task(&key, 903));
+        replica.tasks.push(queued_task(key.clone(), 903, Vec::new()));
     }
     Some("one submit made two tasks")
 }
@@ -344,25 +335,25 @@ fn start_token_twice(made: &mut GeneratedHistory) -> Option<&'static str> {
     Some("a token started again")
 }
 
+/// Returns a process of the run that lasts long enough for another to overlap it.
+fn find_long_process<'a>(made: &'a GeneratedHistory, fact: &GeneratedRun) -> Option<&'a Process> {
+    let is_long = |process: &Process| {
+        process
+            .ended_at_ms
+            .is_some_and(|ended| ended - process.started_at_ms > 200)
+    };
+    let mut processes = made.history.processes.iter();
+    processes.find(|process| process.run == fact.run && is_long(process))
+}
+
 fn add_overlapping_attempt(made: &mut GeneratedHistory) -> Option<&'static str> {
     let fact = made.pick_run(|made, fact| {
         let task = made.task(fact);
         let flagged = made.stored_run(fact).is_some_and(|run| run.stale_reports > 0);
-        let long = made.process_indices(fact).iter().any(|index| {
-            let process = &made.history.processes[*index];
-            process
-                .ended_at_ms
-                .is_some_and(|ended| ended - process.started_at_ms > 200)
-        });
+        let long = find_long_process(made, fact).is_some();
         task.delivery == Delivery::AtLeastOnce && !flagged && long
     })?;
-    let index = made.process_indices(&fact).into_iter().find(|index| {
-        let process = &made.history.processes[*index];
-        process
-            .ended_at_ms
-            .is_some_and(|ended| ended - process.started_at_ms > 200)
-    })?;
-    let first = made.history.processes[index].clone();
+    let first = find_long_process(made, &fact)?.clone();
     let mut again = first.clone();
     again.started_at_ms = made.rng.random_range(first.started_at_ms..first.ended_at_ms? - 60);
     again.token = "999997.0".to_owned();
@@ -392,8 +383,8 @@ fn set_unknown_success_token(made: &mut GeneratedHistory) -> Option<&'static str
     Some("finished by a token that never ran")
 }
 
-fn is_accepted(task: &SubmittedTask) -> bool {
-    matches!(task.answer, Answer::Accepted { .. })
+fn is_accepted(answer: &Answer) -> bool {
+    matches!(answer, Answer::Accepted { .. })
 }
 
 fn remove_accepted_task(made: &mut GeneratedHistory) -> Option<&'static str> {
@@ -401,7 +392,7 @@ fn remove_accepted_task(made: &mut GeneratedHistory) -> Option<&'static str> {
         .history
         .tasks
         .iter()
-        .filter(|task| is_accepted(task))
+        .filter(|task| is_accepted(&task.answer))
         .map(|task| task.key.clone())
         .collect();
     let key = tasks.choose(&mut made.rng)?.clone();
@@ -417,28 +408,15 @@ fn remove_accepted_task(made: &mut GeneratedHistory) -> Option<&'static str> {
 }
 
 fn undo_acknowledged_dequeue(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let done = |task: &&SubmittedTask| {
-        matches!(
-            task.dequeued,
-            Some(RecordedCall {
-                answer: Answer::Accepted { .. },
-                ..
-            })
-        )
-    };
-    let key = made.history.tasks.iter().find(done)?.key.clone();
+    let done = |task: &SubmittedTask| task.dequeued.as_ref().is_some_and(|call| is_accepted(&call.answer));
+    let key = made.find_task_key(done)?;
     made.update_task_on_all_replicas(&key, |task| task.state = "QUEUED".to_owned());
     Some("an acknowledged dequeue had no effect")
 }
 
 fn remove_triggered_runs(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let acknowledged = |asked: &RecordedCall| matches!(asked.answer, Answer::Accepted { .. });
-    let task = made
-        .history
-        .tasks
-        .iter()
-        .find(|task| task.triggers.iter().any(acknowledged))?;
-    let key = task.key.clone();
+    let acknowledged = |asked: &RecordedCall| is_accepted(&asked.answer);
+    let key = made.find_task_key(|task| task.triggers.iter().any(acknowledged))?;
     made.update_task_on_all_replicas(&key, |task| task.runs.retain(|run| !run.manual));
     Some("an acknowledged trigger left no run")
 }
@@ -455,12 +433,7 @@ fn leave_run_pending(made: &mut GeneratedHistory) -> Option<&'static str> {
 }
 
 fn start_late_after_heal(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let last = made
-        .history
-        .faults
-        .iter()
-        .filter_map(|fault| fault.healed_at_ms)
-        .max()?;
+    let last = last_heal_ms(&made.history.faults)?;
     let fact = made.pick_run(|made, fact| {
         let processes = made.process_indices(fact);
         fact.must && fact.healed_ms == Some(last) && has_planned_due_time(made, fact) && processes.len() == 1
@@ -563,12 +536,7 @@ fn remove_replica(made: &mut GeneratedHistory) -> Option<&'static str> {
 }
 
 fn read_replica_too_soon(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let last = made
-        .history
-        .faults
-        .iter()
-        .filter_map(|fault| fault.healed_at_ms)
-        .max()?;
+    let last = last_heal_ms(&made.history.faults)?;
     made.history.replicas.last_mut()?.read_at_ms = last + 14_999;
     Some("read too soon after the heal")
 }
