@@ -28,16 +28,6 @@ const BACKUP_MEASUREMENT_TIME: Duration = Duration::from_secs(5);
 /// Longest time for a node to serve after a restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the ways of submitting tasks that are measured.
-pub fn submit_modes() -> [(&'static str, SubmitMode); 3] {
-    // With batches and streams, each of eight callers has 32 unacknowledged tasks: 256 in all.
-    [
-        ("enqueue, a call each", SubmitMode::Unary),
-        ("enqueue, batches of 32", SubmitMode::Batch(32)),
-        ("enqueue, streams of 32", SubmitMode::Stream(32)),
-    ]
-}
-
 /// Measures acknowledged enqueues of [`WRITERS`] writers at the leader.
 ///
 /// # Errors

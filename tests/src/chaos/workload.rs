@@ -319,6 +319,14 @@ fn interval_for_rate(rate: f64) -> tokio::time::Interval {
     ticks
 }
 
+/// Waits for all tasks, or until one fails.
+async fn join_all(mut under_way: JoinSet<Result<()>>) -> Result<()> {
+    while let Some(done) = under_way.join_next().await {
+        done??;
+    }
+    Ok(())
+}
+
 async fn submit_one_shots(shared: Arc<Shared>, rate: f64, until_ms: i64, seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut ticks = interval_for_rate(rate);
@@ -340,10 +348,7 @@ async fn submit_one_shots(shared: Arc<Shared>, rate: f64, until_ms: i64, seed: u
             shared.delivery(number),
         ));
     }
-    while let Some(done) = under_way.join_next().await {
-        done??;
-    }
-    Ok(())
+    join_all(under_way).await
 }
 
 /// Submits runs of some seconds. Every third one lasts longer and has a long lease, with either delivery.
@@ -370,10 +375,7 @@ async fn submit_long_runs(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Resu
         };
         under_way.spawn(shared.clone().submit_one_shot(key, due_ms, hold, delivery));
     }
-    while let Some(done) = under_way.join_next().await {
-        done??;
-    }
-    Ok(())
+    join_all(under_way).await
 }
 
 /// Submits tasks that must exist at the end, in batches. Each task is acknowledged separately.
@@ -393,10 +395,7 @@ async fn submit_future_tasks(shared: Arc<Shared>, rate: f64) -> Result<()> {
         }
         under_way.spawn(submit_batch(shared.clone(), batch * BATCH..(batch + 1) * BATCH));
     }
-    while let Some(done) = under_way.join_next().await {
-        done??;
-    }
-    Ok(())
+    join_all(under_way).await
 }
 
 async fn submit_batch(shared: Arc<Shared>, numbers: std::ops::Range<u64>) -> Result<()> {
