@@ -515,17 +515,43 @@ impl Cluster {
         self.enqueue(&[flags, &["--"], &argv].concat()).await
     }
 
+    /// Repeats a command until the document that it prints satisfies a condition, and returns that document.
+    ///
+    /// # Errors
+    /// It takes longer than `limit`.
+    pub async fn wait_for_json(
+        &self,
+        what: &str,
+        arguments: &[&str],
+        limit: Duration,
+        fits: impl Fn(&Value) -> bool,
+    ) -> Result<Value> {
+        eventually(what, limit, async || {
+            let shown = self.json(arguments).await?;
+            ensure!(fits(&shown), "{shown}");
+            Ok(shown)
+        })
+        .await
+    }
+
     /// Waits until a task or run is in a state, and returns it.
     ///
     /// # Errors
     /// It takes longer than `limit`.
     pub async fn wait_for_state(&self, subject: &str, state: &str, limit: Duration) -> Result<Value> {
-        eventually(&format!("{subject} is {state}"), limit, async || {
-            let shown = self.json(&["get", subject]).await?;
-            ensure!(shown["state"] == state, "{shown}");
-            Ok(shown)
-        })
-        .await
+        let what = format!("{subject} is {state}");
+        self.wait_for_json(&what, &["get", subject], limit, |shown| shown["state"] == state)
+            .await
+    }
+
+    /// Waits until the first listed run of a task satisfies a condition, and returns it.
+    ///
+    /// # Errors
+    /// It takes longer than `limit`.
+    pub async fn wait_for_run(&self, task: &str, limit: Duration, fits: impl Fn(&Value) -> bool) -> Result<Value> {
+        let what = format!("the expected run of task {task}");
+        let runs = self.wait_for_json(&what, &["runs", task], limit, |runs| fits(&runs[0]));
+        Ok(runs.await?[0].clone())
     }
 
     /// Returns a path in the cluster's folder.

@@ -18,8 +18,7 @@ async fn restart(cluster: &mut Cluster, node: usize, prefix: &[String]) -> Resul
     let status = cluster.sigterm(node).await?;
     ensure!(status.success(), "stopped with {status}");
     cluster.nodes[node].set_prefix(prefix.to_vec());
-    cluster.start(node)?;
-    cluster.wait_until_ready().await
+    cluster.start_and_wait(node).await
 }
 
 #[test]

@@ -130,12 +130,8 @@ fn removed_member_exits_with_advice() {
             cluster.cli_ok(&["workers", "drain", other]).await?;
         }
         let task = cluster.enqueue(&["--", "/bin/sh", "-c", &script]).await?.to_string();
-        eventually("it runs there", away, async || {
-            let runs = cluster.json(&["runs", &task]).await?;
-            ensure!(runs[0]["state"] == "RUNNING" && runs[0]["worker"] == *mark, "{runs}");
-            Ok(())
-        })
-        .await?;
+        let runs_there = |run: &serde_json::Value| run["state"] == "RUNNING" && run["worker"] == *mark;
+        cluster.wait_for_run(&task, away, runs_there).await?;
         // The remaining voter is a majority, because removed nodes and learners have no vote.
         cluster.json(&["cluster", "remove", &leaves_id]).await?;
         let leaving = &cluster.nodes[leaves];

@@ -111,15 +111,9 @@ impl Fixture<'_> {
 
     /// Waits until the run of a task is over, or lost.
     async fn wait_for_run_end(&self, task: u64) -> Result<Value> {
-        eventually(&format!("run {task}:1 ends"), RUN_LIMIT, async || {
-            let runs = self.cluster.json(&["runs", &task.to_string()]).await?;
-            let is_over = ["FINISHED", "FAILED", "TERMINATED", "LOST"]
-                .iter()
-                .any(|state| runs[0]["state"] == *state);
-            ensure!(is_over, "{runs}");
-            Ok(runs[0].clone())
-        })
-        .await
+        let ends = ["FINISHED", "FAILED", "TERMINATED", "LOST"];
+        let is_over = |run: &Value| ends.iter().any(|state| run["state"] == *state);
+        self.cluster.wait_for_run(&task.to_string(), RUN_LIMIT, is_over).await
     }
 
     async fn check_outcomes(&self) -> Result<()> {

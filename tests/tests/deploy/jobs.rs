@@ -48,12 +48,9 @@ fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
             victim.start(cluster)?;
             kubernetes.end_pod(&held, 0)?;
             for task in &tasks[kill * TASKS_PER_KILL..] {
-                eventually(&format!("task {task} is done"), RUN_LIMIT, async || {
-                    let runs = cluster.json(&["runs", &task.to_string()]).await?;
-                    ensure!(runs[0]["state"] == "FINISHED", "{runs}");
-                    Ok(())
-                })
-                .await?;
+                cluster
+                    .wait_for_run(&task.to_string(), RUN_LIMIT, |run| run["state"] == "FINISHED")
+                    .await?;
             }
         }
         check_one_pod_per_run(&kubernetes, tasks.len())

@@ -76,12 +76,8 @@ impl Commands {
 }
 
 async fn await_run(cluster: &Cluster, id: &str, limit: Duration, fits: impl Fn(&Value) -> bool) -> Result<Value> {
-    eventually(&format!("a state of run {id}"), limit, async || {
-        let run = cluster.json(&["get", id]).await?;
-        ensure!(fits(&run), "{run}");
-        Ok(run)
-    })
-    .await
+    let what = format!("a state of run {id}");
+    cluster.wait_for_json(&what, &["get", id], limit, fits).await
 }
 
 fn has_no_contact(run: &Value) -> bool {

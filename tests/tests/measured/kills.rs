@@ -53,8 +53,7 @@ fn every_task_starts_despite_leader_kills() {
                     worker: cluster.nodes[leader].name.clone(),
                 });
                 wait_for_more_starts(&recorder, 1).await?;
-                cluster.start(leader)?;
-                cluster.wait_until_ready().await?;
+                cluster.start_and_wait(leader).await?;
             }
             let accepted = feed.stop().await?;
             let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
@@ -94,8 +93,7 @@ fn clean_stop_of_the_leader_causes_only_a_short_outage() {
                 worker: cluster.nodes[leader].name.clone(),
             });
             wait_for_more_starts(&recorder, 1).await?;
-            cluster.start(leader)?;
-            cluster.wait_until_ready().await?;
+            cluster.start_and_wait(leader).await?;
         }
         let accepted = feed.stop().await?;
         let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
@@ -135,8 +133,7 @@ fn killed_follower_causes_only_a_short_outage() {
             worker: cluster.nodes[follower].name.clone(),
         }];
         wait_for_more_starts(&recorder, STARTS_BETWEEN_KILLS).await?;
-        cluster.start(follower)?;
-        cluster.wait_until_ready().await?;
+        cluster.start_and_wait(follower).await?;
         let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
         account.check_all_started()?;
         check_repeats_follow_worker_loss(&account, &departures)?;

@@ -84,15 +84,10 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         );
         // On SIGTERM, the worker lets its runs finish and signs off.
         let last = cluster.enqueue(&["--sample", "ok,3000"]).await?;
-        eventually("the sample has started", EVENT_TIMEOUT, async || {
-            let runs = cluster.json(&["runs", &last.to_string()]).await?;
-            ensure!(
-                runs[0]["state"] == "RUNNING" || runs[0]["state"] == "FINISHED",
-                "{runs}"
-            );
-            Ok(())
-        })
-        .await?;
+        let has_started = |run: &Value| run["state"] == "RUNNING" || run["state"] == "FINISHED";
+        cluster
+            .wait_for_run(&last.to_string(), EVENT_TIMEOUT, has_started)
+            .await?;
         worker.signal(Signal::TERM)?;
         let status = worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
         ensure!(status.success(), "{status}:\n{}", worker.log());
@@ -203,16 +198,10 @@ fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
         let gone = witness.wait_until_all_exited(LEASE).await?;
         wait_for_exits(&processes).await?;
         // Ask the cluster for the second attempt, since it also opens the pipe.
-        let again = eventually(
-            "the run starts on the other worker",
-            RUN_RESTART_TIMEOUT + EVENT_TIMEOUT,
-            async || {
-                let runs = cluster.json(&["runs", &id.to_string()]).await?;
-                ensure!(runs[0]["worker"] == "a2" && runs[0]["state"] == "RUNNING", "{runs}");
-                Ok(Instant::now())
-            },
-        )
-        .await?;
+        let runs_on_a2 = |run: &Value| run["worker"] == "a2" && run["state"] == "RUNNING";
+        let limit = RUN_RESTART_TIMEOUT + EVENT_TIMEOUT;
+        cluster.wait_for_run(&id.to_string(), limit, runs_on_a2).await?;
+        let again = Instant::now();
         let (dead, restarted) = (gone - stopped, again - stopped);
         println!(
             "stopped: dead after {:.1} s, elsewhere after {:.1} s",
@@ -226,7 +215,7 @@ fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
         a1.signal(Signal::CONT)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
-        ensure!(runs[0]["worker"] == "a2" && runs[0]["state"] == "RUNNING", "{runs}");
+        ensure!(runs_on_a2(&runs[0]), "{runs}");
         cluster.cli_ok(&["dequeue", "--kill", &id.to_string()]).await?;
         Ok(())
     });

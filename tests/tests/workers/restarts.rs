@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::{Cluster, Plan, Recorder, eventually, procfs, scenario, tasks};
 use serde_json::Value;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Timeout for expected events.
@@ -65,12 +65,8 @@ impl Counter {
 
     /// Waits until the run is in a state, and returns it.
     async fn wait_for_state(&self, cluster: &Cluster, state: &str) -> Result<Value> {
-        eventually(&format!("{} is {state}", self.name), EVENT_TIMEOUT, async || {
-            let runs = cluster.json(&["runs", self.name]).await?;
-            ensure!(runs[0]["state"] == state, "{runs}");
-            Ok(runs[0].clone())
-        })
-        .await
+        let fits = |run: &Value| run["state"] == state;
+        cluster.wait_for_run(self.name, EVENT_TIMEOUT, fits).await
     }
 
     /// Checks that it has started once, and that its result and its whole output have arrived.
@@ -89,6 +85,14 @@ impl Counter {
         ensure!(output == expected, "{} of {} bytes", output.len(), expected.len());
         Ok(())
     }
+}
+
+async fn wait_for_supervisors_to_exit(data: &Path) -> Result<()> {
+    eventually("its supervisor ends", EVENT_TIMEOUT, async || {
+        ensure!(procfs::supervisors(data)?.is_empty());
+        Ok(())
+    })
+    .await
 }
 
 async fn stop_node(cluster: &mut Cluster, index: usize, signal: Signal) -> Result<()> {
@@ -131,11 +135,7 @@ fn command_ending_while_worker_is_down_reports_its_actual_end_time() {
             worker.signal(signal)?;
             worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
             counter.step().await?;
-            eventually("its supervisor ends", EVENT_TIMEOUT, async || {
-                ensure!(procfs::supervisors(&worker.data)?.is_empty());
-                Ok(())
-            })
-            .await?;
+            wait_for_supervisors_to_exit(&worker.data).await?;
             let marker = cluster.enqueue(&["--sample", "ok"]).await?;
             worker.start(cluster)?;
             counter.check_result_and_output(cluster).await?;
@@ -192,12 +192,8 @@ fn lease_of_a_command_is_renewed_while_its_stopping_node_waits_for_other_runs() 
         let mut leased = Counter::start(cluster, "leased", 1, &flags).await?;
         // Longer than the command may run without a renewal.
         cluster.enqueue(&["--name", "other", "--sample", "ok,24000"]).await?;
-        eventually("the sample runs", EVENT_TIMEOUT, async || {
-            let runs = cluster.json(&["runs", "other"]).await?;
-            ensure!(runs[0]["state"] == "RUNNING", "{runs}");
-            Ok(())
-        })
-        .await?;
+        let is_running = |run: &Value| run["state"] == "RUNNING";
+        cluster.wait_for_run("other", EVENT_TIMEOUT, is_running).await?;
         stop_node(cluster, 0, Signal::TERM).await?;
         cluster.start_and_wait(0).await?;
         leased.step().await?;
@@ -252,11 +248,7 @@ fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
         stop_node(cluster, 0, Signal::KILL).await?;
         std::fs::write(go, "")?;
         let data = cluster.nodes[0].data.clone();
-        eventually("its supervisor ends", EVENT_TIMEOUT, async || {
-            ensure!(procfs::supervisors(&data)?.is_empty());
-            Ok(())
-        })
-        .await?;
+        wait_for_supervisors_to_exit(&data).await?;
         let file = std::fs::read_dir(data.join("worker/outside"))?.next();
         let bytes = std::fs::read(file.context("no attempt file")??.path())?;
         let text = String::from_utf8_lossy(&bytes);
