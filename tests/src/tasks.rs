@@ -75,6 +75,11 @@ pub fn task(form: Form, kind: Kind) -> v1::TaskSpec {
     }
 }
 
+/// Returns a sample task that is due in a day, with a payload of this many bytes.
+pub fn task_due_tomorrow(payload: usize) -> v1::TaskSpec {
+    task(schedule_at(now_ms() + 24 * 3600 * 1000), sample(0, payload))
+}
+
 /// Returns a task that runs at once and fails. Its name is `fails-NUMBER`.
 pub fn failing_task(number: usize) -> v1::TaskSpec {
     let once = v1::Param {

@@ -83,10 +83,7 @@ async fn submit_until_stopped(caller: usize, course: Arc<CallerState>) -> Result
     while !course.stop.load(Ordering::Relaxed) {
         let name = format!("{caller}-{number}");
         number += 1;
-        let mut task = tasks::task(
-            tasks::schedule_at(tasks::now_ms() + 24 * 3600 * 1000),
-            tasks::sample(0, 64),
-        );
+        let mut task = tasks::task_due_tomorrow(64);
         task.labels.insert(LABEL.to_owned(), name.clone());
         match course.client.submit(tasks::submission(task)?).await {
             Ok(reply) => {

@@ -41,10 +41,7 @@ async fn inject_low_space(world: &mut World) -> Result<()> {
         for disk in &world.disks[..2] {
             disk.fill(LOW_DISK_FREE_BYTES)?;
         }
-        let mut task = tasks::task(
-            tasks::schedule_at(tasks::now_ms() + 24 * 3600 * 1000),
-            tasks::sample(0, 0),
-        );
+        let mut task = tasks::task_due_tomorrow(0);
         // This prefix keeps the task out of the history.
         task.name = Some(format!("{CALLS_PREFIX}room-{}", world.clock.now_us()));
         match client.submit(tasks::submission(task)?).await {
@@ -126,10 +123,7 @@ async fn write_until_node_exits(world: &mut World, node: usize) -> Result<()> {
             world.disks[node].free_bytes()?
         );
         let large = |number| {
-            let mut task = tasks::task(
-                tasks::schedule_at(tasks::now_ms() + 24 * 3600 * 1000),
-                tasks::sample(0, 56 * 1024),
-            );
+            let mut task = tasks::task_due_tomorrow(56 * 1024);
             task.name = Some(format!("{CALLS_PREFIX}large-{}-{batch}-{number}", world.clock.now_us()));
             tasks::submission(task)
         };
