@@ -46,9 +46,9 @@ fn nodes_of_two_releases_serve_together() {
         for (node, prefix) in [(0, new), (1, new), (1, old), (1, new), (2, new)] {
             restart(cluster, node, prefix).await?;
             // Both releases have led by the end.
-            cluster.cli(&["cluster", "hand-over"]).await?.expect_success()?;
+            cluster.cli_ok(&["cluster", "hand-over"]).await?;
         }
-        cluster.cli(&["cluster", "upgrade"]).await?.expect_success()?;
+        cluster.cli_ok(&["cluster", "upgrade"]).await?;
 
         let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
         account.check_all_started()?;

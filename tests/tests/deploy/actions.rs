@@ -33,7 +33,7 @@ fn podman_starts_each_container_once() {
 }
 
 fn run_engine_scenario(name: &'static str) {
-    let plan = Plan::nodes(1).with_arg("--slots").with_arg("0");
+    let plan = Plan::nodes(1).with_option("--slots", "0");
     scenario(plan, SCENARIO_LIMIT, async |cluster| {
         let engine = match Engine::start(name).await? {
             Ok(engine) => engine,
@@ -126,7 +126,7 @@ impl Fixture<'_> {
             .await?;
         let run = self.wait_for_run_end(task).await?;
         ensure!(run["state"] == "FINISHED", "{run}");
-        let log = self.cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
+        let log = self.cluster.cli_ok(&["logs", &task.to_string()]).await?;
         ensure!(log == "out\nerr\n" || log == "err\nout\n", "{log:?}");
         for (name, script, limit, reason) in [
             ("bad", "exit 3", "none", "exit code 3"),
@@ -139,10 +139,7 @@ impl Fixture<'_> {
         }
         let task = self.enqueue("cancelled", "sleep 60", &[]).await?;
         self.wait_for_output("cancelled", "start\n").await?;
-        self.cluster
-            .cli(&["cancel", &format!("{task}:1")])
-            .await?
-            .expect_success()?;
+        self.cluster.cli_ok(&["cancel", &format!("{task}:1")]).await?;
         let run = self.wait_for_run_end(task).await?;
         ensure!(run["state"] == "TERMINATED", "{run}");
         Ok(())
@@ -163,7 +160,7 @@ impl Fixture<'_> {
             let name = format!("spoiled-{number}");
             let task = self.enqueue(&name, "sleep 1; echo done", &[]).await?;
             let run = self.wait_for_run_end(task).await?;
-            let log = self.cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
+            let log = self.cluster.cli_ok(&["logs", &task.to_string()]).await?;
             let written = self.read_output(&name);
             ensure!(
                 run["state"] == "FINISHED" && run["attempts"] == 1 && written == "start\n" && log == "done\n",
@@ -216,7 +213,7 @@ impl Fixture<'_> {
             .await?;
             std::fs::write(&go, "")?;
             let run = self.wait_for_run_end(task).await?;
-            let log = self.cluster.cli(&["logs", &task.to_string()]).await?.expect_success()?;
+            let log = self.cluster.cli_ok(&["logs", &task.to_string()]).await?;
             let written = self.read_output(&name);
             ensure!(
                 run["exit_code"] == 7 && run["attempts"] == 1 && written == "start\nend\n" && log == "1\n2\n",
@@ -257,10 +254,7 @@ impl Fixture<'_> {
         let other = self.start_worker("a2")?;
         worker.signal(Signal::STOP)?;
         self.wait_for_output("stopped", "start\nend\nstart\n").await?;
-        self.cluster
-            .cli(&["dequeue", "--kill", &task.to_string()])
-            .await?
-            .expect_success()?;
+        self.cluster.cli_ok(&["dequeue", "--kill", &task.to_string()]).await?;
         self.wait_for_output("stopped", "start\nend\nstart\nend\n").await?;
         worker.signal(Signal::CONT)?;
         Ok(other)

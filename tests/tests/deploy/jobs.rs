@@ -19,7 +19,7 @@ const RUN_LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
 fn each_run_has_one_pod_despite_lost_responses_and_worker_kills() {
-    let plan = Plan::nodes(1).with_arg("--slots").with_arg("0");
+    let plan = Plan::nodes(1).with_option("--slots", "0");
     scenario(plan, Duration::from_secs(600), async |cluster| {
         let kubernetes = Kubernetes::start().await?;
         let mut workers = Vec::new();

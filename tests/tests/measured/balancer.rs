@@ -36,8 +36,7 @@ fn run_in_namespace(test: &str, balance: &str) {
         let site = |n| Site::new(format!("10.77.1.{n}:7400"), format!("10.77.1.{n}:7500"));
         let plan = Plan::nodes(3)
             .with_sites((1..=3).map(site).collect())
-            .with_arg("--slots")
-            .with_arg("0");
+            .with_option("--slots", "0");
         return scenario(plan, 6 * EVENT_TIMEOUT, async |cluster| {
             check_reconnects_after_leader_changes(cluster, balance).await
         });
@@ -148,7 +147,7 @@ async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &
         let began = Instant::now();
         match is_kill {
             true => cluster.kill9(leader).await?,
-            false => drop(cluster.cli(&["cluster", "hand-over"]).await?.expect_success()?),
+            false => drop(cluster.cli_ok(&["cluster", "hand-over"]).await?),
         }
         (leader, term) = wait_for_connected_worker(cluster, term).await?;
         times.push(began.elapsed());
@@ -156,7 +155,7 @@ async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &
     println!("balance {balance}: back after three hand-overs and a kill in {times:.2?}");
 
     std::fs::write(end, "")?;
-    cluster.cli(&["wait", &task.to_string()]).await?.expect_success()?;
+    cluster.cli_ok(&["wait", &task.to_string()]).await?;
     let starts = std::fs::read_to_string(starts)?.len();
     ensure!(starts == 1, "{starts} starts");
     let log = std::fs::read_to_string(cluster.file("worker.log"))?;

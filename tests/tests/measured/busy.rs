@@ -37,7 +37,7 @@ fn no_request_blocks_the_consensus_thread_for_20_ms() {
 fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
     let given = std::env::var("BUSY_SECONDS").map(|seconds| seconds.parse().expect("BUSY_SECONDS is a number"));
     let seconds: u64 = given.unwrap_or(BUSY_SECONDS);
-    let plan = Plan::nodes(3).with_arg("--slots").with_arg("4");
+    let plan = Plan::nodes(3).with_option("--slots", "4");
     scenario(plan, Duration::from_secs(seconds + 180), async |cluster| {
         let term = cluster.nodes[cluster.leader().await?].status().await?.term;
         let mut tasks = Vec::new();

@@ -16,7 +16,7 @@ const LOAD_TIME_MAX: Duration = Duration::from_secs(120);
 
 #[test]
 fn node_behind_the_purged_log_catches_up_by_snapshot_under_load() {
-    let plan = Plan::nodes(3).with_arg("--snapshot-entries").with_arg(SNAPSHOT_ENTRIES);
+    let plan = Plan::nodes(3).with_option("--snapshot-entries", SNAPSHOT_ENTRIES);
     scenario(plan, Duration::from_secs(180), async |cluster| {
         let away = cluster.follower().await?;
         let leader = cluster.leader().await?;

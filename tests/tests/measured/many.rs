@@ -20,96 +20,93 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(10);
 
 #[test]
 fn two_hundred_workers_keep_contact_and_share_the_runs() {
-    scenario(
-        Plan::nodes(3).with_arg("--slots").with_arg("0"),
-        Duration::from_secs(240),
-        async |cluster| {
-            let since = Instant::now();
-            let mut fleet = Fleet::start(cluster, WORKERS, SLOTS);
-            fleet.wait_until_connected(EVENT_TIMEOUT).await?;
-            let connected = since.elapsed();
-            // Two runs per worker, all at once: the least loaded worker is chosen first, so each gets two.
-            let runs = 2 * WORKERS;
-            submit(cluster, runs, 20_000).await?;
-            eventually("all runs are under way", EVENT_TIMEOUT, async || {
-                let given: u32 = fleet.stats().runs.values().sum();
-                ensure!(given as usize == runs, "{given} of {runs}");
-                Ok(())
-            })
-            .await?;
-            let seen = fleet.stats();
-            let (least, most) = (seen.runs.values().min().copied(), seen.runs.values().max().copied());
-            ensure!(
-                seen.runs.len() == WORKERS && least == Some(2) && most == Some(2),
-                "{:?}",
-                seen.runs
-            );
-            // Many short runs, while heartbeats continue.
-            fleet.take_stats();
-            let since = Instant::now();
-            let short = 4000;
-            submit(cluster, short, 100).await?;
-            let end = since + OBSERVATION_TIME;
-            eventually(
-                "all are recorded, and some time has passed",
-                2 * EVENT_TIMEOUT,
-                async || {
-                    let recorded = fleet.stats().recorded;
-                    ensure!(
-                        recorded >= short + runs && Instant::now() >= end,
-                        "{recorded} of {}",
-                        short + runs
-                    );
-                    Ok(())
-                },
-            )
-            .await?;
-            let mut seen = fleet.take_stats();
-            seen.round_trips.sort_unstable();
-            let at = |share: usize| seen.round_trips[(seen.round_trips.len() - 1) * share / 100];
-            println!(
-                "{WORKERS} workers connected within {:.1} s; {} heartbeats acknowledged within p50 {:.0} ms, p99 {:.0} ms, all within {:.0} ms; \
-             oldest contact {:.1} s; {short} runs shared by {} workers",
-                connected.as_secs_f64(),
-                seen.round_trips.len(),
-                ms(at(50)),
-                ms(at(99)),
-                ms(at(100)),
-                seen.oldest_contact.as_secs_f64(),
-                seen.runs.len(),
-            );
-            ensure!(seen.oldest_contact < CONTACT_AGE_MAX, "a heartbeat was late");
-            // All workers connect to the next leader, with their runs.
-            submit(cluster, WORKERS, 15_000).await?;
-            let held = async || {
-                let given: u32 = fleet.stats().runs.values().sum();
-                ensure!(given as usize >= WORKERS, "{given} of {WORKERS}");
-                Ok(())
-            };
-            eventually("all hold a run", EVENT_TIMEOUT, held).await?;
-            let leader = cluster.leader().await?;
-            let since = Instant::now();
-            cluster.kill9(leader).await?;
-            cluster.leader().await?;
-            fleet.wait_until_connected(EVENT_TIMEOUT).await?;
-            println!(
-                "leader killed: all connected to the next within {:.1} s",
-                since.elapsed().as_secs_f64()
-            );
-            eventually("all is recorded by the next leader", EVENT_TIMEOUT, async || {
-                let recorded = fleet.stats().recorded;
-                ensure!(recorded == WORKERS, "{recorded} of {WORKERS}");
-                Ok(())
-            })
-            .await?;
-            let status = cluster.client()?.status().await?;
-            ensure!(
-                status.lost == 0 && status.failed == 0 && status.stale_reports == 0,
-                "{status:?}"
-            );
+    let plan = Plan::nodes(3).with_option("--slots", "0");
+    scenario(plan, Duration::from_secs(240), async |cluster| {
+        let since = Instant::now();
+        let mut fleet = Fleet::start(cluster, WORKERS, SLOTS);
+        fleet.wait_until_connected(EVENT_TIMEOUT).await?;
+        let connected = since.elapsed();
+        // Two runs per worker, all at once: the least loaded worker is chosen first, so each gets two.
+        let runs = 2 * WORKERS;
+        submit(cluster, runs, 20_000).await?;
+        eventually("all runs are under way", EVENT_TIMEOUT, async || {
+            let given: u32 = fleet.stats().runs.values().sum();
+            ensure!(given as usize == runs, "{given} of {runs}");
             Ok(())
-        },
-    );
+        })
+        .await?;
+        let seen = fleet.stats();
+        let (least, most) = (seen.runs.values().min().copied(), seen.runs.values().max().copied());
+        ensure!(
+            seen.runs.len() == WORKERS && least == Some(2) && most == Some(2),
+            "{:?}",
+            seen.runs
+        );
+        // Many short runs, while heartbeats continue.
+        fleet.take_stats();
+        let since = Instant::now();
+        let short = 4000;
+        submit(cluster, short, 100).await?;
+        let end = since + OBSERVATION_TIME;
+        eventually(
+            "all are recorded, and some time has passed",
+            2 * EVENT_TIMEOUT,
+            async || {
+                let recorded = fleet.stats().recorded;
+                ensure!(
+                    recorded >= short + runs && Instant::now() >= end,
+                    "{recorded} of {}",
+                    short + runs
+                );
+                Ok(())
+            },
+        )
+        .await?;
+        let mut seen = fleet.take_stats();
+        seen.round_trips.sort_unstable();
+        let at = |share: usize| seen.round_trips[(seen.round_trips.len() - 1) * share / 100];
+        println!(
+            "{WORKERS} workers connected within {:.1} s; {} heartbeats acknowledged within p50 {:.0} ms, p99 {:.0} ms, all within {:.0} ms; \
+             oldest contact {:.1} s; {short} runs shared by {} workers",
+            connected.as_secs_f64(),
+            seen.round_trips.len(),
+            ms(at(50)),
+            ms(at(99)),
+            ms(at(100)),
+            seen.oldest_contact.as_secs_f64(),
+            seen.runs.len(),
+        );
+        ensure!(seen.oldest_contact < CONTACT_AGE_MAX, "a heartbeat was late");
+        // All workers connect to the next leader, with their runs.
+        submit(cluster, WORKERS, 15_000).await?;
+        let held = async || {
+            let given: u32 = fleet.stats().runs.values().sum();
+            ensure!(given as usize >= WORKERS, "{given} of {WORKERS}");
+            Ok(())
+        };
+        eventually("all hold a run", EVENT_TIMEOUT, held).await?;
+        let leader = cluster.leader().await?;
+        let since = Instant::now();
+        cluster.kill9(leader).await?;
+        cluster.leader().await?;
+        fleet.wait_until_connected(EVENT_TIMEOUT).await?;
+        println!(
+            "leader killed: all connected to the next within {:.1} s",
+            since.elapsed().as_secs_f64()
+        );
+        eventually("all is recorded by the next leader", EVENT_TIMEOUT, async || {
+            let recorded = fleet.stats().recorded;
+            ensure!(recorded == WORKERS, "{recorded} of {WORKERS}");
+            Ok(())
+        })
+        .await?;
+        let status = cluster.client()?.status().await?;
+        ensure!(
+            status.lost == 0 && status.failed == 0 && status.stale_reports == 0,
+            "{status:?}"
+        );
+        Ok(())
+    });
 }
 
 fn ms(duration: Duration) -> f64 {

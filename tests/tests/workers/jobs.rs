@@ -28,12 +28,9 @@ async fn worker(cluster: &mut Cluster, kubernetes: &Kubernetes, name: &str) -> R
 
 /// Waits until the first run of a task satisfies a condition.
 async fn await_run(cluster: &Cluster, task: u64, what: &str, fits: impl Fn(&Value) -> bool) -> Result<Value> {
-    eventually(&format!("run {task}:1 {what}"), FAILOVER_TIMEOUT, async || {
-        let runs = cluster.json(&["runs", &task.to_string()]).await?;
-        ensure!(fits(&runs[0]), "{runs}");
-        Ok(runs[0].clone())
-    })
-    .await
+    let task = task.to_string();
+    let run = cluster.wait_for_run(&task, FAILOVER_TIMEOUT, fits).await;
+    run.with_context(|| format!("run {task}:1 {what}"))
 }
 
 #[test]
