@@ -53,11 +53,8 @@ fn nodes_of_two_releases_serve_together() {
         let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
         account.check_all_started()?;
         for (number, starts) in &account.starts {
-            ensure!(
-                starts.len() == 1,
-                "task {number} started {} times: {starts:?}",
-                starts.len()
-            );
+            let times = starts.len();
+            ensure!(times == 1, "task {number} started {times} times: {starts:?}");
         }
         // All replicas still agree, and their tables are sound.
         for node in 0..3 {

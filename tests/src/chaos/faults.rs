@@ -128,13 +128,9 @@ impl World {
         }
         for node in nodes {
             let status = self.cluster.wait_for_exit(*node, EXIT_TIMEOUT).await?;
-            ensure!(
-                status.signal() == Some(9),
-                "{} ended with {status}, not by SIGKILL",
-                self.node_names(&[*node])
-            );
-            let detail = format!("{}: {status}", self.node_names(&[*node]));
-            self.record_evidence(fault, EvidenceKind::ProcessEnded, detail);
+            let name = self.node_names(&[*node]);
+            ensure!(status.signal() == Some(9), "{name} ended with {status}, not by SIGKILL");
+            self.record_evidence(fault, EvidenceKind::ProcessEnded, format!("{name}: {status}"));
         }
         Ok((fault, since))
     }

@@ -251,12 +251,8 @@ impl World {
         let leader = self.cluster.leader().await?;
         let ended = eventually("everything due has ended", RUNS_END_TIMEOUT, async || {
             let status = self.cluster.nodes[leader].status().await?;
-            ensure!(
-                status.ready + status.running == 0,
-                "{} ready, {} running",
-                status.ready,
-                status.running
-            );
+            let (ready, running) = (status.ready, status.running);
+            ensure!(ready + running == 0, "{ready} ready, {running} running");
             Ok(())
         });
         if let Err(error) = ended.await {

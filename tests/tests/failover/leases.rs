@@ -65,11 +65,8 @@ impl Commands {
             let run = await_run(cluster, id, EVENT_TIMEOUT, |run| run["state"] == "FINISHED").await?;
             ensure!(run["attempts"] == 1 && run["stale_reports"] == 0, "{run}");
         }
-        ensure!(
-            self.recorder.starts().len() == runs.len(),
-            "{:?}",
-            self.recorder.starts()
-        );
+        let starts = self.recorder.starts();
+        ensure!(starts.len() == runs.len(), "{starts:?}");
         ensure!(self.hook.received().is_empty(), "{:?}", self.hook.received());
         Ok(())
     }
@@ -117,11 +114,8 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
             .hook
             .wait_for_notification("the loss", lease + EVENT_TIMEOUT, |_| true)
             .await?;
-        ensure!(
-            died.elapsed() + LAST_CONTACT_AGE_MAX >= lease,
-            "after {:?}",
-            died.elapsed()
-        );
+        let after = died.elapsed();
+        ensure!(after + LAST_CONTACT_AGE_MAX >= lease, "after {after:?}");
         ensure!(told.body.to_string().contains("LOST"), "{told:?}");
         await_run(cluster, &once, EVENT_TIMEOUT, |run| run["state"] == "LOST").await?;
         let second = commands
@@ -129,21 +123,15 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
             .wait_for_starts("again", 2, EVENT_TIMEOUT)
             .await?
             .remove(1);
-        ensure!(
-            second.heard + LAST_CONTACT_AGE_MAX >= died + lease,
-            "after {:?}",
-            second.heard - died
-        );
-        println!("lease of {lease:?}: started elsewhere after {:?}", second.heard - died);
+        let after = second.heard - died;
+        ensure!(after + LAST_CONTACT_AGE_MAX >= lease, "after {after:?}");
+        println!("lease of {lease:?}: started elsewhere after {after:?}");
         std::fs::write(cluster.file("go"), "")?;
         cluster.cli_ok(&["workers", "drain", "a2", "--wait"]).await?;
         let run = cluster.json(&["get", &again]).await?;
         ensure!(run["state"] == "FINISHED" && run["worker"] == "a2", "{run}");
-        ensure!(
-            commands.recorder.starts().len() == 4,
-            "{:?}",
-            commands.recorder.starts()
-        );
+        let starts = commands.recorder.starts();
+        ensure!(starts.len() == 4, "{starts:?}");
         Ok(())
     });
 }

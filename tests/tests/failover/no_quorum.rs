@@ -34,11 +34,8 @@ fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
         ] {
             let start = Instant::now();
             cluster.cli_fails(arguments, UNREACHABLE, &parts).await?;
-            ensure!(
-                start.elapsed() < ANSWER_LIMIT,
-                "{arguments:?} took {:?}",
-                start.elapsed()
-            );
+            let took = start.elapsed();
+            ensure!(took < ANSWER_LIMIT, "{arguments:?} took {took:?}");
         }
 
         let node = &cluster.nodes[survivor];

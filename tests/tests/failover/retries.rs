@@ -56,11 +56,8 @@ fn call_repeated_across_an_election_is_executed_once() {
         }
         let held = stored_task_ids(cluster).await?;
         for (number, ids) in &held {
-            ensure!(
-                ids.len() == 1,
-                "call {number} was carried out {} times: {ids:?}",
-                ids.len()
-            );
+            let times = ids.len();
+            ensure!(times == 1, "call {number} was carried out {times} times: {ids:?}");
         }
         for (number, id) in &accepted {
             ensure!(

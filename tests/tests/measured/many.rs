@@ -52,12 +52,8 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
             "all are recorded, and some time has passed",
             2 * EVENT_TIMEOUT,
             async || {
-                let recorded = fleet.stats().recorded;
-                ensure!(
-                    recorded >= short + runs && Instant::now() >= end,
-                    "{recorded} of {}",
-                    short + runs
-                );
+                let (recorded, all) = (fleet.stats().recorded, short + runs);
+                ensure!(recorded >= all && Instant::now() >= end, "{recorded} of {all}");
                 Ok(())
             },
         )

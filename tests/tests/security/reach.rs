@@ -163,11 +163,8 @@ fn forbidden_addresses_are_blocked_in_every_notation() {
         })
         .await?;
         let allowed = BTreeSet::from([ALLOWED_ADDRESS.parse::<IpAddr>()?]);
-        ensure!(
-            trap.reached_addresses() == allowed,
-            "reached: {:?}",
-            trap.reached_addresses()
-        );
+        let reached = trap.reached_addresses();
+        ensure!(reached == allowed, "reached: {reached:?}");
         Ok(())
     });
 }

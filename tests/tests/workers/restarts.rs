@@ -73,11 +73,8 @@ impl Counter {
     async fn check_result_and_output(&self, cluster: &Cluster) -> Result<()> {
         let run = self.wait_for_state(cluster, "FAILED").await?;
         ensure!(run["exit_code"] == 7 && run["attempts"] == 1, "{run}");
-        ensure!(
-            self.recorder.starts_by_note()["start"].len() == 1,
-            "{:?}",
-            self.recorder.starts()
-        );
+        let starts = self.recorder.starts_by_note();
+        ensure!(starts["start"].len() == 1, "{starts:?}");
         let output = cluster.cli_ok(&["logs", &self.run]).await?;
         let expected: String = (1..=self.steps * LINES_PER_STEP)
             .map(|line| format!("{line}\n"))

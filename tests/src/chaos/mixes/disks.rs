@@ -59,12 +59,8 @@ async fn inject_low_space(world: &mut World) -> Result<()> {
     }
     let status = world.cluster.nodes[world.cluster.leader().await?].status().await?;
     let low = status.nodes.iter().filter(|node| node.disk_low).count();
-    ensure!(
-        status.refuses_work && low == 2,
-        "status says {} low, refuses {}",
-        low,
-        status.refuses_work
-    );
+    let refuses = status.refuses_work;
+    ensure!(refuses && low == 2, "status says {low} low, refuses {refuses}");
     // Due tasks still run, using the reserve.
     world.wait_for_progress().await?;
     for disk in &world.disks[..2] {

@@ -33,11 +33,8 @@ pub(super) async fn inject_power_cut(world: &mut World) -> Result<()> {
             .try_for_each(|cut| cut.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?)
     })?;
     let down = world.disks.iter().filter(|disk| disk.is_down()).count();
-    ensure!(
-        down == world.disks.len(),
-        "{down} of {} file systems are down",
-        world.disks.len()
-    );
+    let disk_count = world.disks.len();
+    ensure!(down == disk_count, "{down} of {disk_count} file systems are down");
     world.record_evidence(
         fault,
         EvidenceKind::FilesystemDown,
