@@ -34,45 +34,42 @@ struct NodeExit {
 #[test]
 fn every_task_starts_despite_leader_kills() {
     let kills = std::env::var("KILLS").map_or(KILLS, |text| text.parse().expect("KILLS is a number"));
-    scenario(
-        Plan::nodes(3),
-        Duration::from_secs(60) + kills * KILL_LIMIT,
-        async |cluster| {
-            let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
-            // Long enough that a run is in progress at most kills.
-            let feed = Feed::start(cluster, &recorder, "exec sleep 0.2")?;
-            recorder.wait_for_starts("0", 1, NEXT_START_TIMEOUT).await?;
-            let mut departures = Vec::new();
-            for _ in 0..kills {
-                wait_for_more_starts(&recorder, STARTS_BETWEEN_KILLS).await?;
-                let leader = cluster.leader().await?;
-                let at = Instant::now();
-                cluster.kill9(leader).await?;
-                departures.push(NodeExit {
-                    at,
-                    worker: cluster.nodes[leader].name.clone(),
-                });
-                wait_for_more_starts(&recorder, 1).await?;
-                cluster.start_and_wait(leader).await?;
-            }
-            let accepted = feed.stop().await?;
-            let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
-            account.check_all_started()?;
-            check_repeats_follow_worker_loss(&account, &departures)?;
-            let gaps = gaps(&account.start_times(), &departures);
-            let repeated = account.repeated_runs().count();
-            println!(
-                "{kills} kills, {} tasks, {repeated} with a second attempt; gaps: {}",
-                accepted.len(),
-                gaps.summary()
-            );
-            ensure!(
-                gaps.summary().p99_ms <= KILL_GAP_P99_MAX.as_millis() as f64,
-                "the gap's p99 is above {KILL_GAP_P99_MAX:?}"
-            );
-            Ok(())
-        },
-    );
+    let limit = Duration::from_secs(60) + kills * KILL_LIMIT;
+    scenario(Plan::nodes(3), limit, async |cluster| {
+        let recorder = Arc::new(Recorder::new(cluster.file("starts"))?);
+        // Long enough that a run is in progress at most kills.
+        let feed = Feed::start(cluster, &recorder, "exec sleep 0.2")?;
+        recorder.wait_for_starts("0", 1, NEXT_START_TIMEOUT).await?;
+        let mut departures = Vec::new();
+        for _ in 0..kills {
+            wait_for_more_starts(&recorder, STARTS_BETWEEN_KILLS).await?;
+            let leader = cluster.leader().await?;
+            let at = Instant::now();
+            cluster.kill9(leader).await?;
+            departures.push(NodeExit {
+                at,
+                worker: cluster.nodes[leader].name.clone(),
+            });
+            wait_for_more_starts(&recorder, 1).await?;
+            cluster.start_and_wait(leader).await?;
+        }
+        let accepted = feed.stop().await?;
+        let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
+        account.check_all_started()?;
+        check_repeats_follow_worker_loss(&account, &departures)?;
+        let gaps = gaps(&account.start_times(), &departures);
+        let repeated = account.repeated_runs().count();
+        println!(
+            "{kills} kills, {} tasks, {repeated} with a second attempt; gaps: {}",
+            accepted.len(),
+            gaps.summary()
+        );
+        ensure!(
+            gaps.summary().p99_ms <= KILL_GAP_P99_MAX.as_millis() as f64,
+            "the gap's p99 is above {KILL_GAP_P99_MAX:?}"
+        );
+        Ok(())
+    });
 }
 
 #[test]

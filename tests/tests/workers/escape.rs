@@ -152,9 +152,7 @@ async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duratio
     }
     wait_for_exits(&processes).await?;
     match way {
-        EndCause::WorkerKilled => {
-            cluster.start_and_wait(0).await?;
-        }
+        EndCause::WorkerKilled => cluster.start_and_wait(0).await?,
         EndCause::WorkerStopped => cluster.nodes[0].signal(Signal::CONT)?,
         EndCause::TimeLimit | EndCause::Cancel => {}
     }
