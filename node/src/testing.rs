@@ -1,11 +1,29 @@
 //! Commands and tables for the unit tests of several modules.
 
-use sched_core::Timestamp;
 use sched_core::access::{AllowList, ClusterKeyRecord, EncryptedValue, Secret};
 use sched_core::codec::{Kind, encode};
-use sched_core::command::{Command, FireItem};
+use sched_core::command::{Command, CommandWithOrigin, FireItem, MissedRange, Reply};
+use sched_core::ids::TaskId;
 use sched_core::tables::{Change, Key, MemTables};
 use sched_core::task::{NextRun, Policy, TaskSpec};
+use sched_core::{NodeId, Timestamp};
+use sched_raft::Member;
+
+/// Tables that change by applying the leader's commands, one in each log entry.
+#[derive(Default)]
+pub(crate) struct TestState {
+    pub(crate) tables: MemTables,
+    index: u64,
+}
+
+impl TestState {
+    pub(crate) fn apply(&mut self, now_ms: i64, command: Command) -> Reply {
+        self.index += 1;
+        let items = vec![CommandWithOrigin::from_leader(command)];
+        let outcomes = self.tables.apply(self.index, Timestamp::from_millis(now_ms), items);
+        outcomes.unwrap().remove(0).reply.unwrap()
+    }
+}
 
 pub(crate) fn submit_command(spec: TaskSpec, policy: Policy, first: NextRun) -> Command {
     Command::Submit {
@@ -21,6 +39,25 @@ pub(crate) fn fire_command(items: Vec<FireItem>) -> Command {
         leader_since: Timestamp::EPOCH,
         items,
     }
+}
+
+/// Returns the command that records the only occurrence of a task as missed.
+pub(crate) fn miss_command(task: TaskId, due: Timestamp) -> Command {
+    fire_command(vec![FireItem {
+        task,
+        generation: 1,
+        cursor: due,
+        runs: Vec::new(),
+        missed: Some(MissedRange {
+            first: due,
+            last: due,
+            count: 1,
+            reason: "late".into(),
+        }),
+        next: NextRun::Never,
+        closed: None,
+        calendars: 0,
+    }])
 }
 
 /// Returns the command that opens the session of a new worker with four slots.
@@ -68,4 +105,19 @@ pub(crate) fn tables_with_secrets(trust: &ClusterKeyRecord, epochs: impl Iterato
     let mut tables = MemTables::new();
     tables.write(changes);
     tables
+}
+
+/// Returns a voter that is reachable and up to date.
+pub(crate) fn healthy_voter(node: u64, name: &str) -> Member {
+    Member {
+        node: NodeId(node),
+        name: name.to_owned(),
+        peer_address: format!("{name}:7500"),
+        client_address: format!("{name}:7400"),
+        voter: true,
+        reachable: Some(true),
+        lag_entries: Some(0),
+        needs_snapshot: false,
+        refuses: None,
+    }
 }

@@ -205,19 +205,15 @@ fn find_member(members: &[Member], node: u64) -> Result<&Member, Rejection> {
 #[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests {
     use super::*;
+    use crate::testing::healthy_voter;
 
     /// Voters 1 to 3, of which 3 is down, and learners 4 (near) and 5 (far behind). Node 1 leads.
     fn members() -> Vec<Member> {
         let member = |node, voter, reachable, lag| Member {
-            needs_snapshot: false,
-            refuses: None,
-            node: NodeId(node),
-            name: format!("n{node}"),
-            peer_address: format!("n{node}:7500"),
-            client_address: format!("n{node}:7400"),
             voter,
             reachable: Some(reachable),
             lag_entries: Some(lag),
+            ..healthy_voter(node, &format!("n{node}"))
         };
         vec![
             member(1, true, true, 0),

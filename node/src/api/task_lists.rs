@@ -572,13 +572,13 @@ fn occurrences_missed_during_pause(
 mod tests {
     use super::*;
     use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
-    use crate::testing::fire_command;
+    use crate::testing::miss_command;
     use sched_core::access::AllowList;
-    use sched_core::command::{Command, FireItem};
+    use sched_core::command::Command;
     use sched_core::ids::TaskRef;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
-    use sched_core::task::{EncodedAction, NextRun, TaskSpec};
+    use sched_core::task::{EncodedAction, TaskSpec};
 
     fn list_page(seen: (&MemTables, &Access), wanted: &TaskQuery, position: Position, limit: usize) -> ListTasksReply {
         let (zones, search) = (SystemZones::open(), expired_search_limit());
@@ -621,25 +621,10 @@ mod tests {
             };
             apply(&mut tables, id, 1, submit(spec));
         }
-        let missed = sched_core::command::MissedRange {
-            first: Timestamp::from_millis(20_000),
-            last: Timestamp::from_millis(20_000),
-            count: 1,
-            reason: "late".to_owned(),
-        };
-        let fire = FireItem {
-            task: TaskId(2),
-            generation: 1,
-            cursor: missed.first,
-            runs: Vec::new(),
-            missed: Some(missed),
-            next: NextRun::Never,
-            closed: None,
-            calendars: 0,
-        };
+
         let task = |id| TaskRef::Id(TaskId(id));
         for (index, command) in (10..).zip([
-            fire_command(vec![fire]),
+            miss_command(TaskId(2), Timestamp::from_millis(20_000)),
             Command::Dequeue {
                 task: task(3),
                 kill: false,

@@ -375,7 +375,7 @@ pub(crate) fn describe_unreadable_source(namespace: &str, name: &str, status: &S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::NodeId;
+    use crate::testing::healthy_voter;
 
     fn points(list: &[(u64, u64)]) -> Vec<ComparePoint> {
         let point = |(log_index, hash): &(u64, u64)| ComparePoint {
@@ -412,15 +412,10 @@ mod tests {
     #[test]
     fn a_new_member_has_time_to_receive_a_snapshot() {
         let member = |lag_entries, needs_snapshot| Member {
-            node: NodeId(4),
-            name: "n4".to_owned(),
-            peer_address: "n4:7500".to_owned(),
-            client_address: "n4:7400".to_owned(),
             voter: false,
-            reachable: Some(true),
             lag_entries,
             needs_snapshot,
-            refuses: None,
+            ..healthy_voter(4, "n4")
         };
         let patience = |lag, snapshot| find_member_problem(&member(lag, snapshot)).map(|problem| problem.patience);
         assert_eq!(patience(None, true), Some(LONG_GRACE_PERIOD));

@@ -131,23 +131,19 @@ fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::TestState;
     use sched_core::calendar::SOURCE_REFRESH_INTERVAL_MS;
-    use sched_core::command::{CommandWithOrigin, Reply};
-    use sched_core::tables::MemTables;
+    use sched_core::command::Reply;
 
     #[derive(Default)]
     struct Log {
-        tables: MemTables,
-        index: u64,
+        state: TestState,
     }
 
     impl Log {
         /// Applies a command at an instant. Returns the new generation if the calendar has changed.
         fn apply(&mut self, at_ms: i64, command: Command) -> Option<u64> {
-            self.index += 1;
-            let items = vec![CommandWithOrigin::from_leader(command)];
-            let outcomes = self.tables.apply(self.index, Timestamp::from_millis(at_ms), items);
-            match outcomes.unwrap().remove(0).reply.unwrap() {
+            match self.state.apply(at_ms, command) {
                 Reply::Calendar { generation } => Some(generation),
                 _ => None,
             }
@@ -156,12 +152,14 @@ mod tests {
         /// Returns the name of the calendar that is due at an instant.
         fn due_calendar_name(&mut self, at_ms: i64) -> Option<String> {
             self.apply(at_ms, Command::Beat);
-            next_due_calendar(&self.tables).unwrap().map(|due| due.name)
+            next_due_calendar(&self.state.tables).unwrap().map(|due| due.name)
         }
 
         /// Lets the leader read what is due.
         fn read(&mut self, at_ms: i64, found: Result<CalendarSpec, String>) -> Option<u64> {
-            let due = next_due_calendar(&self.tables).unwrap().expect("a calendar is due");
+            let due = next_due_calendar(&self.state.tables)
+                .unwrap()
+                .expect("a calendar is due");
             self.apply(at_ms, command_after_fetch(due, found))
         }
 
@@ -176,13 +174,17 @@ mod tests {
         }
     }
 
+    fn fixed_spec(days: &[i32]) -> CalendarSpec {
+        CalendarSpec::new(String::new(), "UTC".to_owned(), days.to_vec(), Vec::new())
+    }
+
     fn spec_with_source(days: &[i32]) -> CalendarSpec {
         CalendarSpec {
             source: Some(Box::new(CalendarSource {
                 url: "https://x".to_owned(),
                 ..CalendarSource::default()
             })),
-            ..CalendarSpec::new(String::new(), "UTC".to_owned(), days.to_vec(), Vec::new())
+            ..fixed_spec(days)
         }
     }
 
@@ -191,11 +193,7 @@ mod tests {
         const DAY: i64 = SOURCE_REFRESH_INTERVAL_MS;
         const MINUTE: i64 = 60_000;
         let mut log = Log::default();
-        log.set(
-            5,
-            "fixed",
-            CalendarSpec::new(String::new(), "UTC".to_owned(), vec![1], Vec::new()),
-        );
+        log.set(5, "fixed", fixed_spec(&[1]));
         log.set(10, "b", spec_with_source(&[1]));
         assert_eq!(log.set(5, "a", spec_with_source(&[1])), Some(3));
         assert_eq!(log.due_calendar_name(DAY + 9), None);
@@ -211,7 +209,7 @@ mod tests {
         assert!(log.due_calendar_name(2 * DAY + 20).is_some());
         assert_eq!(log.read(2 * DAY + 20, Err("x".repeat(9999))), None);
         assert_eq!(log.read(2 * DAY + 20, Err("no answer".to_owned())), None);
-        let statuses = state::calendar_sources(&log.tables).unwrap();
+        let statuses = state::calendar_sources(&log.state.tables).unwrap();
         assert!(
             statuses
                 .iter()
@@ -226,13 +224,13 @@ mod tests {
         let mut log = Log::default();
         log.set(0, "a", spec_with_source(&[1]));
         log.due_calendar_name(SOURCE_REFRESH_INTERVAL_MS);
-        let due = next_due_calendar(&log.tables).unwrap().unwrap();
-        let by_hand = CalendarSpec::new(String::new(), "UTC".to_owned(), vec![9], Vec::new());
+        let due = next_due_calendar(&log.state.tables).unwrap().unwrap();
+        let by_hand = fixed_spec(&[9]);
         log.set(SOURCE_REFRESH_INTERVAL_MS, "a", by_hand);
         let Command::SetCalendar { generation, .. } = command_after_fetch(due, Ok(spec_with_source(&[2]))) else {
             panic!("not a change");
         };
         assert_eq!(generation, Some(1), "the calendar is at 2, so it is refused");
-        assert!(next_due_calendar(&log.tables).unwrap().is_none());
+        assert!(next_due_calendar(&log.state.tables).unwrap().is_none());
     }
 }

@@ -147,6 +147,7 @@ fn is_ready_to_vote(member: &Member) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::healthy_voter;
 
     /// Parses `ID:NAME:FLAGS`. The flags are `v` for a voter, `d` for down, `r` for refusing, and `b` for far behind.
     fn member(text: &str) -> Member {
@@ -154,15 +155,11 @@ mod tests {
             panic!("{text}");
         };
         Member {
-            node: NodeId(node.parse().unwrap()),
-            name: name.to_owned(),
-            peer_address: format!("{name}:7500"),
-            client_address: format!("{name}:7400"),
             voter: flags.contains('v'),
             reachable: Some(!flags.contains('d')),
             lag_entries: Some(if flags.contains('b') { 1_000_000 } else { 0 }),
-            needs_snapshot: false,
             refuses: flags.contains('r').then(|| "another node answers".to_owned()),
+            ..healthy_voter(node.parse().unwrap(), name)
         }
     }
 

@@ -163,9 +163,8 @@ fn task_display_name(name: Option<&str>, id: TaskId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{fire_command, session_open_command};
-    use sched_core::CommandWithOrigin;
-    use sched_core::command::{AssignItem, Command, FireItem, LostRunOutcome, MissedRange, Reply};
+    use crate::testing::{TestState, miss_command, session_open_command};
+    use sched_core::command::{AssignItem, Command, LostRunOutcome, Reply};
     use sched_core::config::{ALARM_RECEIVERS_KEY, Config};
     use sched_core::ids::{AttemptToken, RunId, SessionId};
     use sched_core::schedule::Schedule;
@@ -180,27 +179,23 @@ mod tests {
 
     #[derive(Default)]
     struct Log {
-        tables: MemTables,
-        index: u64,
+        state: TestState,
         told: u64,
     }
 
     impl Log {
         /// Applies a command. Returns its reply, and the event and state of each new notification.
         fn apply(&mut self, command: Command) -> (Reply, Vec<String>) {
-            self.index += 1;
-            let items = vec![CommandWithOrigin::from_leader(command)];
-            let outcomes = self.tables.apply(self.index, Timestamp::from_millis(5000), items);
-            let outcome = outcomes.unwrap().remove(0);
-            let numbers: Vec<u64> = notice_numbers(&self.tables, self.told);
+            let reply = self.state.apply(5000, command);
+            let numbers: Vec<u64> = notice_numbers(&self.state.tables, self.told);
             self.told += numbers.len() as u64;
             let shown = |number: u64| {
-                let notice = read_notice(&self.tables, number).unwrap().unwrap();
+                let notice = read_notice(&self.state.tables, number).unwrap().unwrap();
                 let (event, state) = (notice.body["event"].as_str(), notice.body["state"].as_str());
                 assert!(notice.key.contains(event.unwrap()), "{}", notice.key);
                 format!("{} {}", event.unwrap(), state.unwrap_or_default())
             };
-            (outcome.reply.unwrap(), numbers.into_iter().map(shown).collect())
+            (reply, numbers.into_iter().map(shown).collect())
         }
 
         /// Submits an at-most-once task that notifies of every event.
@@ -252,28 +247,16 @@ mod tests {
         assert_eq!(told, ["recovery FINISHED", "end FINISHED"]);
         let due = Timestamp::from_millis(100);
         let task = log.submit(Schedule::At(due), NextRun::At(due));
-        let (first, last) = (due, due);
-        let item = FireItem {
-            task,
-            generation: 1,
-            cursor: due,
-            runs: Vec::new(),
-            missed: Some(MissedRange {
-                first,
-                last,
-                count: 1,
-                reason: "late".into(),
-            }),
-            next: NextRun::Never,
-            closed: None,
-            calendars: 0,
-        };
-        assert_eq!(log.apply(fire_command(vec![item])).1, ["miss "]);
+
+        assert_eq!(log.apply(miss_command(task, due)).1, ["miss "]);
         // What was sent is deleted, and the rest stays.
         let (reply, _) = log.apply(Command::NoticesDone { numbers: vec![0, 1, 1] });
         assert_eq!(reply, Reply::Count { count: 2, more: false });
-        assert_eq!(notice_numbers(&log.tables, 0), [2, 3]);
-        assert_eq!(state::read_counters_and_flags(&log.tables).unwrap().notice_head, 2);
+        assert_eq!(notice_numbers(&log.state.tables, 0), [2, 3]);
+        assert_eq!(
+            state::read_counters_and_flags(&log.state.tables).unwrap().notice_head,
+            2
+        );
     }
 
     #[test]
@@ -299,7 +282,7 @@ mod tests {
         };
         assert_eq!(log.apply(end()).1, ["alarm-over ", "alarm-over "]);
         assert!(log.apply(end()).1.is_empty());
-        let notice = read_notice(&log.tables, 0).unwrap().unwrap();
+        let notice = read_notice(&log.state.tables, 0).unwrap().unwrap();
         assert_eq!(notice.key, "alarm:quorum:f5793160aed287b0:5000");
     }
 

@@ -1,28 +1,12 @@
 use super::*;
-use crate::testing::{fire_command, submit_command};
+use crate::testing::{TestState, fire_command, submit_command};
 use futures::FutureExt;
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{Bounds, DstPolicy, Interval, Schedule};
-use sched_core::tables::MemTables;
 use sched_core::task::{EncodedAction, MissedRunPolicy, Policy, TaskSpec};
 use std::sync::atomic::AtomicI64;
 
-/// Tables that change by applying commands.
-#[derive(Default)]
-struct Cluster {
-    tables: MemTables,
-    index: u64,
-}
-
-impl Cluster {
-    fn apply(&mut self, now: i64, command: Command) -> Reply {
-        self.index += 1;
-        let outcomes = self
-            .tables
-            .apply(self.index, at(now), vec![CommandWithOrigin::from_leader(command)]);
-        outcomes.unwrap().remove(0).reply.unwrap()
-    }
-
+impl TestState {
     fn submit(&mut self, now: i64, schedule: Schedule, first: i64) -> TaskId {
         self.submit_with(now, schedule, first, Policy::default(), Bounds::default())
     }
@@ -38,19 +22,24 @@ impl Cluster {
         }
     }
 
-    /// Creates the run that is due at 1000.
-    fn fire(&mut self, task: TaskId, next: NextRun) {
+    /// Submits a periodic task and creates its run that is due at 1000. The search for the next one gives up until 7000.
+    fn submit_with_abandoned_search(&mut self) -> TaskId {
+        let task = self.submit(0, every(1000), 1000);
         let fire = FireItem {
             task,
             generation: 1,
             cursor: at(1000),
             runs: vec![at(1000)],
             missed: None,
-            next,
+            next: NextRun::GaveUp {
+                retry_at: at(7000),
+                searched_until: at(90_000),
+            },
             closed: None,
             calendars: 0,
         };
         self.apply(1000, fire_command(vec![fire]));
+        task
     }
 
     fn plan(&self, planner: &mut Planner, head: i64, now: i64) -> DueBatch {
@@ -91,7 +80,7 @@ fn every(ms: u64) -> Schedule {
 /// Fires four rounds of hourly tasks that are due at once, at these times, and returns how many are missed. Each round has a new leader.
 fn missed_in_burst(rounds: [i64; 4]) -> u64 {
     const HOUR_MS: i64 = 3_600_000;
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     for _ in 0..4 * ITEMS_PER_COMMAND_MAX {
         let policy = missed_policy(MissedRunPolicy::Skip);
         cluster.submit_with(0, every(HOUR_MS.unsigned_abs()), HOUR_MS, policy, Bounds::default());
@@ -126,7 +115,7 @@ fn occurrences_are_missed_after_an_outage_but_not_during_a_backlog() {
 
 /// Fires a task that is due every 10 s, after it has waited in a burst until `now`. Returns how many occurrences are missed.
 fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     let mut policy = missed_policy(MissedRunPolicy::Skip);
     policy.run.finish_within_ms = finish_within_ms;
     cluster.submit_with(0, every(10_000), 10_000, policy, Bounds::default());
@@ -157,7 +146,7 @@ fn a_frequent_task_catches_up_after_a_backlog_within_limits() {
 
 #[test]
 fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     let once = cluster.submit(0, Schedule::At(at(1000)), 1000);
     let often = cluster.submit(0, every(1000), 1000);
     cluster.submit(0, Schedule::At(at(5000)), 5000);
@@ -196,7 +185,7 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
 
 #[test]
 fn due_tasks_beyond_the_batch_limit_go_into_the_next_batch() {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     for n in 0..ITEMS_PER_COMMAND_MAX as i64 + 10 {
         cluster.submit(0, Schedule::At(at(n)), n);
     }
@@ -211,7 +200,7 @@ fn due_tasks_beyond_the_batch_limit_go_into_the_next_batch() {
 
 #[test]
 fn a_pause_ends_at_its_time() {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     let id = cluster.submit(0, every(1000), 1000);
     let pause = Command::Pause {
         task: TaskRef::Id(id),
@@ -233,13 +222,8 @@ fn a_pause_ends_at_its_time() {
 
 #[test]
 fn abandoned_next_run_search_continues_later() {
-    let mut cluster = Cluster::default();
-    let id = cluster.submit(0, every(1000), 1000);
-    let next = NextRun::GaveUp {
-        retry_at: at(7000),
-        searched_until: at(90_000),
-    };
-    cluster.fire(id, next);
+    let mut cluster = TestState::default();
+    cluster.submit_with_abandoned_search();
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 1000, 7000);
     let [Command::SearchedAgain { next, .. }] = round.others.as_slice() else {
@@ -250,7 +234,7 @@ fn abandoned_next_run_search_continues_later() {
 
 #[test]
 fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     cluster.submit(0, Schedule::At(at(1)), 1);
     let mut planner = planner();
     let held = planner
@@ -264,7 +248,7 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
 
 #[test]
 fn missing_time_zone_delays_next_run_search_but_not_the_due_run() {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     let id = submit_with_missing_zone(&mut cluster, Policy::default());
     let round = cluster.plan(&mut planner(), 0, 1500);
     assert_eq!(round.fires[0].task, id);
@@ -274,7 +258,7 @@ fn missing_time_zone_delays_next_run_search_but_not_the_due_run() {
 
 #[test]
 fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     let mut submit = |priority, due| {
         let mut policy = Policy::default();
         policy.run.priority = priority;
@@ -324,7 +308,7 @@ async fn ticker_wakes_soon_for_tasks_that_became_due_during_suspend() {
 }
 
 /// Submits a task with a missing time zone, due at 1000.
-fn submit_with_missing_zone(cluster: &mut Cluster, policy: Policy) -> TaskId {
+fn submit_with_missing_zone(cluster: &mut TestState, policy: Policy) -> TaskId {
     let cron = Schedule::Cron {
         expr: "0 9 * * *".into(),
         zone: "Mars/Olympus".into(),
@@ -342,7 +326,7 @@ fn missed_policy_applies_when_the_schedule_does_not_compile() {
         (MissedRunPolicy::Skip, 20_000, false),
         (MissedRunPolicy::Latest, 4_000_000, false),
     ] {
-        let mut cluster = Cluster::default();
+        let mut cluster = TestState::default();
         let id = submit_with_missing_zone(&mut cluster, missed_policy(missed));
         let round = cluster.plan(&mut planner(), 0, 1000 + late_ms);
         let item = &round.fires[0];
@@ -358,7 +342,7 @@ fn missed_policy_applies_when_the_schedule_does_not_compile() {
 
 #[test]
 fn refused_occurrences_are_not_counted() {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     let policy = missed_policy(MissedRunPolicy::Skip);
     cluster.submit_with(0, every(10_000), 10_000, policy, Bounds::default());
     let items = cluster.plan(&mut planner(), 0, 100_000).fires;
@@ -374,13 +358,8 @@ fn refused_occurrences_are_not_counted() {
 
 #[test]
 fn next_run_search_is_retried_even_after_a_shutdown() {
-    let mut cluster = Cluster::default();
-    let id = cluster.submit(0, every(1000), 1000);
-    let next = NextRun::GaveUp {
-        retry_at: at(7000),
-        searched_until: at(90_000),
-    };
-    cluster.fire(id, next);
+    let mut cluster = TestState::default();
+    let id = cluster.submit_with_abandoned_search();
     cluster.apply(2000, Command::Shutdown { message: String::new() });
     cluster.submit(2000, every(1000), 3000);
     cluster.apply(2500, Command::Start);
@@ -399,7 +378,7 @@ fn next_run_search_is_retried_even_after_a_shutdown() {
 
 #[test]
 fn a_changed_calendar_applies_to_run_times_computed_earlier() {
-    let mut cluster = Cluster::default();
+    let mut cluster = TestState::default();
     let set = |from: i64, to: i64| Command::SetCalendar {
         namespace: "default".into(),
         name: "holidays".into(),
