@@ -33,11 +33,11 @@ fn config(dir: &TempDir, key: &ClusterKey) -> Config {
     Config::resolve(settings).unwrap()
 }
 
-fn files(config: &Config) -> BTreeSet<String> {
+/// Returns the sorted names in the folder of keys.
+fn files(config: &Config) -> Vec<String> {
     let entries = fs::read_dir(config.data_dir.join("keys")).unwrap();
-    entries
-        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .collect()
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 fn epochs(keys: &Keys) -> Vec<(u32, Fingerprint)> {
@@ -54,10 +54,7 @@ async fn key_file_is_read_once() {
     let keys = Keys::load(&config, NODE, false).await.unwrap();
     let own = keys.own.hash();
     assert_eq!(keys.fingerprint(), first.fingerprint());
-    assert_eq!(
-        files(&config),
-        BTreeSet::from(["cluster.key", "node.key"].map(str::to_owned))
-    );
+    assert_eq!(files(&config), ["cluster.key", "node.key"]);
     // Another key, and then none.
     fs::remove_file(&config.cluster_key_file).unwrap();
     key().save(&config.cluster_key_file).unwrap();
@@ -105,15 +102,11 @@ async fn replaced_keys_stay_until_they_are_invalid() {
     let again = Keys::load(&config, NODE, true).await.unwrap();
     assert_eq!(epochs(&again), both);
     let older = format!("cluster-{}.key", old.fingerprint());
-    let expected = ["cluster.key".to_owned(), older, "node.key".to_owned()];
-    assert_eq!(files(&config), BTreeSet::from(expected));
+    assert_eq!(files(&config), [older.as_str(), "cluster.key", "node.key"]);
 
     assert!(!again.sync_with_valid_keys_record(&trust(&[(3, &new)])).unwrap());
     assert_eq!(epochs(&again), [(3, new.fingerprint())]);
-    assert_eq!(
-        files(&config),
-        BTreeSet::from(["cluster.key", "node.key"].map(str::to_owned))
-    );
+    assert_eq!(files(&config), ["cluster.key", "node.key"]);
     assert_eq!(
         Keys::load(&config, NODE, true).await.unwrap().fingerprint(),
         new.fingerprint()

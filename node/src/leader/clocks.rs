@@ -398,15 +398,13 @@ mod tests {
 
     #[test]
     fn the_majority_decides_which_clock_is_wrong() {
-        assert_eq!(evaluate_clocks(3, vec![], 0), ClockCheckResult::Unknown);
-        assert_eq!(evaluate_clocks(1, vec![], -5), ClockCheckResult::Fine { ahead_ms: 0 });
-        assert_eq!(
-            evaluate_clocks(3, vec![3, 9000], 0),
-            ClockCheckResult::Fine { ahead_ms: 3 }
-        );
+        use ClockCheckResult::{Apart, Fine, StateAhead, Unknown, Unsettled};
+        assert_eq!(evaluate_clocks(3, vec![], 0), Unknown);
+        assert_eq!(evaluate_clocks(1, vec![], -5), Fine { ahead_ms: 0 });
+        assert_eq!(evaluate_clocks(3, vec![3, 9000], 0), Fine { ahead_ms: 3 });
         assert_eq!(
             evaluate_clocks(3, vec![9000], 0),
-            ClockCheckResult::Unsettled {
+            Unsettled {
                 ms: -9000,
                 make_way: false
             },
@@ -422,34 +420,16 @@ mod tests {
         ] {
             assert_eq!(
                 evaluate_clocks(3, others.clone(), state_ahead_ms),
-                ClockCheckResult::Unsettled { ms, make_way },
+                Unsettled { ms, make_way },
                 "{others:?} {state_ahead_ms}"
             );
         }
-        assert_eq!(
-            evaluate_clocks(5, vec![1, 9000, 9100, 9200], 0),
-            ClockCheckResult::Apart { ms: -9000 }
-        );
-        assert_eq!(evaluate_clocks(3, vec![400], 0), ClockCheckResult::Fine { ahead_ms: 0 });
-        assert_eq!(
-            evaluate_clocks(5, vec![1, 2, 9000, -9000], 0),
-            ClockCheckResult::Fine { ahead_ms: 1 }
-        );
-        assert_eq!(
-            evaluate_clocks(3, vec![900, 1000], 0),
-            ClockCheckResult::Apart { ms: -900 }
-        );
-        assert_eq!(
-            evaluate_clocks(3, vec![-900, -1000], 0),
-            ClockCheckResult::Apart { ms: 900 }
-        );
-        assert_eq!(
-            evaluate_clocks(3, vec![1, 2], 60_000),
-            ClockCheckResult::StateAhead { ms: 59_999 }
-        );
-        assert_eq!(
-            evaluate_clocks(1, vec![], 60_000),
-            ClockCheckResult::StateAhead { ms: 60_000 }
-        );
+        assert_eq!(evaluate_clocks(5, vec![1, 9000, 9100, 9200], 0), Apart { ms: -9000 });
+        assert_eq!(evaluate_clocks(3, vec![400], 0), Fine { ahead_ms: 0 });
+        assert_eq!(evaluate_clocks(5, vec![1, 2, 9000, -9000], 0), Fine { ahead_ms: 1 });
+        assert_eq!(evaluate_clocks(3, vec![900, 1000], 0), Apart { ms: -900 });
+        assert_eq!(evaluate_clocks(3, vec![-900, -1000], 0), Apart { ms: 900 });
+        assert_eq!(evaluate_clocks(3, vec![1, 2], 60_000), StateAhead { ms: 59_999 });
+        assert_eq!(evaluate_clocks(1, vec![], 60_000), StateAhead { ms: 60_000 });
     }
 }

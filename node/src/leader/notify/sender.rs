@@ -178,6 +178,7 @@ mod tests {
 
     #[test]
     fn only_temporary_failures_are_retried() {
+        use SendOutcome::{Later, Refused, Taken};
         for (status, again) in [
             (500, true),
             (503, true),
@@ -187,28 +188,21 @@ mod tests {
             (404, false),
         ] {
             let status = StatusCode::from_u16(status).unwrap_or_default();
-            assert_eq!(
-                matches!(classify_http_status(status), SendOutcome::Later(_)),
-                again,
-                "{status}"
-            );
-            assert!(!matches!(classify_http_status(status), SendOutcome::Taken), "{status}");
+            assert_eq!(matches!(classify_http_status(status), Later(_)), again, "{status}");
+            assert!(!matches!(classify_http_status(status), Taken), "{status}");
         }
-        assert!(matches!(
-            classify_http_status(StatusCode::NO_CONTENT),
-            SendOutcome::Taken
-        ));
+        assert!(matches!(classify_http_status(StatusCode::NO_CONTENT), Taken));
         assert!(matches!(
             classify_mail_outcome(Outcome::snooze(1, "4xx").with_code(451)),
-            SendOutcome::Later(_)
+            Later(_)
         ));
         assert!(matches!(
             classify_mail_outcome(Outcome::failure("no connection")),
-            SendOutcome::Later(_)
+            Later(_)
         ));
         assert!(matches!(
             classify_mail_outcome(Outcome::failure("5xx").with_code(550)),
-            SendOutcome::Refused(_)
+            Refused(_)
         ));
     }
 }

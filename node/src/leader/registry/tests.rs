@@ -36,12 +36,16 @@ fn session_params(worker: &str, slots: u32) -> SessionParams {
         queues: BTreeSet::new(),
         namespaces: AllowList::ANY,
         draining: false,
-        bound: AttemptToken { index: 1, position: 0 },
+        bound: token(1),
     }
 }
 
+fn token(index: u64) -> AttemptToken {
+    AttemptToken { index, position: 0 }
+}
+
 fn session(index: u64) -> SessionId {
-    SessionId(AttemptToken { index, position: 0 })
+    SessionId(token(index))
 }
 
 fn registry() -> WorkerRegistry {
@@ -152,10 +156,9 @@ fn worker_choice_respects_namespace_queue_and_labels() {
 fn slot_is_released_only_with_the_matching_attempt_token() {
     let (registry, (link, _rx)) = (registry(), Link::new());
     connect(&registry, 1, session_params("a", 1), &link);
-    let token = |index| Some(AttemptToken { index, position: 0 });
     let mut slots = registry.slots();
-    slots.hold(session(1), run(1), token(6));
-    for (ended, is_free) in [(token(5), false), (None, false), (token(6), true)] {
+    slots.hold(session(1), run(1), Some(token(6)));
+    for (ended, is_free) in [(Some(token(5)), false), (None, false), (Some(token(6)), true)] {
         slots.release(session(1), run(1), ended);
         assert_eq!(slots.choose_worker(&no_demands()).is_some(), is_free, "{ended:?}");
     }
@@ -202,7 +205,7 @@ fn leases_expire_without_a_confirmed_heartbeat() {
     registry.confirm_heartbeats(registry.take_heartbeats());
     assert!(rx.try_recv().is_err(), "too late");
     // Opened again by a connection that then broke: the new lease expires later, under the newer opening.
-    let newer = AttemptToken { index: 9, position: 0 };
+    let newer = token(9);
     registry.restart_lease(session(1), newer);
     let (after, expiry) = first_expiry(&registry, registry.clock.since_boot());
     assert_eq!((after, expiry.bound), (11, newer));
@@ -271,28 +274,20 @@ fn progress_belongs_to_one_attempt() {
     let registry = registry();
     let (link, _rx) = Link::new();
     connect(&registry, 1, session_params("a", 2), &link);
-    let token = |index| AttemptToken { index, position: 0 };
+    let progress = |attempt| registry.progress(run(1), token(attempt), session(1));
     let said = |message: &str| Progress {
         message: message.into(),
         ..Progress::default()
     };
     registry.record_progress(session(1), run(1), token(5), said("not held"));
     registry.slots().hold(session(1), run(1), None);
-    assert_eq!(registry.progress(run(1), token(5), session(1)), None);
+    assert_eq!(progress(5), None);
     registry.record_progress(session(1), run(1), token(5), said("half"));
     connect(&registry, 1, session_params("a", 2), &link);
-    assert_eq!(
-        registry.progress(run(1), token(5), session(1)),
-        Some(said("half")),
-        "kept across streams"
-    );
-    assert_eq!(
-        registry.progress(run(1), token(6), session(1)),
-        None,
-        "a different attempt"
-    );
+    assert_eq!(progress(5), Some(said("half")), "kept across streams");
+    assert_eq!(progress(6), None, "a different attempt");
     registry.slots().release(session(1), run(1), None);
-    assert_eq!(registry.progress(run(1), token(5), session(1)), None);
+    assert_eq!(progress(5), None);
 }
 
 #[test]
@@ -301,7 +296,7 @@ fn progress_reported_before_the_assignment_is_seen_is_kept() {
     let (link, _rx) = Link::new();
     connect(&registry, 1, session_params("a", 2), &link);
     registry.slots().take_freed();
-    let token = AttemptToken { index: 5, position: 0 };
+    let token = token(5);
     let is_known = |n| registry.progress(run(n), token, session(1)).is_some();
     let reservations = [(); 2].map(|()| registry.reserve(&no_demands()).unwrap());
     for n in 1..=3 {
