@@ -1,12 +1,12 @@
 //! Who may call a node: each call needs a valid token, and calls in progress end with theirs.
 
 use super::one_node::{
-    CLUSTER_KEY, TestNode, WAIT_TIMEOUT, endpoint, new_request_key, submit_request, task_ref, trigger_request,
-    wait_task_request,
+    CLUSTER_KEY, TestNode, WAIT_TIMEOUT, endpoint, manual, new_request_key, spec, submit_request, task_ref,
+    trigger_request, wait_task_request,
 };
 use sched_proto::rpc::{Stub, UnaryRpc};
+use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_proto::v1::{self, schedule::Form};
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_proto::worker::{FromWorker, Hello, ToWorker};
 use sched_trust::{Secret, Token};
@@ -70,11 +70,7 @@ impl Cluster {
         let sample = v1::action::Kind::Sample(v1::SampleAction::default());
         let task = v1::TaskSpec {
             namespace: namespace.into(),
-            schedule: Some(v1::Schedule {
-                form: Some(Form::Manual(v1::ManualSchedule {})),
-            }),
-            action: Some(v1::Action { kind: Some(sample) }),
-            ..v1::TaskSpec::default()
+            ..spec(manual(), sample)
         };
         Ok(self.call_as(token, submit_request(task)).await?.id)
     }

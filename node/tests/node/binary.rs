@@ -1,7 +1,10 @@
 //! Tests of the built program: sources of settings, rejected input, and exit codes.
 
+use super::one_node::WAIT_TIMEOUT;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Instant;
 
 fn schednode(dir: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_schednode"));
@@ -13,9 +16,9 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Runs `schednode` in a folder until it exits.
-fn run_schednode(dir: &Path, arguments: &[&str]) -> Output {
-    schednode(dir).args(arguments).output().unwrap()
+/// Runs `schednode` in a folder until it exits. Spaces separate the arguments.
+fn run_schednode(dir: &Path, arguments: &str) -> Output {
+    schednode(dir).args(arguments.split_whitespace()).output().unwrap()
 }
 
 #[track_caller]
@@ -87,11 +90,7 @@ fn a_stateful_set_needs_the_name_and_the_address_of_a_pod() {
         ),
         ("--name s-1 --peer-advertise s-1:7500 --join 127.0.0.1:1", "excludes"),
     ] {
-        let mut command = schednode(dir.path());
-        command
-            .args(["config", "--stateful-set", "s"])
-            .args(arguments.split(' '));
-        let output = command.output().unwrap();
+        let output = run_schednode(dir.path(), &format!("config --stateful-set s {arguments}"));
         let said = text(&output.stderr);
         assert!(
             output.status.success() == expected.is_empty() && said.contains(expected),
@@ -103,14 +102,14 @@ fn a_stateful_set_needs_the_name_and_the_address_of_a_pod() {
 #[test]
 fn the_printed_configuration_is_a_valid_settings_file() {
     let dir = tempfile::tempdir().unwrap();
-    let first = run_schednode(dir.path(), &["config", "--data-dir", "d"]);
+    let first = run_schednode(dir.path(), "config --data-dir d");
     let printed = text(&first.stdout);
     assert!(
         printed.contains("# --data-dir, SCHED_DATA_DIR\ndata_dir = \"d\""),
         "{printed}"
     );
     std::fs::write(dir.path().join("n.toml"), &printed).unwrap();
-    let again = run_schednode(dir.path(), &["config", "--config", "n.toml"]);
+    let again = run_schednode(dir.path(), "config --config n.toml");
     assert_eq!(text(&again.stdout), printed, "{}", text(&again.stderr));
 }
 
@@ -118,30 +117,26 @@ fn the_printed_configuration_is_a_valid_settings_file() {
 fn invalid_settings_are_rejected_before_anything_is_opened() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("bad.toml"), "data_dir = 'd'\nlisten_adress = 'x'").unwrap();
-    let run = |args: &[&str]| schednode(dir.path()).arg("run").args(args).output().unwrap();
+    let run = |args: &str| run_schednode(dir.path(), &format!("run {args}"));
     let shown = schednode(dir.path()).arg("config").output().unwrap();
     assert!(
         text(&shown.stdout).contains("\ndata_dir = \"\"\n"),
         "{}",
         text(&shown.stderr)
     );
-    assert_refused(run(&[]), 2, "data_dir is not set");
+    assert_refused(run(""), 2, "data_dir is not set");
+    assert_refused(run("--data-dir d --listen 0.0.0.0:0"), 2, "advertise is not set");
     assert_refused(
-        run(&["--data-dir", "d", "--listen", "0.0.0.0:0"]),
-        2,
-        "advertise is not set",
-    );
-    assert_refused(
-        run(&["--data-dir", "d", "--token", "secret"]),
+        run("--data-dir d --token secret"),
         2,
         "token = \"…\": this is not a token",
     );
-    assert_refused(run(&["--config", "bad.toml"]), 2, "listen_adress");
-    assert_refused(run(&["--config", "none.toml"]), 2, "none.toml");
-    assert_refused(run(&["--slots", "many"]), 2, "many");
-    assert_refused(run(&["--no-such-flag"]), 2, "--no-such-flag");
+    assert_refused(run("--config bad.toml"), 2, "listen_adress");
+    assert_refused(run("--config none.toml"), 2, "none.toml");
+    assert_refused(run("--slots many"), 2, "many");
+    assert_refused(run("--no-such-flag"), 2, "--no-such-flag");
     assert!(!dir.path().join("d").exists(), "no folder was created");
-    let check = run_schednode(dir.path(), &["check", "--data-dir", "d"]);
+    let check = run_schednode(dir.path(), "check --data-dir d");
     assert_refused(check, 2, "is not a data folder");
 }
 
@@ -149,18 +144,8 @@ fn invalid_settings_are_rejected_before_anything_is_opened() {
 fn new_node_fails_without_cluster_setting_or_free_port() {
     let dir = tempfile::tempdir().unwrap();
     let run = |listen: &str| {
-        run_schednode(
-            dir.path(),
-            &[
-                "run",
-                "--data-dir",
-                "d",
-                "--listen",
-                listen,
-                "--peer-listen",
-                "127.0.0.1:0",
-            ],
-        )
+        let arguments = format!("run --data-dir d --listen {listen} --peer-listen 127.0.0.1:0");
+        run_schednode(dir.path(), &arguments)
     };
     let alone = run("127.0.0.1:0");
     assert_eq!(alone.status.code(), Some(2));
@@ -180,20 +165,9 @@ fn new_node_fails_without_cluster_setting_or_free_port() {
 fn a_cluster_on_several_machines_needs_a_key() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
-    let arguments = [
-        "run",
-        "--data-dir",
-        "d",
-        "--listen",
-        "127.0.0.1:0",
-        "--peer-listen",
-        "127.0.0.1:0",
-        "--peer-advertise",
-        "n1.example.org:7500",
-        "--initial-cluster",
-        "n1.example.org:7500",
-    ];
-    let without = run_schednode(dir.path(), &arguments);
+    let arguments = "run --data-dir d --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 \
+        --peer-advertise n1.example.org:7500 --initial-cluster n1.example.org:7500";
+    let without = run_schednode(dir.path(), arguments);
     assert_refused(without, 2, "schednode key > cluster.key");
 
     let path = dir.path().join("cluster.key");
@@ -211,16 +185,9 @@ fn nodes_of_a_user_on_one_machine_share_a_key() {
     let home = dir.path().join("home");
     let mut found = Vec::new();
     for data in ["a", "b"] {
-        let [listen, peers] = [(); 2].map(|()| free_address().to_string());
-        let mut node = schednode(dir.path())
-            .env("XDG_STATE_HOME", &home)
-            .args(["dev", "--data-dir", data, "--listen", &listen, "--peer-listen", &peers])
-            .stdin(std::process::Stdio::null())
-            .stdout(std::process::Stdio::null())
-            .stderr(std::process::Stdio::null())
-            .spawn()
-            .unwrap();
-        wait_for_answer(&mut node, listen.parse().unwrap());
+        let mut command = schednode(dir.path());
+        command.env("XDG_STATE_HOME", &home);
+        let (mut node, _) = start_dev_node(command, data, Stdio::null);
         node.kill().unwrap();
         node.wait().unwrap();
         let path = sched_trust::paths::cluster_key_path(&dir.path().join(data));
@@ -236,7 +203,7 @@ fn nodes_of_a_user_on_one_machine_share_a_key() {
 fn help_has_an_example_for_every_command() {
     let dir = tempfile::tempdir().unwrap();
     for verb in ["run", "dev", "config", "key", "check"] {
-        let output = run_schednode(dir.path(), &[verb, "--help"]);
+        let output = run_schednode(dir.path(), &format!("{verb} --help"));
         let help = text(&output.stdout);
         assert!(
             output.status.success() && help.contains("Example") && help.contains(&format!("schednode {verb}")),
@@ -245,46 +212,29 @@ fn help_has_an_example_for_every_command() {
     }
 }
 
-fn free_address() -> std::net::SocketAddr {
+fn free_address() -> SocketAddr {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap()
 }
 
-/// Starts a single-node cluster whose output cannot be written, and waits until it answers.
-fn start_without_output(dir: &Path, out: std::process::Stdio) -> (std::process::Child, std::net::SocketAddr) {
+/// Starts a single-node cluster that writes stdout and stderr to `output`, and waits until it answers.
+fn start_dev_node(mut command: Command, data_dir: &str, output: impl Fn() -> Stdio) -> (Child, SocketAddr) {
     let (listen, peers) = (free_address(), free_address());
-    let mut command = schednode(dir);
-    command.args([
-        "dev",
-        "--data-dir",
-        "d",
-        "--listen",
-        &listen.to_string(),
-        "--peer-listen",
-        &peers.to_string(),
-    ]);
-    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let mut child = command
-        .stdin(std::process::Stdio::null())
-        .stdout(out)
-        .stderr(full)
-        .spawn()
-        .unwrap();
-    wait_for_answer(&mut child, listen);
-    (child, listen)
-}
-
-fn wait_for_answer(node: &mut std::process::Child, listen: std::net::SocketAddr) {
-    let until = std::time::Instant::now() + std::time::Duration::from_secs(30);
+    command.args(["dev", "--data-dir", data_dir]);
+    command.args(["--listen", &listen.to_string(), "--peer-listen", &peers.to_string()]);
+    command.stdin(Stdio::null()).stdout(output()).stderr(output());
+    let mut node = command.spawn().unwrap();
+    let until = Instant::now() + WAIT_TIMEOUT;
     while !responds_to_livez(listen) {
         assert!(node.try_wait().unwrap().is_none(), "the node has exited");
-        assert!(std::time::Instant::now() < until, "the node does not answer");
+        assert!(Instant::now() < until, "the node does not answer");
         std::thread::yield_now();
     }
+    (node, listen)
 }
 
 /// Whether the node itself answers. A connection alone proves nothing: the system accepts it as soon as the port is bound.
-fn responds_to_livez(listen: std::net::SocketAddr) -> bool {
+fn responds_to_livez(listen: SocketAddr) -> bool {
     use std::io::{Read as _, Write as _};
     let Ok(mut stream) = std::net::TcpStream::connect(listen) else {
         return false;
@@ -298,8 +248,8 @@ fn responds_to_livez(listen: std::net::SocketAddr) -> bool {
 fn a_node_survives_failed_output_and_ignored_signals() {
     use rustix::process::{Pid, Signal, kill_process};
     let dir = tempfile::tempdir().unwrap();
-    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let (mut child, listen) = start_without_output(dir.path(), full.into());
+    let full = || Stdio::from(std::fs::File::options().write(true).open("/dev/full").unwrap());
+    let (mut child, listen) = start_dev_node(schednode(dir.path()), "d", full);
     let pid = Pid::from_child(&child);
     for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
         kill_process(pid, signal).unwrap();

@@ -37,24 +37,16 @@ async fn pages_of_other_sites_cannot_submit_tasks() {
         "application/grpc",
         "application/grpc-web+proto",
     ] {
-        let with = |headers: &[(&'static str, &'static str)]| [headers, &[("Content-Type", kind)]].concat();
         // A form or a script of another site, a page after DNS rebinding, and a program that is not a browser.
-        for (headers, status) in [
-            (
-                with(&[("Host", "127.0.0.1:7400"), ("Origin", "https://example.org")]),
-                403,
-            ),
-            (with(&[("Host", "127.0.0.1:7400"), ("Origin", "null")]), 403),
-            (
-                with(&[("Host", "127.0.0.1:7400"), ("Sec-Fetch-Site", "cross-site")]),
-                403,
-            ),
-            (
-                with(&[("Host", "example.org:7400"), ("Origin", "http://example.org:7400")]),
-                421,
-            ),
-            (with(&[("Host", "127.0.0.1:7400")]), 415),
+        for (host, browser_header, status) in [
+            ("127.0.0.1:7400", Some(("Origin", "https://example.org")), 403),
+            ("127.0.0.1:7400", Some(("Origin", "null")), 403),
+            ("127.0.0.1:7400", Some(("Sec-Fetch-Site", "cross-site")), 403),
+            ("example.org:7400", Some(("Origin", "http://example.org:7400")), 421),
+            ("127.0.0.1:7400", None, 415),
         ] {
+            let mut headers = vec![("Host", host), ("Content-Type", kind)];
+            headers.extend(browser_header);
             assert_eq!(post(&address, path, &headers).await, status, "{headers:?}");
         }
     }

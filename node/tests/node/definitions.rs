@@ -1,7 +1,8 @@
 //! Task definitions, history and settings, over gRPC.
 
-use super::one_node::{TestNode, WAIT_TIMEOUT, manual, new_request_key, now, shell, task_ref, trigger_request};
-use sched_proto::v1::{self, schedule::Form};
+use super::one_node::{TestNode, WAIT_TIMEOUT, every, manual, new_request_key, now, shell, task_ref, trigger_request};
+use sched_proto::v1;
+use std::time::{Duration, Instant};
 use tonic::Code;
 
 impl TestNode {
@@ -123,12 +124,7 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
     assert_eq!(one.run_once(id, 1).await.state(), v1::RunState::Finished);
     // A recurring schedule starts without a trigger.
     let mut recurring = update(2, "exit 0");
-    recurring.spec.as_mut().unwrap().schedule = Some(v1::Schedule {
-        form: Some(Form::Every(v1::EverySchedule {
-            every_ms: 100,
-            anchor_unix_ms: None,
-        })),
-    });
+    recurring.spec.as_mut().unwrap().schedule = Some(v1::Schedule { form: Some(every(100)) });
     one.client.update(recurring).await.unwrap();
     assert_eq!(one.wait_run(id, 2).await.state(), v1::RunState::Finished);
     one.node.stop().await;
@@ -177,7 +173,7 @@ async fn the_number_of_ended_tasks_is_limited() {
         last = one.submit(shell(now(), "true")).await.unwrap().id;
         one.wait_run(last, 1).await;
     }
-    let until = std::time::Instant::now() + super::one_node::WAIT_TIMEOUT;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let tasks = one.list_tasks().await;
         assert!(tasks.len() >= 3, "{} tasks are left", tasks.len());
@@ -188,8 +184,8 @@ async fn the_number_of_ended_tasks_is_limited() {
             );
             break;
         }
-        assert!(std::time::Instant::now() < until, "{} tasks are left", tasks.len());
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        assert!(Instant::now() < until, "{} tasks are left", tasks.len());
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
     one.node.stop().await;
 }
@@ -201,14 +197,14 @@ async fn run_awaiting_retry_hides_start_time_and_exit_code_of_last_attempt() {
     spec.policy = vec![v1::Param::new("tries", "2"), v1::Param::new("retry_delay", "1h")];
     let task = one.submit(spec).await.unwrap().id;
     let id = Some(v1::RunId { task, number: 1 });
-    let until = std::time::Instant::now() + WAIT_TIMEOUT;
+    let until = Instant::now() + WAIT_TIMEOUT;
     let run = loop {
         let request = v1::GetRunRequest { run: id };
         let run = one.client.get_run(request).await.unwrap().into_inner().run.unwrap();
         if run.pending() == v1::Pending::Delayed {
             break run;
         }
-        assert!(std::time::Instant::now() < until, "{run:?}");
+        assert!(Instant::now() < until, "{run:?}");
         tokio::task::yield_now().await;
     };
     assert_eq!((run.started_at_unix_ms, run.ran_ms, run.exit_code), (None, None, None));
@@ -223,11 +219,7 @@ async fn run_awaiting_retry_hides_start_time_and_exit_code_of_last_attempt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn next_run_of_a_paused_task_is_after_its_pause() {
     let mut one = TestNode::start().await;
-    let every = v1::EverySchedule {
-        every_ms: 60_000,
-        anchor_unix_ms: None,
-    };
-    let task = one.submit(shell(Form::Every(every), "true")).await.unwrap().id;
+    let task = one.submit(shell(every(60_000), "true")).await.unwrap().id;
     let next = |next: Option<v1::NextRun>| match next.unwrap().next {
         Some(v1::next_run::Next::AtUnixMs(at)) => Some(at),
         _ => None,

@@ -6,14 +6,14 @@ use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use sched_proto::rpc::{Stub, UnaryRpc};
 use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_proto::v1::{self, schedule::Form, wait_request};
+use sched_proto::v1::{self, move_request::Start, schedule::Form, wait_request};
 use sched_trust::{CLUSTER_TLS_SERVER_NAME, ClusterKey, TrustAnchor};
 use schednode::config::{Config, Settings};
 use schednode::node::{Listeners, Node, StartError};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -148,6 +148,12 @@ pub(crate) async fn connect_tls(address: &str) -> TlsStream<TcpStream> {
         .unwrap()
 }
 
+/// Waits until the node closes a connection, with or without an error.
+async fn wait_for_close(mut stream: impl AsyncRead + Unpin) {
+    let mut received = Vec::new();
+    let _ = timeout(WAIT_TIMEOUT, stream.read_to_end(&mut received)).await.unwrap();
+}
+
 async fn start_in(dir: &TempDir, more: impl FnOnce(&mut Settings)) -> (Node, String) {
     let (node, address) = try_start_in(dir, more).await.unwrap();
     timeout(WAIT_TIMEOUT, node.wait_until_ready()).await.unwrap();
@@ -223,7 +229,7 @@ pub(crate) fn trigger_request(task: u64, params: Vec<v1::Param>) -> v1::TriggerR
     }
 }
 
-fn spec(form: Form, kind: v1::action::Kind) -> v1::TaskSpec {
+pub(crate) fn spec(form: Form, kind: v1::action::Kind) -> v1::TaskSpec {
     v1::TaskSpec {
         schedule: Some(v1::Schedule { form: Some(form) }),
         action: Some(v1::Action { kind: Some(kind) }),
@@ -245,6 +251,13 @@ pub(crate) fn manual() -> Form {
 
 pub(crate) fn now() -> Form {
     Form::Now(v1::NowSchedule {})
+}
+
+pub(crate) fn every(every_ms: u64) -> Form {
+    Form::Every(v1::EverySchedule {
+        every_ms,
+        anchor_unix_ms: None,
+    })
 }
 
 fn after_delay(delay_ms: u64) -> Form {
@@ -351,13 +364,13 @@ async fn output_is_read_and_followed_while_a_command_runs() {
 async fn tasks_are_moved_paused_triggered_and_cancelled() {
     let mut one = TestNode::start().await;
     let far = one.submit(sample(after_delay(3_600_000))).await.unwrap();
-    let start = Some(v1::move_request::Start::InMs(200));
-    let request = v1::MoveRequest {
+    let move_request = |task, start| v1::MoveRequest {
         request: new_request_key(),
-        task: task_ref(far.id),
-        start,
+        task: task_ref(task),
+        start: Some(start),
         ..v1::MoveRequest::default()
     };
+    let request = move_request(far.id, Start::InMs(200));
     one.client.r#move(request.clone()).await.unwrap();
     one.wait_task(far.id).await;
     let again = one.client.r#move(request).await.unwrap().into_inner();
@@ -378,20 +391,11 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
         next: Some(v1::next_run::Next::AtUnixMs(at - 900_000)),
     };
     assert_eq!(alarm.next_run, Some(due(event)));
-    let request = v1::MoveRequest {
-        request: new_request_key(),
-        task: task_ref(alarm.id),
-        start: Some(v1::move_request::Start::AtUnixMs(event + 60_000)),
-        ..v1::MoveRequest::default()
-    };
+    let request = move_request(alarm.id, Start::AtUnixMs(event + 60_000));
     let moved = one.client.r#move(request).await.unwrap().into_inner();
     assert_eq!(moved.next_run, Some(due(event + 60_000)));
 
-    let form = Form::Every(v1::EverySchedule {
-        every_ms: 100,
-        anchor_unix_ms: None,
-    });
-    let every = one.submit(sample(form)).await.unwrap().id;
+    let every = one.submit(sample(every(100))).await.unwrap().id;
     one.wait_run(every, 3).await;
     let pause = v1::PauseRequest {
         request: new_request_key(),
@@ -507,20 +511,11 @@ async fn invalid_bytes_close_the_connection_but_not_the_node() {
     for garbage in [nothing, bad_frame] {
         let mut stream = TcpStream::connect(&one.address).await.unwrap();
         stream.write_all(garbage).await.unwrap();
-        // The connection must be closed, with or without an error.
-        let _ = timeout(WAIT_TIMEOUT, stream.read_to_end(&mut Vec::new()))
-            .await
-            .unwrap();
+        wait_for_close(stream).await;
     }
     // A silent connection is closed too, after a timeout: before the handshake and after it.
-    let mut silent = TcpStream::connect(&one.address).await.unwrap();
-    let _ = timeout(WAIT_TIMEOUT, silent.read_to_end(&mut Vec::new()))
-        .await
-        .unwrap();
-    let mut silent = connect_tls(&one.address).await;
-    let _ = timeout(WAIT_TIMEOUT, silent.read_to_end(&mut Vec::new()))
-        .await
-        .unwrap();
+    wait_for_close(TcpStream::connect(&one.address).await.unwrap()).await;
+    wait_for_close(connect_tls(&one.address).await).await;
 
     let mut http = connect_tls(&one.address).await;
     let token = CLUSTER_KEY.admin_token().to_text();
