@@ -18,25 +18,17 @@ pub(crate) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Checks that a member can vote without delaying the others.
 pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
     let node = member.node.0;
-    match member {
-        Member { voter: true, .. } => Ok(()),
-        Member {
-            reachable: Some(true),
-            lag_entries: Some(lag),
-            ..
-        } if *lag <= LAG_ENTRIES_MAX => Ok(()),
-        Member {
-            reachable: Some(true),
-            lag_entries: Some(lag),
-            ..
-        } => Err(wrong_node_state(
+    if member.voter {
+        return Ok(());
+    }
+    match (member.reachable, member.lag_entries) {
+        (Some(true), Some(lag)) if lag <= LAG_ENTRIES_MAX => Ok(()),
+        (Some(true), Some(lag)) => Err(wrong_node_state(
             node,
             &format!("{lag} entries behind"),
             &format!("it may vote when it is within {LAG_ENTRIES_MAX}; wait and try again"),
         )),
-        Member {
-            reachable: Some(true), ..
-        } => Err(wrong_node_state(
+        (Some(true), None) => Err(wrong_node_state(
             node,
             "without data",
             "it may vote when it has received a copy; wait and try again",

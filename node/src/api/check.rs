@@ -73,12 +73,7 @@ pub(super) async fn check_cluster(
             return Ok(reply);
         }
         let text = "the leader did not answer a check";
-        findings.add(
-            Severity::Error,
-            "quorum",
-            text.to_owned(),
-            "see the leader's log; try again",
-        );
+        findings.error("quorum", text.to_owned(), "see the leader's log; try again");
     } else if is_forwarded(metadata) && !api.replica.watch_role().borrow().leading {
         return Err(status::from_propose_error(&sched_raft::ProposeError::NotLeader {
             leader: None,
@@ -163,18 +158,12 @@ async fn check_quorum(api: &ApiContext, findings: &mut Findings) {
         BootstrapState::Done { .. } => {}
         BootstrapState::Waiting { waiting } => {
             let text = format!("the cluster is not formed yet: {}", waiting.join("; "));
-            findings.error(
-                "quorum",
-                text,
-                "start every initial member with the same --initial-cluster",
-            );
+            let advice = "start every initial member with the same --initial-cluster";
+            findings.error("quorum", text, advice);
         }
         BootstrapState::Failed { reason } => {
-            findings.error(
-                "quorum",
-                format!("the cluster is not formed: {reason}"),
-                "see the node's log",
-            );
+            let text = format!("the cluster is not formed: {reason}");
+            findings.error("quorum", text, "see the node's log");
         }
     }
     if let Err(e) = api.replica.read_barrier().await {
@@ -191,21 +180,15 @@ fn check_members(api: &ApiContext, findings: &mut Findings) {
             findings.error("nodes", text, "start each node with its own data folder and address");
         } else if member.reachable == Some(false) {
             let advice = "start it, or check the network between the nodes; if it is lost for good, see `schedcli cluster replace`";
-            findings.error(
-                "nodes",
-                format!("node {node} at {address} does not answer the leader"),
-                advice,
-            );
+            let text = format!("node {node} at {address} does not answer the leader");
+            findings.error("nodes", text, advice);
         } else if member.needs_snapshot {
             let text = format!("node {node} at {address} needs a snapshot of the state, and has not received it yet");
             findings.warn("nodes", text, leader::alarms::SNAPSHOT_ADVICE);
         } else if let Some(lag) = member.lag_entries.filter(|lag| *lag > LAG_ENTRIES_MAX) {
             let advice = "it should catch up by itself; if not, check its disk and network";
-            findings.warn(
-                "nodes",
-                format!("node {node} at {address} is {lag} entries behind"),
-                advice,
-            );
+            let text = format!("node {node} at {address} is {lag} entries behind");
+            findings.warn("nodes", text, advice);
         }
     }
     for (node, address) in api.replica.restarted_removed_nodes() {
@@ -252,11 +235,8 @@ fn check_zone_data(api: &ApiContext, now: Timestamp, findings: &mut Findings) {
 async fn check_clock_skew(api: &ApiContext, findings: &mut Findings) {
     if api.leadership.term().is_some_and(|term| term.has_clock_skew()) {
         let text = "no majority of the voters' clocks confirms leader time: no scheduled tasks are fired".to_owned();
-        findings.error(
-            "clock",
-            text,
-            "correct the wrong clocks (NTP), or start the voters that are down",
-        );
+        let advice = "correct the wrong clocks (NTP), or start the voters that are down";
+        findings.error("clock", text, advice);
     }
     for difference in clocks::measure_skews(api, usize::MAX).await {
         let ms = difference.ahead_ms;
@@ -323,11 +303,8 @@ fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Find
             "worker {:?} of node {node} takes no runs: {}",
             fault.worker, fault.reason
         );
-        findings.error(
-            "workers",
-            text,
-            "follow that advice; `schedcli runs --state lost` lists the runs that need `schedcli resolve`",
-        );
+        let advice = "follow that advice; `schedcli runs --state lost` lists the runs that need `schedcli resolve`";
+        findings.error("workers", text, advice);
     }
     let Some(term) = api.leadership.term() else { return };
     let (workers, slots, free) = term.registry.capacity();
@@ -389,11 +366,8 @@ fn check_runs(
             findings.warn("runs", text, "`schedcli workers` shows free slots and labels");
         }
         if more > 0 {
-            findings.warn(
-                "runs",
-                format!("runs with {more} other demands wait for a worker too"),
-                "",
-            );
+            let text = format!("runs with {more} other demands wait for a worker too");
+            findings.warn("runs", text, "");
         }
     }
     let sees_all = access.rights.namespaces.is_any();
@@ -405,11 +379,8 @@ fn check_runs(
     }
     if meta.stale_reports > 0 && sees_all {
         let text = format!("{} reports in total had a stale token", meta.stale_reports);
-        findings.note(
-            "runs",
-            text,
-            "these attempts may have overlapped with others; see stale_reports of the runs",
-        );
+        let advice = "these attempts may have overlapped with others; see stale_reports of the runs";
+        findings.note("runs", text, advice);
     }
     let (from, to) = Key::running_runs_range();
     let running = view.scan(Table::Running, &from, &to, CHECKED_RUNNING_RUNS_MAX)?;
@@ -421,10 +392,9 @@ fn check_runs(
         let (Some(run), Some(status)) = (run, state::read_task_status(view, id.task)?) else {
             continue;
         };
+        let attempt = run.attempts.last();
         // The start of a prefetched attempt is not known.
-        let since = run
-            .attempts
-            .last()
+        let since = attempt
             .filter(|attempt| !attempt.is_prefetched)
             .map(|attempt| attempt.assigned_at);
         let limit = status.policy.time_limit_ms.and_then(|ms| i64::try_from(ms).ok());
@@ -435,11 +405,7 @@ fn check_runs(
         if over > OVERTIME_MS_MAX {
             stuck += 1;
             if stuck <= FINDINGS_PER_AREA_MAX {
-                let worker = run
-                    .attempts
-                    .last()
-                    .map(|attempt| attempt.worker.as_str())
-                    .unwrap_or_default();
+                let worker = attempt.map(|attempt| attempt.worker.as_str()).unwrap_or_default();
                 let text = format!(
                     "run {id} on {worker} is {} over its time limit",
                     format_approx_duration(over.unsigned_abs())
@@ -449,11 +415,8 @@ fn check_runs(
         }
     }
     if stuck > FINDINGS_PER_AREA_MAX {
-        findings.error(
-            "runs",
-            format!("{} more runs are over their time limit", stuck - FINDINGS_PER_AREA_MAX),
-            "",
-        );
+        let text = format!("{} more runs are over their time limit", stuck - FINDINGS_PER_AREA_MAX);
+        findings.error("runs", text, "");
     }
     Ok(complete)
 }
@@ -484,11 +447,8 @@ fn check_schedule_searches(
             let text = format!(
                 "the search for the next run time of task {id} reached its limit; it will be repeated at {retry_at}"
             );
-            findings.error(
-                "schedules",
-                text,
-                "the task does not run until then; give it a simpler schedule",
-            );
+            let advice = "the task does not run until then; give it a simpler schedule";
+            findings.error("schedules", text, advice);
         }
     }
     if given_up > FINDINGS_PER_AREA_MAX {
@@ -563,11 +523,8 @@ fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut F
     let runs = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
     if meta.tasks + runs > CHECKED_RECORDS_MAX {
         let text = format!("the invariants were not checked: more than {CHECKED_RECORDS_MAX} records");
-        findings.note(
-            "invariant",
-            text,
-            "stop a follower and run `schednode check` on its data folder",
-        );
+        let advice = "stop a follower and run `schednode check` on its data folder";
+        findings.note("invariant", text, advice);
         return Ok(false);
     }
     let broken = sched_core::check::check(view)?;
@@ -576,11 +533,8 @@ fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut F
         findings.error("invariant", text.clone(), advice);
     }
     if broken.len() > FINDINGS_PER_AREA_MAX {
-        findings.error(
-            "invariant",
-            format!("{} more", broken.len() - FINDINGS_PER_AREA_MAX),
-            "",
-        );
+        let text = format!("{} more", broken.len() - FINDINGS_PER_AREA_MAX);
+        findings.error("invariant", text, "");
     }
     Ok(true)
 }

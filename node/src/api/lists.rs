@@ -374,15 +374,12 @@ fn list_all_runs(
     let mut tasks = HashMap::new();
     let oldest = filter.since.map(position_at).unwrap_or_default();
     let mut page = Page::new(limit);
-    loop {
+    let cursor = 'pages: loop {
         let found = scan_latest_runs(view, &filter.states, (&oldest, &below), limit + 1)?;
         let all = found.len() <= limit;
         for (position, id) in found {
             if page.is_full() {
-                return Ok(ListRunsReply {
-                    runs: page.items,
-                    cursor: encode_cursor(&below),
-                });
+                break 'pages encode_cursor(&below);
             }
             page.read += 1;
             if let Some(run) = state::read_run(view, id)?.filter(|run| filter.matches(run))
@@ -394,12 +391,13 @@ fn list_all_runs(
             below = position;
         }
         if all {
-            return Ok(ListRunsReply {
-                runs: page.items,
-                cursor: String::new(),
-            });
+            break String::new();
         }
-    }
+    };
+    Ok(ListRunsReply {
+        runs: page.items,
+        cursor,
+    })
 }
 
 /// Returns what runs show of their task, unless the filter leaves it out. Of a deleted task, nothing is known.

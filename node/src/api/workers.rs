@@ -1,12 +1,12 @@
 //! The list of workers, from the tables and the leader's session registry.
 
 use super::ApiContext;
-use super::lists::page_size;
+use super::lists::{bad_cursor, page_size};
 use super::reads::read_barrier;
 use crate::auth::Caller;
 use crate::leader::registry::SessionContact;
 use crate::shared::StopOnFault;
-use crate::{state, status};
+use crate::state;
 use sched_core::call::Call;
 use sched_core::ids::SessionId;
 use sched_core::session::{DrainedWorker, NODE_QUEUE, Session};
@@ -19,10 +19,7 @@ use tonic::Status;
 pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {
-        return Err(status::invalid_field(
-            "cursor",
-            "invalid; omit it to get the first page",
-        ));
+        return Err(bad_cursor());
     }
     read_barrier(api).await?;
     let view = api.replica.view();

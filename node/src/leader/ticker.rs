@@ -23,7 +23,7 @@ use sched_core::plan::{
 };
 use sched_core::schedule::{Calendars, DECISION_STEPS_MAX, Occurrences, Recurrence};
 use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key};
-use sched_core::task::{NextRun, OverlapPolicy, ScheduleKind, TaskStatus, catch_panic, compile_schedule};
+use sched_core::task::{NextRun, OverlapPolicy, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_raft::ProposeError;
 use std::collections::BTreeMap;
@@ -506,14 +506,8 @@ impl Planner {
         let zones = self.zones.clone();
         let found = self
             .recurrences
-            .get_or_compile((id, status.generation), || match state::task(view, id) {
-                Ok(Some(task)) => compile_schedule(&task.spec, &*zones).map_err(Some),
-                Ok(None) => {
-                    fault = Some(StorageFault::Inconsistent(format!(
-                        "task {id} waits and has no definition"
-                    )));
-                    Err(None)
-                }
+            .get_or_compile((id, status.generation), || match read_waiting_task(view, id) {
+                Ok(task) => compile_schedule(&task.spec, &*zones).map_err(Some),
                 Err(e) => {
                     fault = Some(e);
                     Err(None)
@@ -537,11 +531,7 @@ impl Planner {
         status: &TaskStatus,
         now: Timestamp,
     ) -> Result<(NextRun, Option<MissedRange>), StorageFault> {
-        let Some(task) = state::task(view, id)? else {
-            return Err(StorageFault::Inconsistent(format!(
-                "task {id} waits and has no definition"
-            )));
-        };
+        let task = read_waiting_task(view, id)?;
         let compiled = self.recurrence(view, id, status)?.ok();
         let calendars = Calendars::default();
         let anew = |compiled: Recurrence| {
@@ -575,6 +565,11 @@ impl Planner {
         });
         Ok(())
     }
+}
+
+/// Returns the definition of a task in the waiting queue, which must have one.
+fn read_waiting_task(view: &impl View, id: TaskId) -> Result<Task, StorageFault> {
+    state::task(view, id)?.ok_or_else(|| StorageFault::Inconsistent(format!("task {id} waits and has no definition")))
 }
 
 /// Returns the result for a search that failed: try again later.
