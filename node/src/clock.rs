@@ -171,21 +171,14 @@ mod tests {
     #[test]
     fn clock_correction_is_rate_limited_and_applies_only_while_leading() {
         let clock = Clock::default();
+        let offset_ns = || clock.offset_ns.load(Ordering::Relaxed);
         clock.slew(1000, Duration::from_secs(10));
-        assert_eq!(clock.offset_ns.load(Ordering::Relaxed), FOLLOW_WALL_CLOCK);
+        assert_eq!(offset_ns(), FOLLOW_WALL_CLOCK);
         clock.begin_term();
-        let before = clock.offset_ns.load(Ordering::Relaxed);
+        let before = offset_ns();
         clock.slew(1000, Duration::from_secs(10));
-        assert_eq!(
-            clock.offset_ns.load(Ordering::Relaxed) - before,
-            5_000_000,
-            "500 ppm of 10 s"
-        );
+        assert_eq!(offset_ns() - before, 5_000_000, "500 ppm of 10 s");
         clock.slew(-2, Duration::from_secs(10));
-        assert_eq!(
-            clock.offset_ns.load(Ordering::Relaxed) - before,
-            3_000_000,
-            "no more than requested"
-        );
+        assert_eq!(offset_ns() - before, 3_000_000, "no more than requested");
     }
 }

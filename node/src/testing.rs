@@ -41,12 +41,23 @@ pub(crate) fn fire_command(items: Vec<FireItem>) -> Command {
     }
 }
 
-/// Returns the command that records the only occurrence of a task as missed.
-pub(crate) fn miss_command(task: TaskId, due: Timestamp) -> Command {
-    fire_command(vec![FireItem {
+/// Returns the item that runs the occurrence at `due` of a task that was never changed.
+pub(crate) fn fire_item(task: TaskId, due: Timestamp, next: NextRun) -> FireItem {
+    FireItem {
         task,
         generation: 1,
         cursor: due,
+        runs: vec![due],
+        missed: None,
+        next,
+        closed: None,
+        calendars: 0,
+    }
+}
+
+/// Returns the command that records the only occurrence of a task as missed.
+pub(crate) fn miss_command(task: TaskId, due: Timestamp) -> Command {
+    fire_command(vec![FireItem {
         runs: Vec::new(),
         missed: Some(MissedRange {
             first: due,
@@ -54,9 +65,7 @@ pub(crate) fn miss_command(task: TaskId, due: Timestamp) -> Command {
             count: 1,
             reason: "late".into(),
         }),
-        next: NextRun::Never,
-        closed: None,
-        calendars: 0,
+        ..fire_item(task, due, NextRun::Never)
     }])
 }
 

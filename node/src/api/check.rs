@@ -542,16 +542,14 @@ fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut F
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::submit_command;
+    use crate::testing::{TestState, submit_command};
     use sched_core::access::Principal;
-    use sched_core::command::CommandWithOrigin;
     use sched_core::schedule::Schedule;
-    use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
 
     #[test]
     fn abandoned_next_run_search_is_reported_as_an_error() {
-        let mut tables = MemTables::new();
+        let mut cluster = TestState::default();
         let every = Schedule::Every {
             every_ms: 1000,
             anchor: Timestamp::EPOCH,
@@ -561,20 +559,15 @@ mod tests {
             retry_at: Timestamp::from_millis(3_600_000),
             searched_until: Timestamp::EPOCH,
         };
-        let firsts = [NextRun::At(Timestamp::from_millis(1000)), gave_up, NextRun::Never];
-        let submit =
-            |first: &NextRun| CommandWithOrigin::from_leader(submit_command(spec.clone(), Default::default(), *first));
-        let items = firsts.iter().map(submit).collect();
-        tables.apply(1, Timestamp::EPOCH, items).unwrap();
+        for first in [NextRun::At(Timestamp::from_millis(1000)), gave_up, NextRun::Never] {
+            cluster.apply(0, submit_command(spec.clone(), Default::default(), first));
+        }
+        let tables = cluster.tables;
         let mut findings = Findings::default();
         let admin = Principal::Key { epoch: 0 };
         let access = Access::read(&tables, admin).unwrap().unwrap();
-        check_schedule_searches(
-            (&tables, &access),
-            &state::read_counters_and_flags(&tables).unwrap(),
-            &mut findings,
-        )
-        .unwrap();
+        let meta = state::read_counters_and_flags(&tables).unwrap();
+        check_schedule_searches((&tables, &access), &meta, &mut findings).unwrap();
         let [finding] = &findings.0[..] else {
             panic!("{:?}", findings.0);
         };

@@ -434,21 +434,15 @@ mod tests {
     #[test]
     fn relative_times_are_resolved_and_past_times_are_rejected() {
         let at = |ms| NextRun::At(Timestamp::from_millis(ms));
-        assert_eq!(
-            first_run_time(Form::In(InSchedule { delay_ms: 5 }), false),
-            Ok(at(1_000_000_005))
-        );
-        assert_eq!(first_run_time(Form::Now(NowSchedule {}), false), Ok(at(1_000_000_000)));
-        assert_eq!(
-            first_run_time(
-                Form::At(AtSchedule {
-                    at_unix_ms: 1_000_000_001
-                }),
-                false
-            ),
-            Ok(at(1_000_000_001))
-        );
-        let past = Form::At(AtSchedule { at_unix_ms: 1 });
+        let instant = |at_unix_ms| Form::At(AtSchedule { at_unix_ms });
+        for (form, expected_ms) in [
+            (Form::In(InSchedule { delay_ms: 5 }), 1_000_000_005),
+            (Form::Now(NowSchedule {}), 1_000_000_000),
+            (instant(1_000_000_001), 1_000_000_001),
+        ] {
+            assert_eq!(first_run_time(form, false), Ok(at(expected_ms)));
+        }
+        let past = instant(1);
         assert!(first_run_time(past.clone(), false).unwrap_err().contains("in the past"));
         assert_eq!(first_run_time(past, true), Ok(at(1_000_000_000)));
         let never = CronSchedule {

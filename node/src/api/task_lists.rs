@@ -621,7 +621,6 @@ mod tests {
             };
             apply(&mut tables, id, 1, submit(spec));
         }
-
         let task = |id| TaskRef::Id(TaskId(id));
         for (index, command) in (10..).zip([
             miss_command(TaskId(2), Timestamp::from_millis(20_000)),

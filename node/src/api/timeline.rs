@@ -352,9 +352,9 @@ fn search_occurrences(
 mod tests {
     use super::*;
     use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
-    use crate::testing::fire_command;
+    use crate::testing::{fire_command, fire_item};
     use sched_core::access::AllowList;
-    use sched_core::command::{Command, FireItem};
+    use sched_core::command::Command;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
@@ -398,16 +398,7 @@ mod tests {
         apply(&mut tables, 1, 5, first(submit(spec("b", every(100))), 100));
         apply(&mut tables, 2, 5, first(submit(spec("dense", every(1))), 200));
         apply(&mut tables, 3, 5, submit(spec("a", Schedule::At(at_second(350)))));
-        let fire = FireItem {
-            task: TaskId(1),
-            generation: 1,
-            cursor: at_second(100),
-            runs: vec![at_second(100)],
-            missed: None,
-            next: NextRun::At(at_second(200)),
-            closed: None,
-            calendars: 0,
-        };
+        let fire = fire_item(TaskId(1), at_second(100), NextRun::At(at_second(200)));
         apply(&mut tables, 4, 100, fire_command(vec![fire]));
         let cancel = Command::Cancel {
             run: RunId::new(TaskId(1), 1),

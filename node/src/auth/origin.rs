@@ -265,23 +265,18 @@ mod tests {
     #[test]
     fn a_forwarded_call_keeps_its_origin() {
         let here = connection(7);
+        let origin = |headers: &HeaderMap| CallSource::from_request(headers, Some(&here)).origin();
         let mut headers = HeaderMap::new();
         headers.insert(CLIENT_ORIGIN_KEY, HeaderValue::from_static("9"));
         assert_eq!(
-            CallSource::from_request(&headers, Some(&here)).origin(),
+            origin(&headers),
             CommandOrigin(7),
             "the header counts only in forwarded calls"
         );
         headers.insert(FORWARDED_FOR, HeaderValue::from_static("1,1"));
-        assert_eq!(
-            CallSource::from_request(&headers, Some(&here)).origin(),
-            CommandOrigin(9)
-        );
+        assert_eq!(origin(&headers), CommandOrigin(9));
         headers.insert(CLIENT_ORIGIN_KEY, HeaderValue::from_static("nonsense"));
-        assert_eq!(
-            CallSource::from_request(&headers, Some(&here)).origin(),
-            CommandOrigin(7)
-        );
+        assert_eq!(origin(&headers), CommandOrigin(7));
         assert_eq!(
             CallSource::from_request(&HeaderMap::new(), None).origin(),
             CommandOrigin(0)

@@ -83,24 +83,16 @@ fn each_valid_cluster_key_has_an_admin_token() {
     let mut state = State::default();
     let keys = Keys::in_memory(old, NodeId(1)).unwrap();
     let principal = |state: &State, token| admin_principal(&state.tables, &keys, token);
+    let add_key = |fingerprint, alone| AccessChange::AddKey { fingerprint, alone };
     let epoch = |epoch| Ok(Principal::Key { epoch });
     assert_eq!(principal(&state, &of_old), epoch(0), "before it is recorded");
-    state.apply_change(AccessChange::AddKey {
-        fingerprint: old_is,
-        alone: false,
-    });
+    state.apply_change(add_key(old_is, false));
     keys.add(1, new).unwrap();
     assert!(matches!(principal(&state, &of_new), Err(Rejection::Overloaded { .. })));
-    state.apply_change(AccessChange::AddKey {
-        fingerprint: new_is,
-        alone: false,
-    });
+    state.apply_change(add_key(new_is, false));
     assert_eq!(principal(&state, &of_old), epoch(0));
     assert_eq!(principal(&state, &of_new), epoch(1));
-    state.apply_change(AccessChange::AddKey {
-        fingerprint: new_is,
-        alone: true,
-    });
+    state.apply_change(add_key(new_is, true));
     assert_eq!(principal(&state, &of_new), epoch(1));
     for token in [&of_old, &of_other] {
         let refusal = principal(&state, token);

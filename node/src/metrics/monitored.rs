@@ -85,16 +85,13 @@ fn last_success(view: &impl View, id: TaskId) -> Result<Option<(Labels, i64)>, S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::submit_command;
-    use sched_core::Timestamp;
-    use sched_core::command::CommandWithOrigin;
+    use crate::testing::{TestState, submit_command};
     use sched_core::schedule::Schedule;
-    use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, TaskSpec};
 
     #[test]
     fn tasks_are_found_by_their_label_in_all_namespaces() {
-        let mut tables = MemTables::new();
+        let mut state = TestState::default();
         let tasks = [
             ("a", "app", "x"),
             ("a", "monitor", "26h"),
@@ -103,25 +100,19 @@ mod tests {
             ("c", "monitor", "yes"),
             ("c", "monitor", "1d"),
         ];
-        for (index, (namespace, label, value)) in (1..).zip(tasks) {
+        for (namespace, label, value) in tasks {
             let spec = TaskSpec {
                 namespace: namespace.to_owned(),
                 labels: [(label.to_owned(), value.to_owned())].into(),
                 ..TaskSpec::new(Schedule::Manual, EncodedAction::default())
             };
-            let submit = submit_command(spec, Policy::default(), NextRun::Never);
-            let outcome = tables.apply(
-                index,
-                Timestamp::from_millis(5000),
-                vec![CommandWithOrigin::from_leader(submit)],
-            );
-            assert!(outcome.as_ref().unwrap()[0].reply.is_ok(), "{outcome:?}");
+            state.apply(5000, submit_command(spec, Policy::default(), NextRun::Never));
         }
-        let found = |limit| find_monitored_tasks(&tables, limit).unwrap();
+        let found = |limit| find_monitored_tasks(&state.tables, limit).unwrap();
         let expected = [(2, "26h"), (6, "1d"), (5, "yes")].map(|(id, value)| (TaskId(id), value.to_owned()));
         assert_eq!(found(10), expected);
         assert_eq!(found(2), expected[..2]);
-        let (labels, at_ms) = last_success(&tables, TaskId(2)).unwrap().unwrap();
+        let (labels, at_ms) = last_success(&state.tables, TaskId(2)).unwrap().unwrap();
         assert_eq!(labels, [("namespace", "a".to_owned()), ("task", "2".to_owned())]);
         assert_eq!(at_ms, 5000, "it has never succeeded, so its creation counts");
     }

@@ -247,7 +247,6 @@ mod tests {
         assert_eq!(told, ["recovery FINISHED", "end FINISHED"]);
         let due = Timestamp::from_millis(100);
         let task = log.submit(Schedule::At(due), NextRun::At(due));
-
         assert_eq!(log.apply(miss_command(task, due)).1, ["miss "]);
         // What was sent is deleted, and the rest stays.
         let (reply, _) = log.apply(Command::NoticesDone { numbers: vec![0, 1, 1] });

@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{TestState, fire_command, submit_command};
+use crate::testing::{TestState, fire_command, fire_item, submit_command};
 use futures::FutureExt;
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{Bounds, DstPolicy, Interval, Schedule};
@@ -25,20 +25,11 @@ impl TestState {
     /// Submits a periodic task and creates its run that is due at 1000. The search for the next one gives up until 7000.
     fn submit_with_abandoned_search(&mut self) -> TaskId {
         let task = self.submit(0, every(1000), 1000);
-        let fire = FireItem {
-            task,
-            generation: 1,
-            cursor: at(1000),
-            runs: vec![at(1000)],
-            missed: None,
-            next: NextRun::GaveUp {
-                retry_at: at(7000),
-                searched_until: at(90_000),
-            },
-            closed: None,
-            calendars: 0,
+        let next = NextRun::GaveUp {
+            retry_at: at(7000),
+            searched_until: at(90_000),
         };
-        self.apply(1000, fire_command(vec![fire]));
+        self.apply(1000, fire_command(vec![fire_item(task, at(1000), next)]));
         task
     }
 
