@@ -17,9 +17,7 @@ use std::collections::btree_map::Entry;
 
 /// Assigns runs to sessions. The state may have changed since the plan, so each item is checked again; a rejected item changes nothing.
 pub(super) fn assign<V: View>(ctx: &mut ApplyContext<'_, V>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
-    if ctx.meta.shutdown.is_some() {
-        return Err(super::spool::shutdown_error());
-    }
+    ctx.reject_if_shut_down()?;
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
     let mut tokens = Vec::with_capacity(items.len());
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {

@@ -2,7 +2,6 @@
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::runs::{InitialRunState, NewRun};
-use super::spool::shutdown_error;
 use crate::command::{CommandWithOrigin, Reply};
 use crate::error::Rejection;
 use crate::ids::TaskRef;
@@ -20,9 +19,7 @@ pub(super) fn backfill<V: View>(
     times: &[Timestamp],
     at_once: bool,
 ) -> Result<Reply, HandlerError> {
-    if ctx.meta.shutdown.is_some() {
-        return Err(shutdown_error());
-    }
+    ctx.reject_if_shut_down()?;
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     if matches!(old.state, TaskState::Terminated | TaskState::Spooled) || old.kind != ScheduleKind::Periodic {

@@ -2,7 +2,6 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::{InitialRunState, NewRun};
-use super::spool::shutdown_error;
 use crate::command::{FireItem, Reply};
 use crate::ids::RunId;
 use crate::limits;
@@ -16,9 +15,7 @@ pub(super) fn fire_due_tasks<V: View>(
     leader_since: Timestamp,
     items: &[FireItem],
 ) -> Result<Reply, HandlerError> {
-    if ctx.meta.shutdown.is_some() {
-        return Err(shutdown_error());
-    }
+    ctx.reject_if_shut_down()?;
     let (mut runs, mut refused, mut closed) = (Vec::new(), 0, 0u64);
     let missed_before = ctx.meta.missed;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {

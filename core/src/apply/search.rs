@@ -1,7 +1,6 @@
 //! `SearchedAgain`: stores the result of a repeated search for the next run time. Nothing else about the task changes.
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
-use super::spool::shutdown_error;
 use super::submit::task_reply;
 use crate::command::Reply;
 use crate::ids::TaskId;
@@ -14,9 +13,7 @@ pub(super) fn store_search_result<V: View>(
     generation: u64,
     next: NextRun,
 ) -> Result<Reply, HandlerError> {
-    if ctx.meta.shutdown.is_some() {
-        return Err(shutdown_error());
-    }
+    ctx.reject_if_shut_down()?;
     let old = ctx.status(id)?;
     require_generation(id, &old, generation)?;
     let searching = matches!(old.next, NextRun::GaveUp { retry_at, .. } if retry_at <= ctx.now());

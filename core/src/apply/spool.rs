@@ -16,9 +16,7 @@ pub(super) fn apply_spooled_operations<V: View>(
     ctx: &mut ApplyContext<'_, V>,
     items: &[SpoolReleaseItem],
 ) -> Result<Reply, HandlerError> {
-    if ctx.meta.shutdown.is_some() {
-        return Err(shutdown_error());
-    }
+    ctx.reject_if_shut_down()?;
     let mut count = 0;
     for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         // The plan is repeated or outdated, and this operation is already applied.
@@ -113,11 +111,14 @@ pub(super) fn clear<V: View>(ctx: &mut ApplyContext<'_, V>, upto: u64) -> Result
     })
 }
 
-pub(super) fn shutdown_error() -> HandlerError {
-    Rejection::wrong_state("the scheduler", "shut down", "start it first").into()
-}
-
 impl<V: View> ApplyContext<'_, V> {
+    pub(super) fn reject_if_shut_down(&self) -> Result<(), Rejection> {
+        if self.meta.shutdown.is_some() {
+            return Err(Rejection::wrong_state("the scheduler", "shut down", "start it first"));
+        }
+        Ok(())
+    }
+
     /// Deletes a task, its name and its labels. The caller deletes its runs and ledger lines.
     pub(super) fn delete_task(&mut self, id: TaskId) -> Result<(), HandlerError> {
         let task = self.task(id)?;
