@@ -81,8 +81,6 @@ pub const BACKFILL_MAX: usize = 1000;
 pub const LEDGER_LINES_MAX: u64 = 100;
 /// Parameters of a manual trigger.
 pub const TRIGGER_PARAMS_MAX: usize = 32;
-/// How far an instant may lie ahead of the state's time: 400 years.
-pub const TIME_AHEAD_MS_MAX: i64 = 400 * 366 * 24 * 60 * 60 * 1000;
 /// Longest duration in a policy: ten years.
 pub const DURATION_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
 /// Ended runs of one kind that a task may keep.

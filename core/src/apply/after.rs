@@ -118,19 +118,21 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(())
     }
 
+    /// Returns the waiting task that a key in its parent's list names.
+    fn read_dependent(&self, key: &[u8]) -> Result<(TaskId, TaskStatus), StorageFault> {
+        let child = decode_trailing_task_id(key)
+            .ok_or_else(|| StorageFault::Inconsistent("invalid key of a waiting task".into()))?;
+        let missing = || StorageFault::Inconsistent(format!("waiting task {child} has no record"));
+        Ok((child, self.find_status(child)?.ok_or_else(missing)?))
+    }
+
     /// Updates the tasks that wait for a task that has ended. The caller sets its `dependents` to 0.
     pub(super) fn release_dependents(&mut self, parent: TaskId, ended: TaskState) -> Result<(), StorageFault> {
         let (from, to) = Key::dependents_range(parent);
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
-            let child = decode_trailing_task_id(&key)
-                .ok_or_else(|| StorageFault::Inconsistent("invalid key of a waiting task".into()))?;
+            let (child, old) = self.read_dependent(&key)?;
             self.delete(&Key::Dependent(parent, child));
-            let Some(old) = self.find_status(child)? else {
-                return Err(StorageFault::Inconsistent(format!(
-                    "waiting task {child} has no record"
-                )));
-            };
             let mut new = old.clone();
             new.waits_for.retain(|id| *id != parent);
             if old.kind != ScheduleKind::Chained {
@@ -157,13 +159,7 @@ impl<V: View> ApplyContext<'_, V> {
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         let mut left = 0;
         for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
-            let child = decode_trailing_task_id(&key)
-                .ok_or_else(|| StorageFault::Inconsistent("invalid key of a waiting task".into()))?;
-            let Some(old) = self.find_status(child)? else {
-                return Err(StorageFault::Inconsistent(format!(
-                    "waiting task {child} has no record"
-                )));
-            };
+            let (child, old) = self.read_dependent(&key)?;
             let mut new = old.clone();
             if old.kind == ScheduleKind::Chained {
                 left += 1;

@@ -143,19 +143,14 @@ fn decide_held_attempt_action(
     let Some(run) = run else {
         return HeldAttemptAction::Stale;
     };
-    if run.state.current_attempt_and_session() == Some((token, session)) {
-        return if run.stopping.is_some() {
-            HeldAttemptAction::Kill
-        } else {
-            HeldAttemptAction::Continue
-        };
-    }
+    let is_current = run.state.current_attempt_and_session() == Some((token, session));
     let own = run
         .attempts
         .iter()
         .any(|attempt| attempt.token == token && attempt.journal == journal);
-    if own && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token) {
-        // The worker has returned and still runs it: let it finish and report.
+    // The worker has returned and still runs it: let it finish and report.
+    let has_returned = own && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token);
+    if is_current || has_returned {
         return if run.stopping.is_some() {
             HeldAttemptAction::Kill
         } else {
