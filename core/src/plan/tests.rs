@@ -64,48 +64,26 @@ pub(super) fn seconds(times: &[Timestamp]) -> Vec<i64> {
     times.iter().map(|at| at.as_millis() / 1000).collect()
 }
 
-/// (cursor, now, missed-run policy, grace period) -> runs, missed first..last/count, next; every ten seconds, times in seconds.
+/// (now, missed-run policy, grace period) -> runs, missed first..last/count, next; every ten seconds, times in seconds.
 #[test]
 fn periodic_tasks_follow_missed_run_policy_after_outage() {
-    type Row = (i64, i64, MissedRunPolicy, u64, Vec<i64>, Option<(i64, i64, u64)>, i64);
-    let rows: Vec<Row> = vec![
-        (100, 100, Latest, 3600, vec![100], None, 110),
+    let cursor = 100;
+    let all = |max| All { max };
+    let rows = [
+        (100, Latest, 3600, 100..=100_i64, None, 110),
         // Less than fifteen seconds late: all run.
-        (100, 114, Skip, 3600, vec![100, 110], None, 120),
-        (100, 115, Skip, 3600, vec![110], Some((100, 100, 1)), 120),
+        (114, Skip, 3600, 100..=110, None, 120),
+        (115, Skip, 3600, 110..=110, Some((100, 100, 1)), 120),
         // The policy applies to older occurrences; recent ones run.
-        (100, 200, Skip, 3600, vec![190, 200], Some((100, 180, 9)), 210),
-        (100, 200, Latest, 3600, vec![190, 200], Some((100, 180, 9)), 210),
-        (
-            100,
-            200,
-            All { max: 3 },
-            3600,
-            vec![160, 170, 180, 190, 200],
-            Some((100, 150, 6)),
-            210,
-        ),
-        (
-            100,
-            200,
-            All { max: 30 },
-            3600,
-            (100..=200).step_by(10).collect(),
-            None,
-            210,
-        ),
+        (200, Skip, 3600, 190..=200, Some((100, 180, 9)), 210),
+        (200, Latest, 3600, 190..=200, Some((100, 180, 9)), 210),
+        (200, all(3), 3600, 160..=200, Some((100, 150, 6)), 210),
+        (200, all(30), 3600, 100..=200, None, 210),
         // The grace period limits what may still run.
-        (
-            100,
-            200,
-            All { max: 30 },
-            50,
-            vec![150, 160, 170, 180, 190, 200],
-            Some((100, 140, 5)),
-            210,
-        ),
+        (200, all(30), 50, 150..=200, Some((100, 140, 5)), 210),
     ];
-    for (cursor, now, missed, grace, runs, range, next) in rows {
+    for (now, missed, grace, runs, range, next) in rows {
+        let runs: Vec<i64> = runs.step_by(10).collect();
         let policy = Policy {
             missed,
             grace_ms: grace * 1000,
@@ -186,19 +164,14 @@ fn first_run_in_the_past_requires_grace_period_or_late_ok() {
     assert_eq!(first(at(10_001), Policy::default(), false), Ok(NextRun::At(t(10_001))));
     // Late, but within the grace period of an hour.
     assert_eq!(first(at(9_990), Policy::default(), false), Ok(NextRun::At(t(9_990))));
-    assert!(matches!(
-        first(at(1_000), Policy::default(), false),
-        Err(Rejection::Invalid { .. })
-    ));
+    let is_invalid = |result: Result<NextRun, Rejection>| matches!(result, Err(Rejection::Invalid { .. }));
+    assert!(is_invalid(first(at(1_000), Policy::default(), false)));
     assert_eq!(first(at(1_000), Policy::default(), true), Ok(NextRun::At(t(10_000))));
     let strict = Policy {
         grace_ms: 0,
         ..Policy::default()
     };
-    assert!(matches!(
-        first(at(9_999), strict, false),
-        Err(Rejection::Invalid { .. })
-    ));
+    assert!(is_invalid(first(at(9_999), strict, false)));
     assert_eq!(first(every(30), Policy::default(), false), Ok(NextRun::At(t(10_020))));
 }
 
