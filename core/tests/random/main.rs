@@ -27,7 +27,8 @@ use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
 use sched_core::tables::{
     Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, decode_task, decode_u64, read_record,
 };
-use sched_core::task::{EncodedAction, ExecutionLocation, NextRun, POLICIES, Policy, PolicySpec, TaskSpec, TaskStatus};
+use sched_core::task::ExecutionLocation::{Machine, Remote, Worker};
+use sched_core::task::{EncodedAction, NextRun, POLICIES, Policy, PolicySpec, TaskSpec, TaskStatus};
 use sched_core::{Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,11 +146,7 @@ impl World {
         };
         let action = EncodedAction {
             queue: Some(format!("q{}", self.rng.below(2))),
-            site: [
-                ExecutionLocation::Worker,
-                ExecutionLocation::Machine,
-                ExecutionLocation::Remote,
-            ][self.rng.below(3) as usize],
+            site: self.rng.one_of([Worker, Machine, Remote]),
             ..EncodedAction::default()
         };
         TaskSpec {

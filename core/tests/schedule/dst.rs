@@ -307,6 +307,10 @@ impl Times {
     }
 }
 
+fn jiff_instant(unix_second: i64) -> jiff::Timestamp {
+    jiff::Timestamp::from_second(unix_second).expect("in range")
+}
+
 fn bundled_zone(name: &str) -> TimeZone {
     let zone = BundledZones::new().zone(name);
     zone.unwrap_or_else(|| panic!("{name} is in the bundled data"))
@@ -358,7 +362,7 @@ fn expected_instants(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, time
 
 /// Returns the clock changes of a zone from 1970 to 2100; after 2040 only every ninth, because they are regular.
 fn changes(zone: &TimeZone) -> Vec<i64> {
-    let all = zone.following(jiff::Timestamp::from_second(200_000).expect("in range"));
+    let all = zone.following(jiff_instant(200_000));
     let all = all
         .map(|change| change.timestamp().as_second())
         .take_while(|at| *at < 4_102_444_800);
@@ -488,9 +492,7 @@ fn daily_cron_occurs_once_per_day_from_1970_to_2100() {
             assert!(next > at, "{name}: {next} is not after {at}");
             at = next;
             days += 1;
-            let shown = zone
-                .to_datetime(jiff::Timestamp::from_second(to_unix_second(at)).expect("in range"))
-                .time();
+            let shown = zone.to_datetime(jiff_instant(to_unix_second(at))).time();
             shifted += i32::from(shown != jiff::civil::time(2, 30, 0, 0));
         }
         // 130 years have 47,482 days. A zone can skip or repeat a day, and few zones change at 02:30, at most once a year.
@@ -508,12 +510,7 @@ fn daily_time_inside_any_gap_or_fold_occurs_once() {
     for name in zones.names().into_iter().step_by(stride()) {
         let Some(zone) = zones.zone(&name) else { continue };
         for change in changes(&zone).into_iter().filter(|at| *at < 2_145_916_800) {
-            let offset = |at: i64| {
-                i64::from(
-                    zone.to_offset(jiff::Timestamp::from_second(at).expect("in range"))
-                        .seconds(),
-                )
-            };
+            let offset = |at: i64| i64::from(zone.to_offset(jiff_instant(at)).seconds());
             let (before, after) = (offset(change - 1), offset(change));
             let middle = (change + (before + after) / 2).div_euclid(60) * 60;
             let size = (before - after).abs();

@@ -2,7 +2,8 @@
 
 use crate::support::{compile, compile_valid, cron_in, format_occurrences_after, rrule, rrule_in, t};
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, NextOccurrence, Schedule};
+use sched_core::schedule::NextOccurrence::{At, Exhausted};
+use sched_core::schedule::{DstPolicy, Schedule};
 
 const START: &str = "2026-01-01T00:00:00Z";
 
@@ -61,15 +62,11 @@ fn one_shot_schedules_occur_once_at_their_instant() {
     let now = t(START);
     let late = t("2025-01-01T00:00:00Z");
     let table = [
-        (Schedule::Now, NextOccurrence::At(now), false),
-        (
-            Schedule::In { delay_ms: 1500 },
-            NextOccurrence::At(now.plus_millis(1500)),
-            false,
-        ),
-        (Schedule::At(late), NextOccurrence::At(late), false),
-        (Schedule::Manual, NextOccurrence::Exhausted, false),
-        (every(60_000, Timestamp::EPOCH), NextOccurrence::At(now), true),
+        (Schedule::Now, At(now), false),
+        (Schedule::In { delay_ms: 1500 }, At(now.plus_millis(1500)), false),
+        (Schedule::At(late), At(late), false),
+        (Schedule::Manual, Exhausted, false),
+        (every(60_000, Timestamp::EPOCH), At(now), true),
     ];
     for (schedule, first, periodic) in table {
         let recurrence = compile_valid(&schedule);
@@ -78,15 +75,15 @@ fn one_shot_schedules_occur_once_at_their_instant() {
         assert_eq!(schedule.is_periodic(), periodic, "{schedule}");
     }
     let once = compile_valid(&Schedule::At(now));
-    assert_eq!(once.next_after(now), NextOccurrence::Exhausted);
-    assert_eq!(once.next_after(late), NextOccurrence::At(now));
+    assert_eq!(once.next_after(now), Exhausted);
+    assert_eq!(once.next_after(late), At(now));
     let alarm = compile_valid(&Schedule::Before {
         event: now,
         before_ms: 1500,
     });
     let rings_at = now.plus_millis(-1500);
-    assert_eq!(alarm.first_from(now), NextOccurrence::At(rings_at));
-    assert_eq!(alarm.next_after(rings_at), NextOccurrence::Exhausted);
+    assert_eq!(alarm.first_from(now), At(rings_at));
+    assert_eq!(alarm.next_after(rings_at), Exhausted);
     assert_eq!(
         Schedule::In { delay_ms: 5 }.resolve_delay(now),
         Schedule::At(now.plus_millis(5))
@@ -95,7 +92,7 @@ fn one_shot_schedules_occur_once_at_their_instant() {
     assert_eq!(Schedule::Manual.resolve_delay(now), Schedule::Manual);
     assert_eq!(
         compile_valid(&Schedule::In { delay_ms: u64::MAX }).first_from(now),
-        NextOccurrence::At(Timestamp::MAX)
+        At(Timestamp::MAX)
     );
 }
 
@@ -103,11 +100,11 @@ fn one_shot_schedules_occur_once_at_their_instant() {
 fn interval_schedule_counts_from_its_anchor() {
     let anchor = t("2026-01-01T00:00:07.500Z");
     let recurrence = compile_valid(&every(60_000, anchor));
-    assert_eq!(recurrence.next_after(Timestamp::MIN), NextOccurrence::At(anchor));
-    let second = NextOccurrence::At(anchor.plus_millis(60_000));
+    assert_eq!(recurrence.next_after(Timestamp::MIN), At(anchor));
+    let second = At(anchor.plus_millis(60_000));
     assert_eq!(recurrence.next_after(anchor), second);
     assert_eq!(recurrence.next_after(anchor.plus_millis(59_999)), second);
-    assert_eq!(recurrence.next_after(Timestamp::MAX), NextOccurrence::Exhausted);
+    assert_eq!(recurrence.next_after(Timestamp::MAX), Exhausted);
     for wrong in [0, 9, u64::MAX, 101 * 366 * 86_400_000] {
         let error = compile(&every(wrong, anchor)).expect_err("out of bounds").to_string();
         assert!(error.contains("for example 5m"), "{error}");
@@ -240,12 +237,8 @@ fn rules_with_large_count_end_at_the_correct_occurrence() {
     ];
     for (rule, last) in table {
         let recurrence = compile_valid(&rrule(rule, START));
-        assert_eq!(
-            recurrence.next_after(t(last).plus_millis(-1)),
-            NextOccurrence::At(t(last)),
-            "{rule}"
-        );
-        assert_eq!(recurrence.next_after(t(last)), NextOccurrence::Exhausted, "{rule}");
+        assert_eq!(recurrence.next_after(t(last).plus_millis(-1)), At(t(last)), "{rule}");
+        assert_eq!(recurrence.next_after(t(last)), Exhausted, "{rule}");
     }
     let plain = compile_valid(&rrule_in(
         "FREQ=HOURLY;COUNT=100000",
@@ -253,10 +246,10 @@ fn rules_with_large_count_end_at_the_correct_occurrence() {
         "Europe/Zurich",
         DstPolicy::Shift,
     ));
-    assert_eq!(plain.next_after(t("2037-05-29T15:00:00Z")), NextOccurrence::Exhausted);
+    assert_eq!(plain.next_after(t("2037-05-29T15:00:00Z")), Exhausted);
     assert_eq!(
         plain.next_after(t("2037-05-29T14:59:59Z")),
-        NextOccurrence::At(t("2037-05-29T15:00:00Z"))
+        At(t("2037-05-29T15:00:00Z"))
     );
 }
 

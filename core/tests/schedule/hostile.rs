@@ -133,15 +133,13 @@ const EXPENSIVE_RULES: [&str; 40] = [
     "FREQ=DAILY;UNTIL=99991231T235959Z",
 ];
 
+fn comma_separated(numbers: impl Iterator<Item = i64>) -> String {
+    numbers.map(|n| n.to_string()).collect::<Vec<_>>().join(",")
+}
+
 /// Returns rules with complete lists of a part's values, close to the maximum length.
 fn long_rules() -> Vec<String> {
-    let list = |least: i64, most: i64| {
-        (least..=most)
-            .filter(|n| *n != 0)
-            .map(|n| n.to_string())
-            .collect::<Vec<_>>()
-            .join(",")
-    };
+    let list = |least: i64, most: i64| comma_separated((least..=most).filter(|n| *n != 0));
     let (hours, minutes) = (format!("0,{}", list(1, 23)), format!("0,{}", list(1, 59)));
     let (year_days, positions) = (list(-366, 366), list(-300, 300));
     let days: Vec<String> = (1..=53)
@@ -173,7 +171,7 @@ fn long_rules() -> Vec<String> {
 
 /// Returns cron expressions that occur very rarely or very often, or have the maximum length.
 fn cron_expressions() -> Vec<String> {
-    let long = |least: i64, most: i64| (least..=most).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
+    let long = |least: i64, most: i64| comma_separated(least..=most);
     let mut expressions: Vec<String> = [
         "0 0 30 2 *",
         "0 0 31 2,4,6,9,11 *",
@@ -303,7 +301,7 @@ fn occurrences_are_found_in_first_and_last_supported_years() {
                 assert_eq!(next_after(start, after), expected, "{rule} {zone}");
             }
         }
-        let cron = compile(&crate::support::cron_in("@hourly", zone, DstPolicy::Shift)).expect("compiles");
+        let cron = compile_valid(&cron_in("@hourly", zone, DstPolicy::Shift));
         assert!(cron.next_after(Timestamp::MIN).at().is_some());
         assert_eq!(cron.next_after(Timestamp::MAX), NextOccurrence::Exhausted);
     }
