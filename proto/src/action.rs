@@ -584,6 +584,7 @@ mod tests {
 
     #[test]
     fn only_idempotent_actions_default_to_at_least_once() {
+        use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
         let keyed = |http: &mut HttpAction| {
             http.method = "POST".to_owned();
             http.headers.push(Header {
@@ -592,18 +593,12 @@ mod tests {
             });
         };
         for (action, delivery) in [
-            (check_command(|_| {}), DeliveryGuarantee::AtMostOnce),
-            (check_mail(&["a@b"], &[], None, "s"), DeliveryGuarantee::AtMostOnce),
-            (check_http(|_| {}), DeliveryGuarantee::AtLeastOnce),
-            (
-                check_http(|http| http.method = "PUT".to_owned()),
-                DeliveryGuarantee::AtLeastOnce,
-            ),
-            (
-                check_http(|http| http.method = "POST".to_owned()),
-                DeliveryGuarantee::AtMostOnce,
-            ),
-            (check_http(keyed), DeliveryGuarantee::AtLeastOnce),
+            (check_command(|_| {}), AtMostOnce),
+            (check_mail(&["a@b"], &[], None, "s"), AtMostOnce),
+            (check_http(|_| {}), AtLeastOnce),
+            (check_http(|http| http.method = "PUT".to_owned()), AtLeastOnce),
+            (check_http(|http| http.method = "POST".to_owned()), AtMostOnce),
+            (check_http(keyed), AtLeastOnce),
         ] {
             assert_eq!(
                 action.clone().check_and_encode().unwrap().delivery,

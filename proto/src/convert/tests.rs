@@ -40,6 +40,17 @@ fn full_task_spec() -> TaskSpec {
     }
 }
 
+fn client_key(nonce: u128) -> RequestKey {
+    RequestKey::Client {
+        expires_at: ACCEPTED_AT,
+        nonce,
+    }
+}
+
+fn wire_schedule(form: v1::schedule::Form) -> v1::Schedule {
+    v1::Schedule { form: Some(form) }
+}
+
 fn schedules() -> Vec<Schedule> {
     let at = Timestamp::from_millis;
     let mut schedules = vec![
@@ -237,14 +248,8 @@ fn names_keys_and_states_round_trip() {
     let run = RunId::new(TaskId(42), 3);
     assert_eq!(from_wire::run_id(Some(to_wire::run_id(run))), Ok(run));
     let keys = [
-        RequestKey::Client {
-            expires_at: ACCEPTED_AT,
-            nonce: u128::MAX - 7,
-        },
-        RequestKey::Client {
-            expires_at: ACCEPTED_AT,
-            nonce: 1 << 64,
-        },
+        client_key(u128::MAX - 7),
+        client_key(1 << 64),
         RequestKey::Caller {
             namespace: "n".into(),
             key: "k".into(),
@@ -271,12 +276,10 @@ fn names_keys_and_states_round_trip() {
 
 #[test]
 fn missing_dtstart_defaults_to_acceptance_time_rounded_up() {
-    let wire = v1::Schedule {
-        form: Some(v1::schedule::Form::Rrule(v1::RruleSchedule {
-            rules: vec!["FREQ=DAILY".into()],
-            ..v1::RruleSchedule::default()
-        })),
-    };
+    let wire = wire_schedule(v1::schedule::Form::Rrule(v1::RruleSchedule {
+        rules: vec!["FREQ=DAILY".into()],
+        ..v1::RruleSchedule::default()
+    }));
     let Ok(Schedule::Rrule { dtstart, zone, .. }) = from_wire::schedule(wire, ACCEPTED_AT) else {
         panic!("not a rule");
     };
@@ -299,9 +302,7 @@ fn invalid_task_error_names_the_field() {
             dst,
             ..v1::CronSchedule::default()
         };
-        spec.schedule = Some(v1::Schedule {
-            form: Some(v1::schedule::Form::Cron(cron)),
-        });
+        spec.schedule = Some(wire_schedule(v1::schedule::Form::Cron(cron)));
     }
     fn policy(spec: &mut v1::TaskSpec, key: &str, value: &str) {
         let (key, value) = (key.into(), value.into());
@@ -312,9 +313,7 @@ fn invalid_task_error_names_the_field() {
         ("schedule", |spec| spec.schedule = Some(v1::Schedule::default())),
         ("schedule.at", |spec| {
             let at = v1::AtSchedule { at_unix_ms: i64::MAX };
-            spec.schedule = Some(v1::Schedule {
-                form: Some(v1::schedule::Form::At(at)),
-            });
+            spec.schedule = Some(wire_schedule(v1::schedule::Form::At(at)));
         }),
         ("schedule.dst", |spec| cron(spec, 12)),
         ("action", |spec| spec.action = None),
@@ -373,10 +372,7 @@ impl XorShiftRng {
 #[test]
 fn damaged_messages_are_refused_or_read_but_never_panic() {
     let request = v1::SubmitRequest {
-        request: Some(to_wire::request_key(&RequestKey::Client {
-            expires_at: ACCEPTED_AT,
-            nonce: 7,
-        })),
+        request: Some(to_wire::request_key(&client_key(7))),
         task: Some(to_wire::task_spec(&full_task_spec())),
         late_ok: true,
         document: None,
