@@ -1,9 +1,9 @@
 use super::*;
 use jiff::tz::TimeZone;
 use sched_core::schedule::{DstPolicy, Schedule, Zones};
-use sched_core::task::{POLICIES, Policy};
+use sched_core::task::{POLICIES, Policy, TaskSpec};
 use sched_core::{Rejection, Timestamp};
-use sched_proto::action::{Action, ProcessLimits};
+use sched_proto::action::{Action, CommandAction, ProcessLimits};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::redact;
 use std::path::Path;
@@ -31,6 +31,29 @@ fn parse_single_task(text: &str) -> Task {
     documents[0]
         .to_task(&context())
         .unwrap_or_else(|reject| panic!("{text}: {reject}"))
+}
+
+#[track_caller]
+fn decode_command(spec: &TaskSpec) -> CommandAction {
+    let Ok(Action::Command(command)) = Action::decode(&spec.action.bytes) else {
+        panic!("{:?}", spec.action);
+    };
+    command
+}
+
+fn document_with(name: &str, items: &[&str]) -> Document {
+    let mut document = Document::default();
+    let items = items.iter().map(ToString::to_string).collect();
+    document.set(field(name).expect("a field"), items);
+    document
+}
+
+#[track_caller]
+fn assert_unreadable(text: &str, parts: &[&str]) {
+    let error = read("x.yaml", text).expect_err(text);
+    for part in parts {
+        assert!(error.contains(part), "{text}: {error} lacks {part:?}");
+    }
 }
 
 const FULL_DOCUMENT: &str = r#"
@@ -108,9 +131,7 @@ fn every_field_of_a_document_reaches_the_task() {
     assert_eq!(dtstart.to_string(), "2027-02-28T23:00:00.000Z");
     assert_eq!((zone.as_str(), *dst), ("Europe/Zurich", DstPolicy::Skip));
     assert_eq!(spec.bounds.calendars, ["holidays", "freeze"]);
-    let Ok(Action::Command(command)) = Action::decode(&spec.action.bytes) else {
-        panic!("{:?}", spec.action);
-    };
+    let command = decode_command(spec);
     assert_eq!(command.argv, ["/usr/bin/report", "--daily"]);
     assert_eq!((command.env.len(), command.success_codes.as_slice()), (1, &[0, 3][..]));
     assert_eq!(
@@ -135,8 +156,7 @@ fn every_field_of_a_document_reaches_the_task() {
 fn each_policy_round_trips_through_a_document() {
     for policy in POLICIES {
         let field = field(&format!("policy.{}", policy.name)).expect("a field");
-        let mut document = Document::default();
-        document.set(crate::field("action.sample").expect("a field"), vec!["ok".to_owned()]);
+        let mut document = document_with("action.sample", &["ok"]);
         document.set(field, vec![policy.example.to_owned()]);
         let json = serde_json::to_string(&document).expect("writes");
         let documents = read("x.json", &json).unwrap_or_else(|error| panic!("{error}"));
@@ -161,7 +181,7 @@ fn a_task_written_as_a_document_is_read_as_the_same_task() {
         "schedule: {cron: 0 9 * * 1-5, tz: Europe/Zurich}\naction: {sample: ok}\npolicy: {missed: skip}",
         "schedule: {at: 2027-03-01T00:00:00Z, before: 15m}\naction: {mail: {to: a@x.org, cc: [b@x.org], from: c@x.org, subject: s, text: t}}",
         "action: {mail: {to: [a@x.org, b@x.org], subject: s}}",
-        "schedule: {manual: true}\naction: {command: ls}",
+        "schedule: {manual: true}\naction: {command: [ls]}",
         "schedule: {after: [42, fetch], on: failure, expires: 2027-03-01T00:00:00Z}\naction: {sample: ok}",
         "schedule: {every: 5m, not_before: 2027-01-01T00:00:00Z, until: 2027-03-01T00:00:00Z, count: 9, jitter: 30s}\naction: {sample: ok}",
         "action: {sample: ok}\npolicy: {delivery: at-most-once, lease: 10m}",
@@ -178,8 +198,7 @@ fn a_task_written_as_a_document_is_read_as_the_same_task() {
         "action: {kubernetes: {metadata: {namespace: shop}, spec: {template: {spec: {containers: [{name: a, image: alpine, args: ['1']}]}}}}}",
         "action: {sample: ok}\npolicy: {group: 'reports:2', require: {gpu: 'yes'}, prefer: {zone: x, disk: ssd}}",
     ] {
-        let text = text.replace("{command: ls}", "{command: [ls]}");
-        let spec = parse_single_task(&text).spec;
+        let spec = parse_single_task(text).spec;
         let written = yaml::to_string(&Document::from_spec(&spec)).expect("writes");
         assert_eq!(parse_single_task(&written).spec, spec, "{written}");
         let written = serde_json::to_string(&Document::from_spec(&spec)).expect("writes");
@@ -246,11 +265,8 @@ fn files_hold_one_task_or_many() {
         ("standard input", "{action: {sample: ok}}".to_owned(), 1),
         ("standard input", task.to_owned(), 1),
     ] {
-        assert_eq!(
-            read(name, &text).unwrap_or_else(|error| panic!("{error}")).len(),
-            count,
-            "{text}"
-        );
+        let documents = read(name, &text).unwrap_or_else(|error| panic!("{error}"));
+        assert_eq!(documents.len(), count, "{text}");
     }
 }
 
@@ -283,10 +299,7 @@ fn file_errors_name_the_location_and_field() {
         ),
         ("action: [", &["x.yaml", "line"]),
     ] {
-        let error = read("x.yaml", text).expect_err(text);
-        for part in parts {
-            assert!(error.contains(part), "{text}: {error} lacks {part:?}");
-        }
+        assert_unreadable(text, parts);
     }
     let error = read("x.json", r#"[{"action":{"sampel":"ok"}}]"#).expect_err("unknown field");
     assert!(
@@ -297,187 +310,93 @@ fn file_errors_name_the_location_and_field() {
 
 #[test]
 fn task_errors_name_the_field() {
-    let long = format!("action: {{sample: ok}}\nname: {}", "x".repeat(257));
-    let big = format!("action: {{command: [cat], stdin: {}}}", "x".repeat(65_537));
-    for (text, field, part) in [
-        (
-            "name: x",
-            "action",
-            "one of command, http, image, kubernetes, mail, queue, sample",
-        ),
-        ("action: {mail: {subject: s}}", "action.mail.to", "ann@example.org"),
-        ("action: {mail: {to: ann, subject: s}}", "action.mail.to", "\"ann\""),
-        (
-            "action: {mail: {to: a@x.org, cc: bob, subject: s}}",
-            "action.mail.cc",
-            "\"bob\"",
-        ),
-        (
-            "action: {mail: {to: a@x.org, from: me, subject: s}}",
-            "action.mail.from",
-            "\"me\"",
-        ),
-        ("action: {mail: {to: a@x.org}}", "action.mail.subject", "Backup is due"),
-        (
-            "action: {mail: {to: a@x.org, subject: ''}}",
-            "action.mail.subject",
-            "one line",
-        ),
-        (
-            "action: {sample: ok, mail: {to: a@x.org, subject: s}}",
-            "action.sample",
-            "`action.mail.to` is given too",
-        ),
-        (
-            "action: {sample: ok}\nschedule: {at: 2027-03-01T00:00:00Z, before: early}",
-            "schedule.before",
-            "90m",
-        ),
-        (
-            "action: {sample: ok}\nschedule: {in: 1h, before: 1m}",
-            "schedule.before",
-            "schedule.at",
-        ),
-        (
-            "action: {sample: ok, http: x}",
-            "action.sample",
-            "`action.http` is given too",
-        ),
-        (
-            "action: {sample: ok, dir: x}",
-            "action.dir",
-            "together with `action.command`",
-        ),
-        (
-            "action: {sample: ok, payload: 1}",
-            "action.payload",
-            "together with `action.queue`",
-        ),
-        ("action: {queue: '', payload: 1}", "action.queue", "expected 1 to 256"),
-        (
-            "action: {queue: q, progress_timeout: 0s}",
-            "action.progress_timeout",
-            "every 30s",
-        ),
-        (
-            "action: {sample: ok, progress_timeout: 30s}",
-            "action.progress_timeout",
-            "together with `action.queue`",
-        ),
-        ("action: {sample: maybe}", "action.sample", "ok,500"),
-        ("action: {http: 'GET nowhere'}", "action.http", "http"),
-        (
-            "action: {sample: ok}\npolicy: {notify: always=https://x}",
-            "policy.notify",
-            "failure=mailto:ann@example.org",
-        ),
-        (
-            "action: {sample: ok}\npolicy: {notify: 'end=mailto:ann'}",
-            "policy.notify",
-            "ann@example.org",
-        ),
-        ("action: {command: [ls], user: 'a b'}", "action.user", "backup"),
-        (
-            "action: {image: alpine, http: x}",
-            "action.http",
-            "`action.image` is given too",
-        ),
-        (
-            "action: {image: alpine, command: [ls], stdin: x}",
-            "action.stdin",
-            "together with",
-        ),
-        (
-            "action: {command: [ls], volume: '/a:/b'}",
-            "action.volume",
-            "together with `action.image`",
-        ),
-        ("action: {image: alpine, cpus: 0.0001}", "action.cpus", "0.5"),
-        (
-            "action: {kubernetes: {kind: CronJob}}",
-            "action.kubernetes",
-            "import kubernetes",
-        ),
-        ("action: {kubernetes: {spec: {}}}", "action.kubernetes", "no container"),
-        ("action: {command: [ls], limit_cpu: 0s}", "action.limit_cpu", "90s"),
-        (
-            "action: {command: [ls], limit_memory: much}",
-            "action.limit_memory",
-            "512M",
-        ),
-        (
-            "action: {command: [ls], limit_files: 1}",
-            "action.limit_files",
-            "at least 4",
-        ),
-        (
-            "action: {http: 'http://x', expect: '('}",
-            "action.expect",
-            "unclosed group",
-        ),
-        ("action: {http: 'http://x', expect: ''}", "action.expect", "1 to 1024"),
-        (
-            "action: {http: 'http://x', header: nonsense}",
-            "action.header",
-            "Name: value",
-        ),
-        (
-            "action: {sample: ok}\nschedule: {at: noon}",
-            "schedule.at",
-            "2027-03-01T09:00:00Z",
-        ),
-        (
-            "action: {sample: ok}\nschedule: {at: x, in: y}",
-            "schedule.in",
-            "`schedule.at` is given too",
-        ),
-        ("action: {sample: ok}\nschedule: {in: soon}", "schedule.in", "90m"),
-        (
-            "action: {sample: ok}\nschedule: {in: 1s, dtstart: x}",
-            "schedule.dtstart",
-            "schedule.rrule",
-        ),
-        (
-            "action: {sample: ok}\nschedule: {cron: '0 9 * *'}",
-            "schedule.cron",
-            "fields",
-        ),
-        (
-            "action: {sample: ok}\nschedule: {cron: '@daily', tz: Mars}",
-            "schedule.tz",
-            "Europe/Zurich",
-        ),
-        (
-            "action: {sample: ok}\nschedule: {rrule: FREQ=OFTEN}",
-            "schedule.rrule",
-            "OFTEN",
-        ),
-        (
-            "action: {sample: ok}\nschedule: {rrule: 'FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30'}",
-            "schedule.rrule",
-            "never occurs",
-        ),
-        (
-            "action: {sample: ok}\npolicy: {missed: 'all:x'}",
-            "policy.missed",
-            "all:N",
-        ),
-        (
-            "action: {sample: ok}\npolicy: {retry_factor: 0.5}",
-            "policy.retry_factor",
-            "1 to 100",
-        ),
-        ("action: {sample: ok}\npolicy: {tries: 0}", "policy.tries", "1 to"),
-        (long.as_str(), "name", "256"),
-        (big.as_str(), "action", "65536"),
-    ] {
+    let assert_refused = |text: &str, field: &str, part: &str| {
         let documents = read("x.yaml", text).unwrap_or_else(|error| panic!("{text}: {error}"));
         let reject = documents[0].to_task(&context()).expect_err(text);
         assert!(
             matches!(&reject, Rejection::Invalid { field: named, problem } if named.starts_with(field) && problem.contains(part)),
             "{text}: {reject}"
         );
+    };
+    assert_refused(
+        "name: x",
+        "action",
+        "one of command, http, image, kubernetes, mail, queue, sample",
+    );
+    for (action, field, part) in [
+        ("mail: {subject: s}", "mail.to", "ann@example.org"),
+        ("mail: {to: ann, subject: s}", "mail.to", "\"ann\""),
+        ("mail: {to: a@x.org, cc: bob, subject: s}", "mail.cc", "\"bob\""),
+        ("mail: {to: a@x.org, from: me, subject: s}", "mail.from", "\"me\""),
+        ("mail: {to: a@x.org}", "mail.subject", "Backup is due"),
+        ("mail: {to: a@x.org, subject: ''}", "mail.subject", "one line"),
+        (
+            "sample: ok, mail: {to: a@x.org, subject: s}",
+            "sample",
+            "`action.mail.to` is given too",
+        ),
+        ("sample: ok, http: x", "sample", "`action.http` is given too"),
+        ("sample: ok, dir: x", "dir", "together with `action.command`"),
+        ("sample: ok, payload: 1", "payload", "together with `action.queue`"),
+        ("queue: '', payload: 1", "queue", "expected 1 to 256"),
+        ("queue: q, progress_timeout: 0s", "progress_timeout", "every 30s"),
+        (
+            "sample: ok, progress_timeout: 30s",
+            "progress_timeout",
+            "together with `action.queue`",
+        ),
+        ("sample: maybe", "sample", "ok,500"),
+        ("http: 'GET nowhere'", "http", "http"),
+        ("command: [ls], user: 'a b'", "user", "backup"),
+        ("image: alpine, http: x", "http", "`action.image` is given too"),
+        ("image: alpine, command: [ls], stdin: x", "stdin", "together with"),
+        (
+            "command: [ls], volume: '/a:/b'",
+            "volume",
+            "together with `action.image`",
+        ),
+        ("image: alpine, cpus: 0.0001", "cpus", "0.5"),
+        ("kubernetes: {kind: CronJob}", "kubernetes", "import kubernetes"),
+        ("kubernetes: {spec: {}}", "kubernetes", "no container"),
+        ("command: [ls], limit_cpu: 0s", "limit_cpu", "90s"),
+        ("command: [ls], limit_memory: much", "limit_memory", "512M"),
+        ("command: [ls], limit_files: 1", "limit_files", "at least 4"),
+        ("http: 'http://x', expect: '('", "expect", "unclosed group"),
+        ("http: 'http://x', expect: ''", "expect", "1 to 1024"),
+        ("http: 'http://x', header: nonsense", "header", "Name: value"),
+    ] {
+        let text = format!("action: {{{action}}}");
+        assert_refused(&text, &format!("action.{field}"), part);
     }
+    for (schedule, field, part) in [
+        ("at: 2027-03-01T00:00:00Z, before: early", "before", "90m"),
+        ("in: 1h, before: 1m", "before", "schedule.at"),
+        ("at: noon", "at", "2027-03-01T09:00:00Z"),
+        ("at: x, in: y", "in", "`schedule.at` is given too"),
+        ("in: soon", "in", "90m"),
+        ("in: 1s, dtstart: x", "dtstart", "schedule.rrule"),
+        ("cron: '0 9 * *'", "cron", "fields"),
+        ("cron: '@daily', tz: Mars", "tz", "Europe/Zurich"),
+        ("rrule: FREQ=OFTEN", "rrule", "OFTEN"),
+        ("rrule: 'FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30'", "rrule", "never occurs"),
+    ] {
+        let text = format!("action: {{sample: ok}}\nschedule: {{{schedule}}}");
+        assert_refused(&text, &format!("schedule.{field}"), part);
+    }
+    for (policy, field, part) in [
+        ("notify: always=https://x", "notify", "failure=mailto:ann@example.org"),
+        ("notify: 'end=mailto:ann'", "notify", "ann@example.org"),
+        ("missed: 'all:x'", "missed", "all:N"),
+        ("retry_factor: 0.5", "retry_factor", "1 to 100"),
+        ("tries: 0", "tries", "1 to"),
+    ] {
+        let text = format!("action: {{sample: ok}}\npolicy: {{{policy}}}");
+        assert_refused(&text, &format!("policy.{field}"), part);
+    }
+    let long = format!("action: {{sample: ok}}\nname: {}", "x".repeat(257));
+    assert_refused(&long, "name", "256");
+    let big = format!("action: {{command: [cat], stdin: {}}}", "x".repeat(65_537));
+    assert_refused(&big, "action", "65536");
 }
 
 #[test]
@@ -635,8 +554,7 @@ fn missing_quotes_get_advice() {
         ("schedule: daily\n", "for example schedule: {cron:"),
         ("action: {command: [echo, a: b]}\n", "quote one that has a colon"),
     ] {
-        let error = read("x.yaml", text).expect_err(text);
-        assert!(error.contains(advice), "{text}: {error}");
+        assert_unreadable(text, &[advice]);
     }
 }
 
@@ -650,8 +568,7 @@ fn nested_lists_and_null_items_are_refused() {
             "found a list, expected a number",
         ),
     ] {
-        let error = read("x.yaml", text).expect_err(text);
-        assert!(error.contains(problem), "{text}: {error}");
+        assert_unreadable(text, &[problem]);
     }
 }
 
@@ -663,9 +580,7 @@ fn secret_references_can_replace_plain_values() {
     ];
     let [nested, flat] = written.map(|text| parse_single_task(text).spec);
     assert_eq!(nested, flat);
-    let Ok(Action::Command(command)) = Action::decode(&nested.action.bytes) else {
-        panic!("{:?}", nested.action);
-    };
+    let command = decode_command(&nested);
     assert_eq!(command.secret_env["PGPASSWORD"].name, "db");
     assert_eq!(
         command.secret_input.as_ref().map(|secret| secret.name.as_str()),
@@ -683,12 +598,9 @@ fn secret_references_can_replace_plain_values() {
         ("action.secret_env", "PGUSER=user", (0, 2)),
         ("action.env", "PGPASSWORD=plain", (2, 0)),
     ] {
-        let mut given = Document::default();
-        given.set(field(name).expect("a field"), vec![item.to_owned()]);
+        let given = document_with(name, &[item]);
         let task = apply_changes(&nested, &given, &[], &context()).expect("a task");
-        let Ok(Action::Command(command)) = Action::decode(&task.spec.action.bytes) else {
-            panic!("{:?}", task.spec.action);
-        };
+        let command = decode_command(&task.spec);
         assert_eq!((command.env.len(), command.secret_env.len()), expected, "{item}");
     }
 }
@@ -696,11 +608,7 @@ fn secret_references_can_replace_plain_values() {
 #[test]
 fn a_container_can_get_a_command_and_a_command_can_become_a_container() {
     let change = |text: &str, name: &str, items: &[&str]| {
-        let mut given = Document::default();
-        given.set(
-            field(name).expect("a field"),
-            items.iter().map(ToString::to_string).collect(),
-        );
+        let given = document_with(name, items);
         let task = apply_changes(&parse_single_task(text).spec, &given, &[], &context()).expect("a task");
         Action::decode(&task.spec.action.bytes).expect("an action")
     };
@@ -736,8 +644,7 @@ fn invalid_secret_references_get_specific_errors() {
             "given twice",
         ),
     ] {
-        let error = read("x.yaml", text).expect_err(text);
-        assert!(error.contains(part), "{text}: {error}");
+        assert_unreadable(text, &[part]);
     }
     for text in ["", "{}", "a{b", "x{a}b}"] {
         let error = crate::secret::read("f", text).expect_err(text).to_string();
@@ -797,9 +704,7 @@ fn without_base_folder_relative_dir_is_refused_and_no_file_is_read() {
     let reject = task(r#"{"action":{"command":["ls"],"dir":"reports"}}"#).expect_err("a relative folder");
     assert!(reject.to_string().starts_with("action.dir: "), "{reject}");
     let task = task(r#"{"action":{"command":["cat"],"stdin":"@/etc/passwd"}}"#).expect("a task");
-    let Ok(Action::Command(command)) = Action::decode(&task.spec.action.bytes) else {
-        panic!("{:?}", task.spec.action);
-    };
+    let command = decode_command(&task.spec);
     assert_eq!(&command.stdin[..], b"@/etc/passwd");
 }
 
@@ -863,14 +768,11 @@ policy: {tries: 3, time_limit: 1m}
 /// JSON cannot hold such an input, and a patch of its neighbour leaves it alone.
 #[test]
 fn merge_patch_keeps_binary_content() {
-    let mut document = Document::default();
-    document.set(field("action.command").expect("a field"), vec!["cat".to_owned()]);
+    let mut document = document_with("action.command", &["cat"]);
     document.set_bytes(field("action.stdin").expect("a field"), vec![0xff, 0, 7]);
     let stored = document.to_task(&context()).expect("a task").spec;
     let patch = serde_json::json!({ "action": { "env": { "A": "b" } } });
     let task = apply_merge_patch(&stored, &patch, &context()).expect("a task");
-    let Ok(Action::Command(command)) = Action::decode(&task.spec.action.bytes) else {
-        panic!("{:?}", task.spec.action);
-    };
+    let command = decode_command(&task.spec);
     assert_eq!((&command.stdin[..], command.env.len()), (&[0xff, 0, 7][..], 1));
 }
