@@ -14,9 +14,9 @@ fn timestamp(text: &str) -> Timestamp {
     text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
-fn default_options(zones: &BundledZones) -> Options<'_> {
+fn default_options() -> Options<'static> {
     Options {
-        zones,
+        zones: &BundledZones,
         zone: Some("Europe/Zurich"),
         from: timestamp("2026-06-01T00:00:00Z"),
         until: timestamp("2028-12-31T00:00:00Z"),
@@ -28,8 +28,7 @@ fn default_options(zones: &BundledZones) -> Options<'_> {
 
 /// Reads a file with the given changes of the usual options.
 fn read_with(bytes: &[u8], change: impl FnOnce(&mut Options<'_>)) -> Result<Events, String> {
-    let zones = BundledZones::new();
-    let mut options = default_options(&zones);
+    let mut options = default_options();
     change(&mut options);
     calendar::read(bytes, &options)
 }
@@ -51,10 +50,9 @@ fn closed_times_with(events: &Events, effect: EventEffect, open: &[Interval]) ->
 }
 
 fn closed_intervals(events: &Events, effect: EventEffect, open: &[Interval]) -> Vec<Interval> {
-    let zones = BundledZones::new();
-    let spec = events.to_calendar(effect, open, &zones).expect("a calendar");
+    let spec = events.to_calendar(effect, open, &BundledZones).expect("a calendar");
     sched_core::validate::validate_calendar(&spec).expect("accepted by the cluster");
-    let closed = ClosedTimes::compile(&spec, &zones).expect("a known zone");
+    let closed = ClosedTimes::compile(&spec, &BundledZones).expect("a known zone");
     let mut found = Vec::new();
     let mut after = Timestamp::MIN;
     while let Some(from) = closed.next_closed_start(after) {
@@ -177,8 +175,7 @@ fn old_series_is_expanded_only_from_the_range_start() {
     assert_eq!(closed.len(), 944);
     assert_eq!(closed[0], "2026-06-01T01:00Z/2026-06-01T02:00Z");
     // What is over is not worth a word, even if it cannot be read.
-    let old =
-        read("BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20110101T030000Z\nEND:VEVENT\nEND:VCALENDAR\n").expect("reads");
+    let old = read(&single_event_calendar("DTSTART:20110101T030000Z")).expect("reads");
     assert!(old.left_out.is_empty(), "{:?}", old.left_out);
     let counted = "DTSTART:20110101T030000Z\nDURATION:PT1H\nRRULE:FREQ=YEARLY;COUNT=17";
     assert_eq!(closed_times_for_event(counted), ["2027-01-01T03:00Z/2027-01-01T04:00Z"]);
@@ -214,7 +211,7 @@ fn whole_days_are_stored_as_days() {
     ] {
         let events = read(&single_event_calendar(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         let spec = events
-            .to_calendar(EventEffect::Close, &[], &BundledZones::new())
+            .to_calendar(EventEffect::Close, &[], &BundledZones)
             .unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         assert_eq!(spec.days.len(), expected, "{lines}");
     }
@@ -298,11 +295,10 @@ fn include_and_exclude_filters_select_events_by_text() {
     let days = |only: &[&str], except: &[&str]| {
         let owned = |texts: &[&str]| -> Vec<String> { texts.iter().map(|text| (*text).to_owned()).collect() };
         let (only, except) = (owned(only), owned(except));
-        let zones = BundledZones::new();
         let options = Options {
             only: &only,
             except: &except,
-            ..default_options(&zones)
+            ..default_options()
         };
         calendar::read(text.as_bytes(), &options).map(|events| closed_times(&events).len())
     };
@@ -461,7 +457,7 @@ fn hostile_files_are_refused_within_limits() {
     })
     .expect("reads");
     let problem = events
-        .to_calendar(EventEffect::Close, &[], &BundledZones::new())
+        .to_calendar(EventEffect::Close, &[], &BundledZones)
         .expect_err("too much");
     assert!(problem.contains("at most 2000"), "{problem}");
 }
@@ -484,11 +480,10 @@ fn closed_times_of_test_calendars_match_other_libraries() {
         let instant = |value: &serde_json::Value| timestamp(value.as_str().expect("an instant"));
         let (from, to) = (instant(&case["from"]), instant(&case["to"]));
         let bytes = std::fs::read(&path).expect("readable");
-        let zones = BundledZones::new();
         let options = Options {
             zone: case["zone"].as_str(),
             until: instant(&case["until"]),
-            ..default_options(&zones)
+            ..default_options()
         };
         let events = calendar::read(&bytes, &options);
         let found = events.map(|events| {

@@ -16,7 +16,7 @@ fn file(path: &str, text: &str) -> File {
 
 fn import(read: impl FnOnce(&Context<'_>) -> Vec<Job>) -> Vec<Job> {
     read(&Context {
-        zones: &zones::BundledZones::new(),
+        zones: &zones::BundledZones,
         zone: "UTC",
         now: "2027-03-27T12:00:00Z".parse().expect("an instant"),
     })

@@ -66,10 +66,10 @@ impl Row {
     }
 
     /// Returns what is wrong with the import.
-    fn check(&self, zones: &BundledZones) -> Result<(), String> {
+    fn check(&self) -> Result<(), String> {
         let (text, after) = (self.expression(), timestamp(&self.after));
         let context = Context {
-            zones,
+            zones: &BundledZones,
             zone: &self.zone,
             now: after,
         };
@@ -102,11 +102,10 @@ impl Row {
 }
 
 fn check_all(rows: impl Iterator<Item = Row>) {
-    let zones = BundledZones::new();
     let (mut checked, mut wrong) = (0, Vec::new());
     for row in rows {
         checked += 1;
-        if let Err(problem) = row.check(&zones)
+        if let Err(problem) = row.check()
             && !row.odd
         {
             wrong.push(format!(

@@ -103,9 +103,9 @@ fn check_golden(name: &str, jobs: &[Job]) {
     assert!(found == kept, "{path} differs; UPDATE_GOLDEN=1 rewrites it:\n{found}");
 }
 
-fn context(zones: &zones::BundledZones) -> Context<'_> {
+fn context() -> Context<'static> {
     Context {
-        zones,
+        zones: &zones::BundledZones,
         zone: "Europe/Berlin",
         now: "2027-03-27T12:00:00Z".parse().expect("an instant"),
     }
@@ -113,26 +113,24 @@ fn context(zones: &zones::BundledZones) -> Context<'_> {
 
 #[test]
 fn crontabs_become_tasks() {
-    let zones = zones::BundledZones::new();
     for (name, dialect) in [("debian", Dialect::Debian), ("busybox", Dialect::Busybox)] {
-        let jobs = import_crontabs(&read_fixture_files(name), dialect, &context(&zones));
+        let jobs = import_crontabs(&read_fixture_files(name), dialect, &context());
         check_golden(name, &jobs);
     }
     let mut files = read_fixture_files("cronie");
     files[0].path = "/var/spool/cron/ann".to_owned();
-    check_golden("cronie", &import_crontabs(&files, Dialect::Cronie, &context(&zones)));
+    check_golden("cronie", &import_crontabs(&files, Dialect::Cronie, &context()));
 }
 
 #[test]
 fn names_of_jobs_do_not_depend_on_other_lines() {
-    let zones = zones::BundledZones::new();
     let names = |lines: &[&str]| -> Vec<String> {
         let file = File {
             path: "cron.d/shop".to_owned(),
             text: lines.join("\n"),
             owner: None,
         };
-        let jobs = import_crontabs(&[file], Dialect::Debian, &context(&zones));
+        let jobs = import_crontabs(&[file], Dialect::Debian, &context());
         jobs.into_iter().map(|job| job.name).collect()
     };
     let lines = [
@@ -154,15 +152,13 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
 
 #[test]
 fn timers_become_tasks() {
-    let zones = zones::BundledZones::new();
-    let jobs = import_systemd(&read_fixture_files("systemd"), &context(&zones));
+    let jobs = import_systemd(&read_fixture_files("systemd"), &context());
     check_golden("systemd", &jobs);
 }
 
 #[test]
 fn jobs_of_other_schedulers_become_tasks() {
-    let zones = zones::BundledZones::new();
-    let context = context(&zones);
+    let context = context();
     for (name, carrier) in [
         ("kubernetes", CronJobAction::Job),
         ("containers", CronJobAction::Container),

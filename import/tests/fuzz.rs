@@ -8,9 +8,9 @@ use sched_import::{
 
 mod zones;
 
-fn context(zones: &zones::BundledZones) -> Context<'_> {
+fn context() -> Context<'static> {
     Context {
-        zones,
+        zones: &zones::BundledZones,
         zone: "America/New_York",
         now: "2027-11-07T05:30:00Z".parse().expect("an instant"),
     }
@@ -19,7 +19,6 @@ fn context(zones: &zones::BundledZones) -> Context<'_> {
 /// The first word names the system, the rest is an expression.
 #[test]
 fn fuzz_expression() {
-    let zones = zones::BundledZones::new();
     let lines = include_str!("data/expressions.txt")
         .lines()
         .filter(|line| !line.starts_with('#'));
@@ -47,7 +46,7 @@ fn fuzz_expression() {
         let text = String::from_utf8_lossy(input);
         let (system, text) = text.split_once(' ').unwrap_or(("debian", &text));
         let dialect: Dialect = system.parse().unwrap_or(Dialect::Debian);
-        let context = context(&zones);
+        let context = context();
         match translate_expression(dialect, text, &context) {
             Ok(read) => {
                 read.next_runs_in_source(context.now, 3);
@@ -62,7 +61,6 @@ fn fuzz_expression() {
 /// The first line is the path, the rest the text of a file.
 #[test]
 fn fuzz_jobs() {
-    let zones = zones::BundledZones::new();
     let words = [
         "[Timer]\n",
         "OnCalendar=",
@@ -87,7 +85,7 @@ fn fuzz_jobs() {
             text: text.to_owned(),
             owner: None,
         }];
-        let context = context(&zones);
+        let context = context();
         let said = |jobs: Vec<Job>| {
             jobs.iter()
                 .flat_map(|job| job.left_out.clone())
@@ -111,7 +109,6 @@ fn fuzz_jobs() {
 /// An iCalendar file.
 #[test]
 fn fuzz_calendar() {
-    let zones = zones::BundledZones::new();
     let words = [
         "BEGIN:VEVENT\n",
         "END:VEVENT\n",
@@ -132,7 +129,7 @@ fn fuzz_calendar() {
     ];
     sched_fuzz::run("calendar", &[], &words, |input| {
         let options = Options {
-            zones: &zones,
+            zones: &zones::BundledZones,
             zone: None,
             from: "2026-06-01T00:00:00Z".parse().expect("an instant"),
             until: "2028-12-31T00:00:00Z".parse().expect("an instant"),
@@ -144,7 +141,7 @@ fn fuzz_calendar() {
             Ok(events) => events,
             Err(problem) => return problem,
         };
-        let said = |effect| match events.to_calendar(effect, &[], &zones) {
+        let said = |effect| match events.to_calendar(effect, &[], &zones::BundledZones) {
             Ok(closed) => {
                 sched_core::validate::validate_calendar(&closed).expect("accepted by the cluster");
                 format!("{} days", closed.days.len().min(1))
