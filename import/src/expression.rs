@@ -2,7 +2,7 @@
 
 use crate::clock::{self, is_repeated_local_time, to_local_time, to_unix_second};
 use crate::dialects::apscheduler::Trigger;
-use crate::fields::{NativeCron, join_expressions};
+use crate::fields::{Fields, NativeCron, join_expressions};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::schedule::{
@@ -326,5 +326,15 @@ pub(crate) fn cron_translation(written: NativeCron, clock: (SkippedTimePolicy, R
         zone: None,
         answers: SearchBehavior::Fixed,
         pool: Vec::new(),
+    }
+}
+
+impl Fields {
+    /// Returns the schedule of these fields, as [`cron_translation`] does.
+    pub(crate) fn to_translation(
+        &self,
+        clock: (SkippedTimePolicy, RepeatedTimePolicy),
+    ) -> Result<Translation, TranslationError> {
+        Ok(cron_translation(self.to_native_cron()?, clock))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{COMMON_MACROS, expand_macro, split_fields};
 use crate::clock::{self, next_backward_clock_change};
-use crate::expression::{Context, SearchBehavior, Translation, TranslationError, cron_translation};
+use crate::expression::{Context, SearchBehavior, Translation, TranslationError};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
     WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7,
@@ -128,10 +128,7 @@ pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, Translati
         true => RepeatedTimePolicy::Both,
         false => RepeatedTimePolicy::First,
     };
-    Ok(cron_translation(
-        fields.to_native_cron()?,
-        (SkippedTimePolicy::Later, fold),
-    ))
+    fields.to_translation((SkippedTimePolicy::Later, fold))
 }
 
 /// Reads an expression of the package `cron`.
@@ -154,22 +151,17 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
         })
     });
     let first_second = i64::from(fields.seconds.numbers.trailing_zeros());
+    let fold = if again {
+        RepeatedTimePolicy::Both
+    } else {
+        RepeatedTimePolicy::First
+    };
     Ok(Translation {
         answers: match first_second {
             0 => SearchBehavior::Fixed,
             second => SearchBehavior::SecondsAfterGap(second),
         },
-        ..cron_translation(
-            fields.to_native_cron()?,
-            (
-                SkippedTimePolicy::Shift,
-                if again {
-                    RepeatedTimePolicy::Both
-                } else {
-                    RepeatedTimePolicy::First
-                },
-            ),
-        )
+        ..fields.to_translation((SkippedTimePolicy::Shift, fold))?
     })
 }
 
@@ -202,7 +194,7 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
         true => (SkippedTimePolicy::Shift, RepeatedTimePolicy::First),
         false => (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
     };
-    Ok(cron_translation(fields.to_native_cron()?, clock))
+    fields.to_translation(clock)
 }
 
 /// Reads an expression of node-cron.
@@ -227,8 +219,5 @@ pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<T
         true => RepeatedTimePolicy::Second,
         false => RepeatedTimePolicy::First,
     };
-    Ok(cron_translation(
-        fields.to_native_cron()?,
-        (SkippedTimePolicy::Skip, fold),
-    ))
+    fields.to_translation((SkippedTimePolicy::Skip, fold))
 }

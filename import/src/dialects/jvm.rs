@@ -1,7 +1,7 @@
 //! Quartz and Spring.
 
 use super::split_fields;
-use crate::expression::{ScheduleForm, SearchBehavior, Translation, TranslationError, cron_translation};
+use crate::expression::{ScheduleForm, SearchBehavior, Translation, TranslationError};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
     WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7,
@@ -187,6 +187,6 @@ pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationErr
     };
     Ok(Translation {
         answers: SearchBehavior::LaterOnTheClock,
-        ..cron_translation(fields.to_native_cron()?, DST_HANDLING)
+        ..fields.to_translation(DST_HANDLING)?
     })
 }

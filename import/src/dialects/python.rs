@@ -2,7 +2,7 @@
 
 use super::apscheduler::Trigger;
 use super::{COMMON_MACROS, expand_macro, split_fields};
-use crate::expression::{SearchBehavior, Translation, TranslationError, cron_translation};
+use crate::expression::{SearchBehavior, Translation, TranslationError};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
     WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, range_bits,
@@ -58,10 +58,7 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
     };
     Ok(Translation {
         answers: SearchBehavior::Trigger(trigger),
-        ..cron_translation(
-            fields.to_native_cron()?,
-            (SkippedTimePolicy::Later, RepeatedTimePolicy::Both),
-        )
+        ..fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::Both))?
     })
 }
 
@@ -124,10 +121,7 @@ pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationErr
             }
         }
     }
-    Ok(cron_translation(
-        fields.to_native_cron()?,
-        (SkippedTimePolicy::Later, RepeatedTimePolicy::First),
-    ))
+    fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::First))
 }
 
 /// Splits `a=1, b='2,3'`.
@@ -199,10 +193,7 @@ pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationE
         true => SkippedTimePolicy::Skip,
         false => SkippedTimePolicy::Shift,
     };
-    Ok(cron_translation(
-        fields.to_native_cron()?,
-        (gap, RepeatedTimePolicy::Both),
-    ))
+    fields.to_translation((gap, RepeatedTimePolicy::Both))
 }
 
 fn parse_croniter_list_item(unit: &FieldSpec, item: &str, list: &str) -> Result<Field, TranslationError> {

@@ -1,7 +1,7 @@
 //! robfig/cron for Go: Kubernetes and Dkron.
 
 use super::{COMMON_MACROS, expand_macro, split_fields};
-use crate::expression::{Context, Translation, TranslationError, cron_translation, non_cron_translation};
+use crate::expression::{Context, Translation, TranslationError, non_cron_translation};
 use crate::fields::{
     Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules, WEEKDAY,
 };
@@ -65,10 +65,7 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
             WEEKDAY.parse_field(weekday, ROBFIG_SYNTAX)?,
         )
     };
-    Ok(cron_translation(
-        fields.to_native_cron()?,
-        (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
-    ))
+    fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
 }
 
 /// Reads the duration of `@every`, in whole seconds. It counts from the last run, or from now on.

@@ -4,7 +4,6 @@ use super::{COMMON_MACROS, expand_macro, split_fields};
 use crate::clock::{next_backward_clock_change, next_forward_clock_change};
 use crate::expression::{
     Context, FUGIT_FIRST_WEEK, ScheduleForm, SearchBehavior, Translation, TranslationError, WeekFilter,
-    cron_translation,
 };
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
@@ -345,10 +344,7 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
         true => SkippedTimePolicy::Skip,
         false => SkippedTimePolicy::Later,
     };
-    Ok(cron_translation(
-        fields.to_native_cron()?,
-        (gap, RepeatedTimePolicy::Both),
-    ))
+    fields.to_translation((gap, RepeatedTimePolicy::Both))
 }
 
 /// Sunday is 0 or 7, and 7 as a name.

@@ -1,7 +1,7 @@
 //! The crons of Unix: Debian's, cronie, BusyBox.
 
 use super::{COMMON_MACROS, expand_macro, split_fields};
-use crate::expression::{ScheduleForm, Translation, TranslationError, cron_translation};
+use crate::expression::{ScheduleForm, Translation, TranslationError};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
     WEEKDAY_SUNDAY_0_OR_7,
@@ -53,7 +53,7 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
     } else {
         (SkippedTimePolicy::Shift, RepeatedTimePolicy::First)
     };
-    Ok(cron_translation(fields.to_native_cron()?, clock))
+    fields.to_translation(clock)
 }
 
 fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Result<Field, TranslationError> {
@@ -101,10 +101,7 @@ pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationEr
             weekdays,
         )
     };
-    Ok(cron_translation(
-        fields.to_native_cron()?,
-        (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
-    ))
+    fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
 }
 
 fn parse_busybox_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
