@@ -14,10 +14,11 @@ use super::task::fetch_task;
 use super::visit::{PageContent, PageRequest, ZONE_COOKIE, read_form};
 use super::{error_page_response, redirect, tasks};
 use crate::problem::Problem;
+use ActionTargetKind::{Run, Scheduler, Task, Worker};
 use askama::Template;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use futures::{StreamExt, stream};
 use sched_document::view::format_run_id;
 use sched_proto::convert::is_retryable;
@@ -79,73 +80,55 @@ type ActionSpec = (
 );
 
 const ACTION_SPECS: [ActionSpec; 17] = [
-    (ActionKind::Run, "run", ActionTargetKind::Task, "started", None),
-    (ActionKind::Pause, "pause", ActionTargetKind::Task, "paused", None),
-    (ActionKind::Resume, "resume", ActionTargetKind::Task, "resumed", None),
+    (ActionKind::Run, "run", Task, "started", None),
+    (ActionKind::Pause, "pause", Task, "paused", None),
+    (ActionKind::Resume, "resume", Task, "resumed", None),
     (
         ActionKind::Dequeue,
         "dequeue",
-        ActionTargetKind::Task,
+        Task,
         "dequeued",
         Some((
             "Dequeue",
             "There are no further starts, and no way to resume. Runs in progress continue.",
         )),
     ),
-    (ActionKind::Move, "move", ActionTargetKind::Task, "moved", None),
+    (ActionKind::Move, "move", Task, "moved", None),
     (
         ActionKind::Backfill,
         "backfill",
-        ActionTargetKind::Task,
+        Task,
         "started for the missed times",
         None,
     ),
     (
         ActionKind::History,
         "history",
-        ActionTargetKind::Task,
+        Task,
         "without its history",
         Some((
             "Delete the history of",
             "All ended runs with their output, and the ledger, are deleted.",
         )),
     ),
-    (ActionKind::Retry, "retry", ActionTargetKind::Run, "retried", None),
+    (ActionKind::Retry, "retry", Run, "retried", None),
     (
         ActionKind::Cancel,
         "cancel",
-        ActionTargetKind::Run,
+        Run,
         "cancelled",
         Some(("Cancel", "All processes are ended. Later starts stay as planned.")),
     ),
-    (
-        ActionKind::Failed,
-        "failed",
-        ActionTargetKind::Run,
-        "marked as failed",
-        None,
-    ),
-    (
-        ActionKind::Finished,
-        "finished",
-        ActionTargetKind::Run,
-        "marked as finished",
-        None,
-    ),
-    (ActionKind::Again, "again", ActionTargetKind::Run, "started again", None),
-    (ActionKind::Drain, "drain", ActionTargetKind::Worker, "drained", None),
-    (
-        ActionKind::Undrain,
-        "undrain",
-        ActionTargetKind::Worker,
-        "given runs again",
-        None,
-    ),
-    (ActionKind::Start, "start", ActionTargetKind::Scheduler, "started", None),
+    (ActionKind::Failed, "failed", Run, "marked as failed", None),
+    (ActionKind::Finished, "finished", Run, "marked as finished", None),
+    (ActionKind::Again, "again", Run, "started again", None),
+    (ActionKind::Drain, "drain", Worker, "drained", None),
+    (ActionKind::Undrain, "undrain", Worker, "given runs again", None),
+    (ActionKind::Start, "start", Scheduler, "started", None),
     (
         ActionKind::Shutdown,
         "shutdown",
-        ActionTargetKind::Scheduler,
+        Scheduler,
         "shut down",
         Some((
             "Shut down",
@@ -155,7 +138,7 @@ const ACTION_SPECS: [ActionSpec; 17] = [
     (
         ActionKind::ClearSpool,
         "clear-spool",
-        ActionTargetKind::Scheduler,
+        Scheduler,
         "rid of all waiting operations",
         Some((
             "Clear the spool of",
@@ -167,10 +150,10 @@ const ACTION_SPECS: [ActionSpec; 17] = [
 impl ActionTargetKind {
     fn as_str(self) -> &'static str {
         match self {
-            ActionTargetKind::Task => "task",
-            ActionTargetKind::Run => "run",
-            ActionTargetKind::Worker => "worker",
-            ActionTargetKind::Scheduler => "scheduler",
+            Task => "task",
+            Run => "run",
+            Worker => "worker",
+            Scheduler => "scheduler",
         }
     }
 }
@@ -198,9 +181,8 @@ async fn process_action_form(visit: &PageRequest, body: Body) -> Result<Response
     let form = read_form(body).await?;
     let key = CsrfToken::from_form(&visit.parts.headers, &form)?;
     let back = return_path(&form);
-    let action = match Action::from_form(visit, &form, key).await? {
-        Some(action) => action,
-        None => return Ok(visit.redirect(&back, false, "Unknown action.")),
+    let Some(action) = Action::from_form(visit, &form, key).await? else {
+        return Ok(visit.redirect(&back, false, "Unknown action."));
     };
     if action.items.is_empty() {
         let problem = match form.get("do").starts_with("all ") {
@@ -216,7 +198,7 @@ async fn process_action_form(visit: &PageRequest, body: Body) -> Result<Response
     if outcome.skipped.is_empty() && action.cursor.is_empty() {
         let anchor = match action.items.as_slice() {
             // The row that the button was in.
-            [item] if matches!(action.entry.2, ActionTargetKind::Task | ActionTargetKind::Run) => {
+            [item] if matches!(action.entry.2, Task | Run) => {
                 format!("{back}#{item}")
             }
             _ => back,
@@ -256,11 +238,11 @@ impl Action {
             fields = fields.with("from", from).with("to", to);
         }
         let (items, cursor) = match (is_all, entry.2) {
-            (_, ActionTargetKind::Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
-            (true, ActionTargetKind::Task) => find_matching_tasks(visit, form).await?,
+            (_, Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
+            (true, Task) => find_matching_tasks(visit, form).await?,
             (true, _) => find_matching_runs(visit, form).await?,
             // Names of workers can contain spaces.
-            (false, ActionTargetKind::Worker) => (vec![named.join(" ")], String::new()),
+            (false, Worker) => (vec![named.join(" ")], String::new()),
             (false, _) => match named.first() {
                 Some(item) => (vec![(*item).to_owned()], String::new()),
                 None => (
@@ -354,12 +336,8 @@ impl Action {
                 scheduler.pause(call).await?.into_inner().name
             }
             ActionKind::Resume => {
-                let task = task();
-                scheduler
-                    .resume(v1::ResumeRequest { request, task })
-                    .await?
-                    .into_inner()
-                    .name
+                let call = v1::ResumeRequest { request, task: task() };
+                scheduler.resume(call).await?.into_inner().name
             }
             ActionKind::Dequeue => {
                 let call = v1::DequeueRequest {
@@ -440,9 +418,8 @@ impl Action {
             }
             ActionKind::Undrain => {
                 let worker = item.to_owned();
-                scheduler
-                    .undrain_worker(v1::UndrainWorkerRequest { request, worker })
-                    .await?;
+                let call = v1::UndrainWorkerRequest { request, worker };
+                scheduler.undrain_worker(call).await?;
                 None
             }
             ActionKind::Start => {
@@ -455,11 +432,8 @@ impl Action {
                 None
             }
             ActionKind::ClearSpool => {
-                let removed = scheduler
-                    .clear_spool(v1::ClearSpoolRequest { request })
-                    .await?
-                    .into_inner()
-                    .removed;
+                let call = v1::ClearSpoolRequest { request };
+                let removed = scheduler.clear_spool(call).await?.into_inner().removed;
                 return Ok(format!("{} deleted.", format_count(removed, "operation")));
             }
         };
@@ -568,8 +542,8 @@ async fn show_confirmation(
 ) -> Result<Response, Problem> {
     let (all, subject) = (action.items.len(), action.entry.2);
     let what = match (action.items.as_slice(), subject) {
-        ([item], ActionTargetKind::Task) => fetch_task_name(visit, item).await,
-        ([item], ActionTargetKind::Run) => format!("run {item}"),
+        ([item], Task) => fetch_task_name(visit, item).await,
+        ([item], Run) => format!("run {item}"),
         ([item], _) => item.clone(),
         _ => format_count(all as u64, subject.as_str()),
     };
@@ -607,7 +581,8 @@ struct ResultPage<'a> {
 fn show_result(visit: &PageRequest, action: &Action, outcome: &Outcome, back: &str) -> Result<Response, Problem> {
     let (_, _, subject, done, _) = action.entry;
     let skipped = outcome.skipped.len();
-    let mut summary = vec![format!("{} {done}", format_count(outcome.done, subject.as_str()))];
+    let heading = format!("{} {done}", format_count(outcome.done, subject.as_str()));
+    let mut summary = vec![heading.clone()];
     if skipped > 0 {
         summary.push(format!("{} skipped", format_number(skipped as u64)));
     }
@@ -617,7 +592,7 @@ fn show_result(visit: &PageRequest, action: &Action, outcome: &Outcome, back: &s
     }
     let lines = outcome.skipped.iter().take(SKIPPED_ITEMS_LISTED_MAX);
     let page = ResultPage {
-        heading: format!("{} {done}", format_count(outcome.done, subject.as_str())),
+        heading,
         summary: format!("{}.", summary.join(", ")),
         skipped: lines
             .map(|(name, value)| Field {
@@ -633,11 +608,8 @@ fn show_result(visit: &PageRequest, action: &Action, outcome: &Outcome, back: &s
 }
 
 /// Remembers the viewer's time zone, and returns to the page.
-pub(super) async fn set_time_zone(request: Request) -> Response {
-    let form = match read_form(request.into_body()).await {
-        Ok(form) => form,
-        Err(problem) => return problem.into_response(),
-    };
+pub(super) async fn set_time_zone(request: Request) -> Result<Response, Problem> {
+    let form = read_form(request.into_body()).await?;
     let back = return_path(&form);
     let (page, query) = back.split_once('?').unwrap_or((&back, ""));
     let fields = Fields::parse(query.as_bytes()).with("tz", "");
@@ -645,7 +617,7 @@ pub(super) async fn set_time_zone(request: Request) -> Response {
     let name = Fields::default().with(form.get("tz"), "1").to_query();
     let name = name.strip_suffix("=1").unwrap_or_default();
     let cookie = format!("{ZONE_COOKIE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");
-    with_cookie(redirect(&fields.to_url(page)), cookie)
+    Ok(with_cookie(redirect(&fields.to_url(page)), cookie))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use super::DashboardState;
 use super::renders::PageCache;
 use super::visit::{PageRequest, confirm_quorum};
 use crate::backend::Backend;
+use crate::problem::Problem;
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;
 use axum::response::sse::{Event, KeepAlive, Sse};
@@ -66,11 +67,8 @@ async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quo
 }
 
 /// Notifies a browser of changes until its login ends.
-pub(super) async fn stream_events(State(ui): State<DashboardState>, request: Request) -> Response {
-    let visit = match PageRequest::authenticate(ui.clone(), request.into_parts().0).await {
-        Ok(visit) => visit,
-        Err(problem) => return problem.into_response(),
-    };
+pub(super) async fn stream_events(State(ui): State<DashboardState>, request: Request) -> Result<Response, Problem> {
+    let visit = PageRequest::authenticate(ui.clone(), request.into_parts().0).await?;
     let (node, principal) = (ui.node.clone(), visit.access.principal);
     let end = async move {
         tokio::select! {
@@ -85,5 +83,5 @@ pub(super) async fn stream_events(State(ui): State<DashboardState>, request: Req
     // Reverse proxies would buffer events.
     let headers = response.headers_mut();
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-    response
+    Ok(response)
 }

@@ -125,27 +125,18 @@ pub(super) async fn serve_run_output(
     State(ui): State<DashboardState>,
     Path(run): Path<String>,
     request: Request,
-) -> Response {
-    let visit = match PageRequest::authenticate(ui, request.into_parts().0).await {
-        Ok(visit) => visit,
-        Err(problem) => return problem.into_response(),
-    };
+) -> Result<Response, Problem> {
+    let visit = PageRequest::authenticate(ui, request.into_parts().0).await?;
     let is_html = !visit.query.get("lines").is_empty();
     let number = |name: &str| visit.query.get(name).parse::<u64>().unwrap_or(0);
-    let logs = async {
-        let request = LogsRequest {
-            run: Some(parse_run_id(&run)?),
-            attempt: u32::try_from(number("attempt")).unwrap_or(0),
-            offset: number("from"),
-            follow: is_html,
-            tail: None,
-        };
-        Ok::<_, Problem>(visit.grpc_client().logs(request).await?.into_inner())
+    let request = LogsRequest {
+        run: Some(parse_run_id(&run)?),
+        attempt: u32::try_from(number("attempt")).unwrap_or(0),
+        offset: number("from"),
+        follow: is_html,
+        tail: None,
     };
-    let chunks = match logs.await {
-        Ok(chunks) => chunks,
-        Err(problem) => return problem.into_response(),
-    };
+    let chunks = visit.grpc_client().logs(request).await?.into_inner();
     let (kind, body) = match is_html {
         true => ("application/x-ndjson", Body::from_stream(to_json_lines(chunks))),
         false => {
@@ -157,7 +148,7 @@ pub(super) async fn serve_run_output(
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-    response
+    Ok(response)
 }
 
 /// Turns chunks into lines of JSON: `[where the output continues, HTML]`.

@@ -180,19 +180,16 @@ pub(super) async fn show_login_form(request: Request) -> Response {
 }
 
 /// Exchanges a one-time token for a session.
-pub(super) async fn log_in(State(ui): State<DashboardState>, request: Request) -> Response {
+pub(super) async fn log_in(State(ui): State<DashboardState>, request: Request) -> Result<Response, Problem> {
     let (mut parts, body) = request.into_parts();
-    let form = match read_form(body).await {
-        Ok(form) => form,
-        Err(problem) => return problem.into_response(),
-    };
+    let form = read_form(body).await?;
     let to = form.get("to");
     match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
         Ok(token) => {
             let cookie = session_cookie(&base_path(&*ui.node, &parts), &token.to_text(), SESSION_LIFETIME_S);
-            with_cookie(redirect(safe_redirect_target(to)), cookie)
+            Ok(with_cookie(redirect(safe_redirect_target(to)), cookie))
         }
-        Err(problem) => login_page(problem.status, to, &problem.failure.message),
+        Err(problem) => Ok(login_page(problem.status, to, &problem.failure.message)),
     }
 }
 
@@ -239,18 +236,13 @@ async fn retry_unknown_outcome<T, F: Future<Output = Result<T, Status>>>(call: i
 }
 
 /// Ends a session on all nodes. This browser forgets it in any case.
-pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) -> Response {
+pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) -> Result<Response, Problem> {
     let (mut parts, body) = request.into_parts();
     let root = base_path(&*ui.node, &parts);
     // The token of `schedcli ui` is not a session, and stays.
     let is_session = set_authorization_from_cookie(&mut parts, &root);
-    let form = match read_form(body).await {
-        Ok(form) => form,
-        Err(problem) => return problem.into_response(),
-    };
-    if let Err(problem) = CsrfToken::from_form(&parts.headers, &form) {
-        return problem.into_response();
-    }
+    let form = read_form(body).await?;
+    CsrfToken::from_form(&parts.headers, &form)?;
     let ended = if is_session {
         revoke_session(&ui, &parts).await
     } else {
@@ -263,7 +255,7 @@ pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) 
             login_page(problem.status, "", &format!("{text}: {}", problem.failure.message))
         }
     };
-    with_cookie(response, session_cookie(&root, "", 0))
+    Ok(with_cookie(response, session_cookie(&root, "", 0)))
 }
 
 /// Revokes the token of a session.
