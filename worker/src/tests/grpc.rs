@@ -1,6 +1,6 @@
 //! The worker over a real connection: a small leader behind a real port.
 
-use super::support::{command, job, sample, shell_job, worker_options};
+use super::support::{command, job, message_with, sample, shell_job, worker_options};
 use crate::wire::job_to_wire;
 use crate::{Worker, WorkerHandle};
 use sched_fake::{accept_tls_connections, credentials};
@@ -29,19 +29,11 @@ impl AcceptedStream {
     }
 
     async fn send_runs(&mut self, runs: Vec<pb::Run>) {
-        self.send(pb::ToWorker {
-            runs,
-            ..Default::default()
-        })
-        .await;
+        self.send(message_with(|m| m.runs = runs)).await;
     }
 
     async fn send_recorded(&mut self, recorded: Vec<pb::Attempt>) {
-        self.send(pb::ToWorker {
-            recorded,
-            ..Default::default()
-        })
-        .await;
+        self.send(message_with(|m| m.recorded = recorded)).await;
     }
 }
 
@@ -108,12 +100,7 @@ impl Server {
             heartbeat_ms: 2_000,
             cluster: "c1".to_owned(),
         });
-        taken
-            .send(pb::ToWorker {
-                welcome,
-                ..Default::default()
-            })
-            .await;
+        taken.send(message_with(|m| m.welcome = welcome)).await;
         (taken, hello)
     }
 }
@@ -132,12 +119,7 @@ async fn read_completions(taken: &mut AcceptedStream, count: usize) -> Vec<pb::C
         let message = timeout(TIMEOUT, taken.rx.message()).await.unwrap().unwrap().unwrap();
         if let Some(heartbeat) = message.heartbeat {
             let heartbeat_ack = Some(pb::HeartbeatAck { seq: heartbeat.seq });
-            taken
-                .send(pb::ToWorker {
-                    heartbeat_ack,
-                    ..Default::default()
-                })
-                .await;
+            taken.send(message_with(|m| m.heartbeat_ack = heartbeat_ack)).await;
         }
         all.extend(message.completed);
     }

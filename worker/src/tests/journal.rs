@@ -1,7 +1,7 @@
 //! The file: what survives a crash, what is cut off, what is refused; and a worker that is killed at each step.
 
 use super::*;
-use crate::tests::{WorkerHarness, WorkerReport, inline_journal_options, nack, sample, succeeded, token};
+use crate::tests::{WorkerHarness, WorkerReport, inline_journal_options, message_with, nack, sample, succeeded, token};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::task::DeliveryGuarantee;
@@ -449,12 +449,7 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
         retry_after_ms: 1,
         new_journal: true,
     });
-    stream
-        .send(pb::ToWorker {
-            refused,
-            ..Default::default()
-        })
-        .await;
+    stream.send(message_with(|m| m.refused = refused)).await;
     let mut stream = play.next_stream().await;
     assert_ne!((stream.hello.journal_high, stream.hello.journal_low), old);
     assert!(stream.hello.held.is_empty(), "it claims nothing");

@@ -1,6 +1,6 @@
 //! Streams, leaders and attempts: what is started once, reported until recorded, and survives a reconnect.
 
-use super::support::{WorkerHarness, WorkerReport, cancelled, nack, sample, shell_job, succeeded};
+use super::support::{WorkerHarness, WorkerReport, cancelled, message_with, nack, sample, shell_job, succeeded};
 use crate::wire::job_to_wire;
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::worker as pb;
@@ -85,12 +85,7 @@ async fn worker_follows_redirect_and_backs_off_after_refusal() {
     let redirect = Some(pb::Redirect {
         leader: "c:1".to_owned(),
     });
-    stream
-        .send(pb::ToWorker {
-            redirect,
-            ..Default::default()
-        })
-        .await;
+    stream.send(message_with(|m| m.redirect = redirect)).await;
     let stream = play.next_stream().await;
     assert_eq!(stream.address, "c:1");
     let refused = Some(pb::Refused {
@@ -98,12 +93,7 @@ async fn worker_follows_redirect_and_backs_off_after_refusal() {
         retry_after_ms: 7_000,
         new_journal: false,
     });
-    stream
-        .send(pb::ToWorker {
-            refused,
-            ..Default::default()
-        })
-        .await;
+    stream.send(message_with(|m| m.refused = refused)).await;
     let begin = Instant::now();
     let stream = play.accept_and_welcome().await;
     assert_eq!(
@@ -202,12 +192,7 @@ async fn attempts_killed_by_leader_on_reconnect_are_still_reported() {
     drop(stream);
     let mut stream = play.next_stream().await;
     let kills = [1, 3].map(super::attempt).into();
-    stream
-        .welcome(pb::ToWorker {
-            kills,
-            ..Default::default()
-        })
-        .await;
+    stream.welcome(message_with(|m| m.kills = kills)).await;
     let reports = stream.collect_reports(2).await;
     assert_eq!(reports, [cancelled(1), cancelled(3)]);
     assert_eq!(
@@ -224,12 +209,7 @@ async fn already_recorded_result_is_dropped_on_reconnect() {
     drop(stream);
     let mut stream = play.next_stream().await;
     let recorded = vec![super::attempt(1)];
-    stream
-        .welcome(pb::ToWorker {
-            recorded,
-            ..Default::default()
-        })
-        .await;
+    stream.welcome(message_with(|m| m.recorded = recorded)).await;
     play.wait_for_status(|s| s.engine.session.is_some() && s.engine.unrecorded == 0)
         .await;
     stream.send_run(&sample(1, SHORT_DURATION)).await;
@@ -247,12 +227,7 @@ async fn undecodable_run_fails_and_invalid_messages_are_ignored() {
         ..strange.clone()
     };
     let empty = pb::Attempt { run: None, token: None };
-    stream
-        .send(pb::ToWorker {
-            runs: vec![nameless, strange],
-            ..Default::default()
-        })
-        .await;
+    stream.send(message_with(|m| m.runs = vec![nameless, strange])).await;
     assert_eq!(
         stream.next_report().await,
         WorkerReport::Completed(1, pb::Verdict::Failure)
@@ -321,13 +296,8 @@ async fn output_is_read_through_the_stream() {
         wait_ms,
     };
     assert_eq!(stream.next_report().await, succeeded(1));
-    let output_requests = vec![request(1, 0, 0), request(2, 6, 1000), request(3, 12, 0)];
-    stream
-        .send(pb::ToWorker {
-            output_requests,
-            ..Default::default()
-        })
-        .await;
+    let requests = vec![request(1, 0, 0), request(2, 6, 1000), request(3, 12, 0)];
+    stream.send(message_with(|m| m.output_requests = requests)).await;
     let mut chunks = Vec::new();
     while chunks.len() < 3 {
         for said in stream.next_reports().await.unwrap() {
@@ -351,12 +321,7 @@ async fn output_is_read_through_the_stream() {
     assert_eq!(chunks, expected);
     let mut unknown = request(4, 0, 0);
     unknown.run = Some(sched_proto::v1::RunId { task: 99, number: 1 });
-    stream
-        .send(pb::ToWorker {
-            output_requests: vec![unknown],
-            ..Default::default()
-        })
-        .await;
+    stream.send(message_with(|m| m.output_requests = vec![unknown])).await;
     let WorkerReport::Output(chunk) = stream.next_report().await else {
         panic!("no output")
     };

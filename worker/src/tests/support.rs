@@ -398,6 +398,13 @@ pub(crate) fn nack(n: u64, reason: &str) -> WorkerReport {
     WorkerReport::Nack(n, reason.to_owned())
 }
 
+/// Returns a message to a worker with only the fields that `edit` sets.
+pub(crate) fn message_with(edit: impl FnOnce(&mut pb::ToWorker)) -> pb::ToWorker {
+    let mut message = pb::ToWorker::default();
+    edit(&mut message);
+    message
+}
+
 impl Stream {
     pub(crate) async fn send(&self, message: pb::ToWorker) {
         self.tx.send(Ok(message)).await.unwrap();
@@ -430,47 +437,26 @@ impl Stream {
     }
 
     pub(crate) async fn send_runs(&self, jobs: &[Job]) {
-        self.send(pb::ToWorker {
-            runs: jobs.iter().map(job_to_wire).collect(),
-            ..Default::default()
-        })
-        .await;
+        let runs = jobs.iter().map(job_to_wire).collect();
+        self.send(message_with(|m| m.runs = runs)).await;
     }
 
     pub(crate) async fn kill(&self, n: u64) {
-        self.send(pb::ToWorker {
-            kills: vec![attempt(n)],
-            ..Default::default()
-        })
-        .await;
+        self.send(message_with(|m| m.kills = vec![attempt(n)])).await;
     }
 
     pub(crate) async fn grant(&self, n: u64) {
-        self.send(pb::ToWorker {
-            granted: vec![attempt(n)],
-            ..Default::default()
-        })
-        .await;
+        self.send(message_with(|m| m.granted = vec![attempt(n)])).await;
     }
 
     pub(crate) async fn send_recorded(&self, n: u64) {
-        self.send(pb::ToWorker {
-            recorded: vec![attempt(n)],
-            ..Default::default()
-        })
-        .await;
+        self.send(message_with(|m| m.recorded = vec![attempt(n)])).await;
     }
 
     pub(crate) async fn acknowledge(&self, seq: u64) {
-        let heartbeat_ack = Some(pb::HeartbeatAck { seq });
+        let message = message_with(|m| m.heartbeat_ack = Some(pb::HeartbeatAck { seq }));
         // The worker may have left the stream meanwhile.
-        let _ = self
-            .tx
-            .send(Ok(pb::ToWorker {
-                heartbeat_ack,
-                ..Default::default()
-            }))
-            .await;
+        let _ = self.tx.send(Ok(message)).await;
     }
 
     /// Waits for a batch that says more than a heartbeat; `None` when the worker has ended the stream.
