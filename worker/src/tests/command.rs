@@ -3,7 +3,7 @@ use crate::confinement::Confinement;
 use crate::output::{OutputLimits, OutputWriter};
 use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::supervisor::{ProcessContainment, SupervisorManager};
-use crate::tests::{RunnerHarness, command, failure, job, secret, secrets, shell_job};
+use crate::tests::{RunnerHarness, command, expect_failure, failure, job, secret, secrets, shell_job};
 use crate::wire::Job;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use sched_core::access::AllowList;
@@ -249,9 +249,7 @@ async fn secrets_reach_the_process_and_not_its_output() {
     if let Action::Command(CommandAction { secret_env, .. }) = &mut job.action {
         secret_env.insert("KEY".to_owned(), secret("file", ""));
     }
-    let Verdict::Failure { reason } = bench.run(&job).await.verdict else {
-        panic!("started with a cut value")
-    };
+    let reason = expect_failure(bench.run(&job).await.verdict, "started with a cut value");
     assert!(reason.contains("secret \"file\" has a zero byte"), "{reason}");
 }
 
@@ -266,9 +264,7 @@ async fn current_namespace_rules_are_checked_at_start() {
         let mut job = command_job_with(&[program], |action| action.user = user.map(str::to_owned));
         job.rules.programs = AllowList::from_names(["/bin/true"]);
         job.rules.users = AllowList::from_names::<String>([]);
-        let Verdict::Failure { reason } = bench.run(&job).await.verdict else {
-            panic!("{program} was started")
-        };
+        let reason = expect_failure(bench.run(&job).await.verdict, program);
         assert!(reason.contains(expected), "{reason}");
     }
 }
@@ -432,9 +428,7 @@ async fn process_runs_as_requested_user() {
     };
     let finished = RunnerHarness::new().run(&as_user("daemon")).await;
     if !rustix::process::geteuid().is_root() {
-        let Verdict::Failure { reason } = finished.verdict else {
-            panic!("ran as another user without the right to")
-        };
+        let reason = expect_failure(finished.verdict, "ran as another user without the right to");
         assert!(reason.contains("must run as root"), "{reason}");
         return;
     }
@@ -480,9 +474,7 @@ async fn inaccessible_working_directory_is_named_in_failure() {
     let job = shell_job_with("pwd", |action| {
         (action.user, action.dir) = (Some("nobody".to_owned()), Some(hidden.clone()));
     });
-    let Verdict::Failure { reason } = RunnerHarness::new().run(&job).await.verdict else {
-        panic!("it runs in {hidden}")
-    };
+    let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, &hidden);
     assert!(reason.contains(&hidden) && !reason.contains("chmod"), "{reason}");
 }
 
@@ -523,9 +515,7 @@ async fn broken_program_fails_with_specific_hint() {
     ];
     for (program, expected) in table {
         let verdict = bench.run(&job(1, command(&[&program]))).await.verdict;
-        let Verdict::Failure { reason } = &verdict else {
-            panic!("{program}: {verdict:?}")
-        };
+        let reason = expect_failure(verdict, &program);
         assert!(reason.contains(expected), "{program}: {reason}");
     }
 }

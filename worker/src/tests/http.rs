@@ -1,6 +1,6 @@
 use super::*;
 use crate::stop::{StopCause, StopRequester};
-use crate::tests::{RunnerHarness, failure, job, read_http_request, secret, secrets};
+use crate::tests::{RunnerHarness, expect_failure, failure, job, read_http_request, secret, secrets};
 use crate::wire;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::trace::TraceContext;
@@ -240,10 +240,7 @@ async fn failed_request_reports_reason_without_url_path() {
         ),
         ("nonsense", "the task's URL is not an address"),
     ] {
-        let verdict = run(get(url)).await.verdict;
-        let Verdict::Failure { reason } = verdict else {
-            panic!("{url}: {verdict:?}")
-        };
+        let reason = expect_failure(run(get(url)).await.verdict, url);
         assert!(reason.contains(expected), "{url}: {reason}");
         assert!(
             !reason.contains("path") && !reason.contains("secret"),
@@ -460,9 +457,7 @@ async fn secrets_are_sent_and_masked_in_response() {
     assert!(request.ends_with("\r\n\r\ntwo batteries"), "{request}");
 
     job.secrets = wire::Secrets::default();
-    let Verdict::Failure { reason } = RunnerHarness::new().run(&job).await.verdict else {
-        panic!("sent without its secret")
-    };
+    let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, "sent without its secret");
     assert!(reason.contains("secret \"api\" does not exist"), "{reason}");
 }
 
@@ -474,9 +469,7 @@ async fn addresses_forbidden_by_namespace_rules_are_not_dialled() {
     ] {
         let mut job = http_job(3, get(url));
         job.rules.http = Some("public".parse().unwrap());
-        let Verdict::Failure { reason } = RunnerHarness::new().run(&job).await.verdict else {
-            panic!("reached {url}")
-        };
+        let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, url);
         assert!(
             reason.contains(expected) && reason.ends_with("its rule is http public"),
             "{reason}"

@@ -119,6 +119,15 @@ pub(crate) fn failure(reason: &str) -> Verdict {
     Verdict::Failure { reason: reason.into() }
 }
 
+/// Returns the reason of a failure. Any other verdict panics, with `context`.
+#[track_caller]
+pub(crate) fn expect_failure(verdict: Verdict, context: &str) -> String {
+    match verdict {
+        Verdict::Failure { reason } => reason,
+        other => panic!("{context}: {other:?}"),
+    }
+}
+
 /// Reads one HTTP request. Returns its head and its body, or `None` if the stream ends first.
 pub(crate) async fn read_http_request(stream: &mut (impl AsyncRead + Unpin)) -> Option<(String, Vec<u8>)> {
     let mut bytes = Vec::new();
