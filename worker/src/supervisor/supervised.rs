@@ -313,9 +313,7 @@ mod tests {
         supervisor.write_all(started.as_bytes()).unwrap();
         assert!(process.detach().await);
         drop(process);
-        let mut received = String::new();
-        supervisor.read_to_string(&mut received).unwrap();
-        assert_eq!(received, "descriptionorder 257\n");
+        assert_eq!(std::io::read_to_string(supervisor).unwrap(), "descriptionorder 257\n");
     }
 
     #[tokio::test]
@@ -337,9 +335,7 @@ mod tests {
         assert!(matches!(ended.end, ProcessEnd::Exited(_)), "{ended:?}");
         assert_eq!(next.socket.try_read(&mut [0; 512]).unwrap(), started.len());
         drop(next);
-        let mut received = String::new();
-        supervisor.read_to_string(&mut received).unwrap();
-        assert_eq!(received, "description");
+        assert_eq!(std::io::read_to_string(supervisor).unwrap(), "description");
     }
 
     #[tokio::test]

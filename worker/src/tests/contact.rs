@@ -1,6 +1,6 @@
 //! Loss of contact: nothing new after 4 s, SIGTERM after 6 s, SIGKILL after 8 s, everything given up after 10 s.
 
-use super::support::{WorkerHarness, WorkerReport, nack, sample, shell_job, succeeded};
+use super::support::{WorkerHarness, WorkerReport, abandoned, nack, sample, shell_job, succeeded};
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::worker as pb;
 use std::time::Duration;
@@ -36,10 +36,7 @@ async fn without_acks_starts_stop_after_4_s_and_attempts_end_after_6_s() {
     play.wait_for_status(|s| s.engine.running == 0).await;
     assert!(is_near_seconds(begin.elapsed(), 6), "{:?}", begin.elapsed());
     let mut stream = play.accept_and_welcome().await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Abandoned)
-    );
+    assert_eq!(stream.next_report().await, abandoned(1));
     assert_eq!(stream.next_report().await, succeeded(2), "contact is back");
 }
 
@@ -79,10 +76,7 @@ async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
     assert!(begin.elapsed() >= 8 * SECOND, "{:?}", begin.elapsed());
     let mut stream = play.switch_leader("b:1").await;
     stream.welcome(pb::ToWorker::default()).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Abandoned)
-    );
+    assert_eq!(stream.next_report().await, abandoned(1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 use super::*;
-use crate::stop::StopRequester;
+use crate::detached::StartTime;
+use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::tests::engine::{EXIT_CODE, FakeEngine};
 use crate::tests::{RunnerHarness, failure, job, token};
 use sched_core::run::Verdict;
@@ -182,12 +183,9 @@ async fn a_container_is_found_again_after_a_restart() {
 async fn adopted_container_cancelled_without_engine_is_reported_lost() {
     let folder = tempfile::tempdir().unwrap();
     let bench = RunnerHarness::with_engine(&folder.path().join("missing.sock"));
-    let (started, stopper) = (
-        crate::detached::StartTime::now(&bench.runner.clock),
-        StopRequester::new(),
-    );
+    let (started, stopper) = (StartTime::now(&bench.runner.clock), StopRequester::new());
     bench.runner.outside.write_record(&attempt(), "c1", started).unwrap();
-    stopper.escalate(crate::stop::StopUrgency::Terminate, crate::stop::StopCause::Cancelled);
+    stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
     let result = bench
         .runner
         .run_with_start_time(started, &attempt(), &stopper)

@@ -391,6 +391,12 @@ async fn each_request_opens_a_new_connection() {
     served.await.unwrap();
 }
 
+fn encoded_response(encoding: &str, body: &[u8]) -> Vec<u8> {
+    let length = body.len();
+    let head = format!("HTTP/1.1 200 OK\r\nContent-Encoding: {encoding}\r\nContent-Length: {length}\r\n\r\n");
+    [head.as_bytes(), body].concat()
+}
+
 #[tokio::test]
 async fn a_compressed_answer_is_read_as_text() {
     // `{"status": "ok"}` by gzip, by zlib, and by deflate without the header of zlib.
@@ -405,11 +411,7 @@ async fn a_compressed_answer_is_read_as_text() {
         ("Deflate", deflate),
         ("identity", b"{\"status\": \"ok\"}"),
     ] {
-        let head = format!(
-            "HTTP/1.1 200 OK\r\nContent-Encoding: {encoding}\r\nContent-Length: {}\r\n\r\n",
-            body.len()
-        );
-        let (url, served) = server([head.as_bytes(), body].concat()).await;
+        let (url, served) = server(encoded_response(encoding, body)).await;
         let mut action = get(&url);
         action.expect = Some("\"status\": *\"ok\"".to_owned());
         let finished = run(action).await;
@@ -426,11 +428,7 @@ async fn a_compressed_answer_is_read_as_text() {
 async fn a_damaged_compressed_answer_fails_and_an_empty_one_does_not() {
     let part = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xab\x56\x2a\x2e\x49";
     for (body, expected) in [(&part[..], false), (b"no gzip", false), (b"", true)] {
-        let head = format!(
-            "HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: {}\r\n\r\n",
-            body.len()
-        );
-        let (url, _served) = server([head.as_bytes(), body].concat()).await;
+        let (url, _served) = server(encoded_response("gzip", body)).await;
         let verdict = run(get(&url)).await.verdict;
         assert_eq!(verdict == Verdict::Success, expected, "{body:?}: {verdict:?}");
     }

@@ -403,6 +403,10 @@ pub(crate) fn cancelled(n: u64) -> WorkerReport {
     WorkerReport::Completed(n, pb::Verdict::Cancelled)
 }
 
+pub(crate) fn abandoned(n: u64) -> WorkerReport {
+    WorkerReport::Completed(n, pb::Verdict::Abandoned)
+}
+
 pub(crate) fn nack(n: u64, reason: &str) -> WorkerReport {
     WorkerReport::Nack(n, reason.to_owned())
 }
