@@ -2,6 +2,7 @@
 
 use crate::actor::{QUEUE, SimWorker};
 use crate::recorder::Recorder;
+use crate::run::block_on_seeded_runtime;
 use sched_core::codec::Kind;
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::tables::{Key, SchedulerMetadata, read_record};
@@ -10,7 +11,6 @@ use sched_proto::v1::{self, schedule::Form};
 use sched_sim::{ClusterSetup, Environment, Host, Port, client_address, env};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::{Builder, RngSeed};
 use tokio::time::{Instant, sleep};
 
 /// Objects of each kind.
@@ -140,14 +140,10 @@ async fn run_scenario() {
 #[test]
 fn leader_background_jobs_finish_backlogs_larger_than_one_batch() {
     for seed in 0..3u64 {
-        let mut runtime = Builder::new_current_thread();
-        runtime.enable_time().start_paused(true);
-        let runtime = runtime.rng_seed(RngSeed::from_bytes(&seed.to_le_bytes())).build();
-        runtime.expect("a runtime").block_on(async {
+        block_on_seeded_runtime(seed, async {
             let env = Environment::install(seed, None);
             run_scenario().await;
             assert_eq!(env.findings(), [""; 0], "seed {seed}");
         });
-        Environment::uninstall();
     }
 }

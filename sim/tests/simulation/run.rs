@@ -39,19 +39,24 @@ pub(crate) struct Outcome {
 }
 
 /// Runs one seed.
+pub(crate) fn run_seed(seed: u64, mutant: Option<Mutant>) -> Outcome {
+    record_panics();
+    block_on_seeded_runtime(seed, simulate(seed, mutant))
+}
+
+/// Runs a future on paused time, then uninstalls the sim environment.
 ///
 /// # Panics
 /// The runtime cannot be created.
 #[allow(clippy::expect_used, reason = "without a runtime there is nothing to run")]
-pub(crate) fn run_seed(seed: u64, mutant: Option<Mutant>) -> Outcome {
-    record_panics();
+pub(crate) fn block_on_seeded_runtime<T>(seed: u64, future: impl Future<Output = T>) -> T {
     let runtime = Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
         .build()
         .expect("a runtime");
-    let outcome = runtime.block_on(simulate(seed, mutant));
+    let outcome = runtime.block_on(future);
     drop(runtime);
     Environment::uninstall();
     outcome

@@ -1,9 +1,9 @@
 //! Elections on disks that take a long time for each sync.
 
+use crate::run::block_on_seeded_runtime;
 use sched_sim::{ClusterSetup, Environment, Host};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::{Builder, RngSeed};
 use tokio::time::{Instant, sleep};
 
 /// Time of a slow sync: more than an election timeout.
@@ -14,10 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Runs a test on several clusters.
 fn run_on_clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
     for seed in 0..5u64 {
-        let mut runtime = Builder::new_current_thread();
-        runtime.enable_time().start_paused(true);
-        let runtime = runtime.rng_seed(RngSeed::from_bytes(&seed.to_le_bytes())).build();
-        runtime.expect("a runtime").block_on(async {
+        block_on_seeded_runtime(seed, async {
             Environment::install(seed, None);
             // The log is purged all the time.
             let setup = ClusterSetup {
@@ -31,7 +28,6 @@ fn run_on_clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
             }
             test(&hosts).await;
         });
-        Environment::uninstall();
     }
 }
 
