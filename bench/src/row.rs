@@ -125,12 +125,10 @@ impl Row {
             cost.nodes_us_per_op, cost.written_per_op, cost.peak_resident_mib, report.errors
         );
         Self {
-            what: what.to_owned(),
-            setting: setting.to_owned(),
-            figures,
             beside,
             foreign_cores: Some(cost.foreign_cores),
             report: Some(report),
+            ..Self::new(what, setting, figures)
         }
     }
 
