@@ -1,7 +1,7 @@
 //! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
 use crate::fixture::{Fixture, audit_lines, full_cluster};
-use crate::support::{Endpoints, User, assert_fails, run, run_at, run_ok, start_node};
+use crate::support::{Endpoints, User, assert_fails, run, run_json, run_ok, run_with_input, start_node};
 use sched_client::v1;
 use sched_core::call::Call;
 use sched_fake::{Fault, admin_token, cluster_key};
@@ -11,16 +11,15 @@ use serde_json::{Value, json};
 
 /// Creates a token, and returns it.
 async fn create_token(cluster: &impl Endpoints, arguments: &str) -> String {
-    let created = run(cluster, &format!("token create -o json {arguments}")).await.json();
+    let created = run_json(cluster, &format!("token create -o json {arguments}")).await;
     created["token"].as_str().expect("a token").to_owned()
 }
 
 #[tokio::test]
 async fn a_login_gives_a_user_a_token_and_a_context() {
     let (cluster, ann) = (start_node().await, User::new());
-    ann.run("", "status", "")
-        .await
-        .expect_failure(2, &["no credentials found", "schedcli login"]);
+    ann.assert_fails("status", 2, &["no credentials found", "schedcli login"])
+        .await;
     let endpoint = cluster.endpoints().remove(0);
     let token = create_token(&cluster, "ann --role submitter").await;
 
@@ -35,7 +34,7 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
     }]);
     assert_eq!(context, expected);
     // From now on, the context says where the cluster is, also beside a variable that names another one.
-    ann.run("", "list", "").await.expect_success();
+    ann.run_ok("list").await;
     ann.run("127.0.0.1:1", "list --context shop", "").await.expect_success();
     ann.run("127.0.0.1:1", "list --deadline 200ms", "")
         .await
@@ -44,11 +43,9 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
     let unknown = ann.run("", "context use work", "").await;
     unknown.expect_failure(2, &["no context \"work\"", "shop"]);
     run_ok(&cluster, "token revoke 2").await;
-    ann.run("", "list", "")
-        .await
-        .expect_failure(1, &["token 2 was revoked"]);
+    ann.assert_fails("list", 1, &["token 2 was revoked"]).await;
     let removed = ann.run("", "context remove shop -o json", "").await;
-    assert!(removed.stderr.contains("schedcli token revoke 2"), "{removed:?}");
+    removed.assert_stderr_contains("schedcli token revoke 2");
     assert_eq!(removed.json(), json!([]));
 }
 
@@ -63,7 +60,6 @@ async fn a_user_without_a_token_is_asked_to_log_in() {
 async fn login_reads_and_validates_token_from_stdin() {
     let (cluster, ann) = (start_node().await, User::new());
     let endpoint = cluster.endpoints().remove(0);
-    let endpoint = endpoint.as_str();
     for (input, problem) in [("", "the token is empty"), ("password", "a token begins with `sched_`")] {
         ann.run("", &format!("login {endpoint}"), input)
             .await
@@ -71,8 +67,8 @@ async fn login_reads_and_validates_token_from_stdin() {
     }
     // A token that is no one-time token is used as it is.
     let token = create_token(&cluster, "ann --role viewer --program").await;
-    ann.run("", &format!("login {endpoint}"), &token).await.expect_success();
-    ann.run("", "list", "").await.expect_success();
+    ann.log_in(&endpoint, &token).await;
+    ann.run_ok("list").await;
 }
 
 #[tokio::test]
@@ -147,6 +143,11 @@ async fn token_create_prints_ready_to_run_command() {
 #[tokio::test]
 async fn token_limits_and_lifetime_depend_on_role() {
     let cluster = full_cluster().await;
+    let request_token = async |arguments: &str| {
+        create_token(&cluster, arguments).await;
+        let mut requests = cluster.executed_requests::<v1::CreateTokenRequest>();
+        requests.pop().expect("a token")
+    };
     let hour = 3_600_000;
     let day = 86_400_000;
     for (arguments, uses, expires) in [
@@ -157,21 +158,13 @@ async fn token_limits_and_lifetime_depend_on_role() {
         ("w --role worker --expires 7d", None, Some(7 * day)),
         ("n --role node", Some(1), Some(hour)),
     ] {
-        create_token(&cluster, arguments).await;
-        let token = cluster
-            .executed_requests::<v1::CreateTokenRequest>()
-            .pop()
-            .expect("a token");
+        let token = request_token(arguments).await;
         assert_eq!((token.uses, token.lifetime_ms), (uses, expires), "{arguments:?}");
         assert_eq!(token.namespaces, None);
     }
     // The namespace of all commands also limits tokens, except those that cannot be limited.
     for (role, namespaces) in [("viewer", Some("shop")), ("admin", None)] {
-        create_token(&cluster, &format!("ann --role {role} --namespace shop")).await;
-        let token = cluster
-            .executed_requests::<v1::CreateTokenRequest>()
-            .pop()
-            .expect("a token");
+        let token = request_token(&format!("ann --role {role} --namespace shop")).await;
         let names = token.namespaces.as_ref().map(|list| list.names.join(","));
         assert_eq!(names.as_deref(), namespaces);
     }
@@ -182,11 +175,11 @@ async fn the_tasks_of_a_revoked_token_are_paused_when_asked() {
     let cluster = start_node().await;
     let (ann, endpoint) = (User::new(), cluster.endpoint_list());
     let token = create_token(&cluster, "ann --role submitter --program").await;
-    ann.run("", &format!("login {endpoint}"), &token).await.expect_success();
+    ann.log_in(&endpoint, &token).await;
     let enqueue = |name: &str| format!("enqueue --manual --name {name} --sample ok");
-    ann.run("", &enqueue("a"), "").await.expect_success();
+    ann.run_ok(&enqueue("a")).await;
     run_ok(&cluster, &enqueue("b")).await;
-    let paused = run(&cluster, "token revoke 1 --pause-tasks -o json").await.json();
+    let paused = run_json(&cluster, "token revoke 1 --pause-tasks -o json").await;
     assert_eq!((&paused[0]["name"], &paused[1]), (&json!("a"), &Value::Null));
     assert_fails(&cluster, "token revoke 1", 4, &["token 1 does not exist"]).await;
 }
@@ -194,11 +187,7 @@ async fn the_tasks_of_a_revoked_token_are_paused_when_asked() {
 #[tokio::test]
 async fn namespace_set_keeps_omitted_rules() {
     let cluster = start_node().await;
-    let set = async |arguments: &str| {
-        run(&cluster, &format!("-o json namespace set {arguments}"))
-            .await
-            .json()
-    };
+    let set = async |arguments: &str| run_json(&cluster, &format!("-o json namespace set {arguments}")).await;
     let first = set("shop --actions http,queue --http public").await;
     assert_eq!(
         (&first["actions"], &first["http"]),
@@ -239,8 +228,7 @@ async fn namespace_set_reads_again_after_a_conflict() {
 async fn secrets_come_from_files_or_standard_input() {
     let cluster = Fixture::start();
     cluster.set_fixed_reply::<v1::SetSecretRequest>(v1::SetSecretReply { version: 1 });
-    let endpoint = cluster.endpoints().remove(0);
-    let set = run_at(&endpoint, "secret set db", b"canary\n").await;
+    let set = run_with_input(&cluster, "secret set db", b"canary\n").await;
     assert_eq!(set.expect_success(), "db has version 1\n");
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("key");
@@ -260,7 +248,7 @@ async fn secrets_come_from_files_or_standard_input() {
         ),
         ("shop", Some(2))
     );
-    run_at(&endpoint, "secret set db", b"\n")
+    run_with_input(&cluster, "secret set db", b"\n")
         .await
         .expect_failure(2, &["the value is empty"]);
     run_ok(&cluster, "secret delete db").await;
@@ -270,17 +258,10 @@ async fn secrets_come_from_files_or_standard_input() {
 async fn trust_rotate_now_requires_confirmation() {
     let (cluster, ann) = (start_node().await, User::new());
     let token = create_token(&cluster, "ann --role admin").await;
-    ann.run("", &format!("login {}", cluster.endpoints()[0]), &token)
-        .await
-        .expect_success();
-    ann.run("", "trust rotate --now", "")
-        .await
-        .expect_failure(2, &["--yes"]);
+    ann.log_in(&cluster.endpoint_list(), &token).await;
+    ann.assert_fails("trust rotate --now", 2, &["--yes"]).await;
     let gentle = run(&start_node().await, "trust rotate").await;
-    assert!(
-        gentle.stderr.contains("copies of the old key keep working"),
-        "{gentle:?}"
-    );
+    gentle.assert_stderr_contains("copies of the old key keep working");
     let rotated = ann.run("", "trust rotate --now --yes", "").await;
 
     let contexts = ann.run("", "context list -o json", "").await.json();
@@ -290,14 +271,14 @@ async fn trust_rotate_now_requires_confirmation() {
         admin_token().cluster.to_string(),
         "the user's own context follows"
     );
-    assert!(rotated.stderr.contains(&format!("SCHED_TRUST={newest}")), "{rotated:?}");
+    rotated.assert_stderr_contains(&format!("SCHED_TRUST={newest}"));
 }
 
 #[tokio::test]
 async fn the_audit_log_is_read_in_order_and_followed() {
     let cluster = full_cluster().await;
     let since = "audit --since 2027-01-01T00:00:00Z";
-    let json = run(&cluster, &format!("{since} -o json")).await.json();
+    let json = run_json(&cluster, &format!("{since} -o json")).await;
     let calls: Vec<&Value> = json
         .as_array()
         .expect("a list")
@@ -306,10 +287,7 @@ async fn the_audit_log_is_read_in_order_and_followed() {
         .collect();
     assert_eq!(calls, ["CreateToken", "Submit", "Shutdown"]);
     let first = run(&cluster, &format!("{since} --limit 1")).await;
-    assert!(
-        first.stderr.contains("more: --since 2027-01-15T08:00:00.005Z"),
-        "{first:?}"
-    );
+    first.assert_stderr_contains("more: --since 2027-01-15T08:00:00.005Z");
     assert!(
         first.stdout.contains("CreateToken") && !first.stdout.contains("Submit"),
         "{first:?}"
@@ -320,15 +298,7 @@ async fn the_audit_log_is_read_in_order_and_followed() {
     let following = run(&cluster, &follow);
     let changing = async {
         // The first lines were read, and it waits.
-        while cluster
-            .received_calls()
-            .iter()
-            .filter(|call| **call == Call::Audit)
-            .count()
-            < 20
-        {
-            tokio::task::yield_now().await;
-        }
+        cluster.wait_for_calls(Call::Audit, 20).await;
         let new = v1::AuditLine {
             number: 7,
             call: "Start".into(),

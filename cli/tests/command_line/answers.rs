@@ -1,7 +1,7 @@
 //! What people read after a change: times in the task's zone, warnings, advice.
 
 use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run, full_status};
-use crate::support::{assert_fails, run, run_at, run_ok, run_without_cluster, start_node};
+use crate::support::{assert_fails, run, run_json, run_ok, run_with_input, run_without_cluster, start_node};
 use sched_client::v1;
 
 #[tokio::test]
@@ -103,7 +103,7 @@ async fn typical_run_list_fits_100_columns() {
 async fn list_state_filter_matches_displayed_state() {
     let cluster = full_cluster().await;
     let rows = async |word: &str| {
-        let list = run(&cluster, &format!("list --state {word} -o json")).await.json();
+        let list = run_json(&cluster, &format!("list --state {word} -o json")).await;
         list.as_array().map_or(0, Vec::len)
     };
     // The task runs, and is paused.
@@ -136,8 +136,8 @@ async fn schedule_that_skips_months_prints_a_warning() {
     let text = b"{name: m, schedule: {rrule: FREQ=MONTHLY;BYMONTHDAY=31}, action: {sample: ok}}";
     for more in ["--dry-run", ""] {
         let words = format!("enqueue -f - {more}");
-        let ran = run_at(&cluster.endpoints()[0], &words, text).await;
-        assert!(ran.stderr.contains(&format!("m: {warning}")), "{ran:?}");
+        let ran = run_with_input(&cluster, &words, text).await;
+        ran.assert_stderr_contains(&format!("m: {warning}"));
     }
 }
 
@@ -161,18 +161,17 @@ async fn a_run_that_never_started_has_no_output_to_read() {
 #[tokio::test]
 async fn task_may_depend_on_later_task_in_same_file() {
     let cluster = start_node().await;
-    let endpoint = &cluster.endpoints()[0];
     let follows = |name: &str, parent: &str| {
         format!("- {{name: {name}, schedule: {{after_each: {parent}}}, action: {{sample: ok}}}}\n")
     };
     let words = "enqueue -f - -o json";
     let circle = follows("a", "b") + &follows("b", "a");
-    run_at(endpoint, words, circle.as_bytes())
+    run_with_input(&cluster, words, circle.as_bytes())
         .await
         .expect_failure(2, &["circle: a, b"]);
     let text = follows("b", "a") + "- {name: a, schedule: {every: 1h}, action: {sample: ok}}\n";
     for more in ["--dry-run", ""] {
-        let tasks = run_at(endpoint, &format!("{words} {more}"), text.as_bytes())
+        let tasks = run_with_input(&cluster, &format!("{words} {more}"), text.as_bytes())
             .await
             .json();
         assert_eq!(
@@ -194,7 +193,7 @@ async fn an_update_says_that_the_task_is_paused() {
 async fn two_tasks_of_a_file_with_one_name_are_refused() {
     let cluster = Fixture::start();
     let text = "- {name: a, action: {sample: ok}}\n".repeat(2);
-    let ran = run_at(&cluster.endpoints()[0], "enqueue -f -", text.as_bytes()).await;
+    let ran = run_with_input(&cluster, "enqueue -f -", text.as_bytes()).await;
     ran.expect_failure(2, &["tasks 1 and 2", "\"a\""]);
     assert!(cluster.received_calls().is_empty());
 }
@@ -204,7 +203,7 @@ async fn task_files_may_be_in_utf_16() {
     let cluster = Fixture::start();
     let text = "\u{feff}{name: täglich, action: {sample: ok}}\r\n";
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let ran = run_at(&cluster.endpoints()[0], "enqueue -f -", &wide).await;
+    let ran = run_with_input(&cluster, "enqueue -f -", &wide).await;
     let shown = ran.expect_success();
     assert!(shown.contains("täglich"), "{shown}");
 }
@@ -214,10 +213,10 @@ async fn a_queue_without_workers_is_warned_of() {
     let cluster = Fixture::start();
     let text = b"{name: a, action: {queue: imagess}}";
     let warning = "no worker serves queue \"imagess\"";
-    let enqueued = run_at(&cluster.endpoints()[0], "enqueue -f -", text).await;
-    assert!(enqueued.stderr.contains(warning), "{enqueued:?}");
+    let enqueued = run_with_input(&cluster, "enqueue -f -", text).await;
+    enqueued.assert_stderr_contains(warning);
     let triggered = run(&cluster, "run a").await;
-    assert!(triggered.stderr.contains(warning), "{triggered:?}");
+    triggered.assert_stderr_contains(warning);
     cluster.set_workers(vec![v1::Worker {
         queues: vec!["imagess".into()],
         ..v1::Worker::default()
@@ -230,11 +229,7 @@ async fn a_container_without_workers_is_warned_of() {
     let cluster = Fixture::start();
     let enqueue = "enqueue --image alpine -- true";
     let ran = run(&cluster, enqueue).await;
-    assert!(
-        ran.stderr
-            .contains("no worker runs containers now; start one with --containers auto"),
-        "{ran:?}"
-    );
+    ran.assert_stderr_contains("no worker runs containers now; start one with --containers auto");
     cluster.set_workers(vec![v1::Worker {
         queues: vec!["@any".into(), "@container".into()],
         ..v1::Worker::default()
@@ -252,10 +247,10 @@ async fn dry_run_refuses_unknown_parent_or_calendar() {
     ] {
         let text = format!("{{name: a, schedule: {{{schedule}}}, action: {{sample: ok}}}}");
         let words = "enqueue -f - --dry-run";
-        let ran = run_at(&cluster.endpoints()[0], words, text.as_bytes()).await;
+        let ran = run_with_input(&cluster, words, text.as_bytes()).await;
         assert!(ran.code == 1 && ran.stderr.contains(problem), "{ran:?}");
     }
-    assert_eq!(run(&cluster, "list -o json").await.json(), serde_json::json!([]));
+    assert_eq!(run_json(&cluster, "list -o json").await, serde_json::json!([]));
 }
 
 #[tokio::test]

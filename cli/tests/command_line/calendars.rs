@@ -1,7 +1,7 @@
 //! Calendars: set by flags, imported from files, shown, deleted.
 
 use crate::fixture::Fixture;
-use crate::support::{assert_fails, run, run_at, run_ok, start_node};
+use crate::support::{assert_contains_all, assert_fails, run_json, run_ok, run_with_input, start_node};
 use sched_client::v1;
 use sched_tests::cluster::Cluster;
 
@@ -13,29 +13,28 @@ async fn calendars_are_set_imported_shown_and_deleted() {
     let cluster = start_node().await;
     let set = "calendar set holidays --day 2027-12-24..2027-12-26 --day 2027-01-01";
     let interval = "--interval 2027-03-01T18:00/2027-03-02T06:00 --tz Europe/Zurich --generation 0";
-    let made = run(&cluster, &format!("{set} {interval} -o json")).await.json();
+    let made = run_json(&cluster, &format!("{set} {interval} -o json")).await;
     assert_eq!(
         (&made["days"], &made["intervals"], &made["generation"]),
         (&4.into(), &1.into(), &1.into())
     );
     // It exists by now.
     assert_fails(&cluster, &format!("{set} {interval}"), 1, &["generation 1"]).await;
-    let shown = run(&cluster, "calendar get holidays -o json").await.json();
+    let shown = run_json(&cluster, "calendar get holidays -o json").await;
     assert_eq!(shown["days"][3], "2027-12-26");
     assert_eq!(shown["intervals"][0]["from"], "2027-03-01T17:00:00.000Z");
 
     let import = "calendar import holidays - --from 2027-01-01 --until 2029-06-01 --tz Europe/Zurich -o json";
-    let endpoints = cluster.endpoints().join(",");
-    let made = run_at(&endpoints, import, HOLIDAYS.as_bytes()).await.json();
+    let made = run_with_input(&cluster, import, HOLIDAYS.as_bytes()).await.json();
     assert_eq!((&made["days"], &made["intervals"]), (&3.into(), &1.into()));
-    let shown = run(&cluster, "calendar get holidays -o json").await.json();
+    let shown = run_json(&cluster, "calendar get holidays -o json").await;
     assert_eq!(
         shown["days"],
         serde_json::json!(["2027-01-01", "2028-01-01", "2029-01-01"])
     );
     assert_eq!(shown["intervals"][0]["to"], "2027-03-02T05:00:00.000Z");
     let broken = HOLIDAYS.replace("PT12H", "12 hours");
-    run_at(&endpoints, &format!("{import} --strict"), broken.as_bytes())
+    run_with_input(&cluster, &format!("{import} --strict"), broken.as_bytes())
         .await
         .expect_failure(2, &["standard input, line 9", "12 hours", "PT2H30M", "--strict"]);
 
@@ -63,7 +62,7 @@ async fn import_from_url_sends_source_with_all_options() {
     cluster.set_fixed_reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
         calendars: vec![summary],
     });
-    let shown = run(&cluster, "calendar get holidays -o json").await.json();
+    let shown = run_json(&cluster, "calendar get holidays -o json").await;
     let expected = serde_json::json!({
         "url": url,
         "tz": "Europe/Zurich",
@@ -87,10 +86,9 @@ async fn import_from_url_sends_source_with_all_options() {
 /// Imports a file in UTC and returns what it says, and the days and intervals of the calendar.
 async fn import_calendar(cluster: &Cluster, flags: &str, file: &str) -> (String, String) {
     let import = "calendar import c - --from 2027-01-01 --until 2027-12-31";
-    let endpoints = cluster.endpoints().join(",");
-    let ran = run_at(&endpoints, &format!("{import} {flags}"), file.as_bytes()).await;
+    let ran = run_with_input(cluster, &format!("{import} {flags}"), file.as_bytes()).await;
     assert_eq!(ran.code, 0, "{ran:?}");
-    let shown = run(cluster, "calendar get c -o json").await.json();
+    let shown = run_json(cluster, "calendar get c -o json").await;
     let closed = format!("{} {}", shown["days"], shown["intervals"]);
     (ran.stderr, closed.replace(":00.000Z", "").replace('"', ""))
 }
@@ -102,14 +100,13 @@ async fn import_reports_skipped_events_and_keeps_open_times() {
         BEGIN:VEVENT\nSUMMARY:Party\nDTSTART;TZID=Nowhere:20270601T180000\nDURATION:PT2H\nEND:VEVENT\nEND:VCALENDAR\n";
     let (said, closed) = import_calendar(&cluster, "", file).await;
     assert_eq!(closed, "[2027-12-24,2027-12-25] []");
-    for part in [
+    let parts = [
         "standard input, line 9 (Party)",
         "\"Nowhere\"",
         "names no time zone",
         "--tz",
-    ] {
-        assert!(said.contains(part), "{part:?} is not in {said}");
-    }
+    ];
+    assert_contains_all(&said, &parts);
     // Half a day, and a whole one.
     let half = "--tz UTC --except party --open 2027-12-24T00:00/2027-12-24T12:00";
     let (said, closed) = import_calendar(&cluster, half, file).await;

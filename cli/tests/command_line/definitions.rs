@@ -1,7 +1,10 @@
 //! Changing definitions, history and settings.
 
 use crate::fixture::Fixture;
-use crate::support::{assert_fails, run, run_ok, run_without_cluster, start_node, start_node_with_slots};
+use crate::support::{
+    assert_contains_all, assert_fails, assert_fails_without_cluster, run, run_json, run_ok, start_node,
+    start_node_with_slots,
+};
 use crate::verbs::{command_action, http_action};
 use sched_client::v1;
 use sched_core::call::Call;
@@ -136,9 +139,7 @@ async fn invalid_update_is_refused_before_sending() {
 #[tokio::test]
 async fn settings_are_listed_set_and_unset() {
     let cluster = start_node().await;
-    let settings = run(&cluster, "-o json config set tries=3 time_limit=1h30m")
-        .await
-        .json();
+    let settings = run_json(&cluster, "-o json config set tries=3 time_limit=1h30m").await;
     let setting = |key: &str| {
         let all = settings.as_array().expect("a list");
         all.iter().find(|setting| setting["key"] == key).expect(key).clone()
@@ -183,7 +184,7 @@ async fn delete_history_requires_confirmation() {
         runs: 3,
         ledger_lines: 0,
     });
-    let deleted = run(&cluster, "-o json delete-history x --yes").await.json();
+    let deleted = run_json(&cluster, "-o json delete-history x --yes").await;
     assert_eq!(
         (deleted["runs"].as_u64(), deleted["ledger_lines"].as_u64()),
         (Some(3), Some(0))
@@ -204,12 +205,8 @@ async fn delete_history_requires_confirmation() {
     );
     assert_fails(&cluster, "delete-history x", 2, &["delete-history", "--yes"]).await;
 
-    run_without_cluster("delete-history x -y --state lost")
-        .await
-        .expect_failure(2, &["lost", "finished"]);
-    run_without_cluster("delete-history x -y --before soon")
-        .await
-        .expect_failure(2, &["--before", "soon"]);
+    assert_fails_without_cluster("delete-history x -y --state lost", 2, &["lost", "finished"]).await;
+    assert_fails_without_cluster("delete-history x -y --before soon", 2, &["--before", "soon"]).await;
 }
 
 #[tokio::test]
@@ -221,7 +218,6 @@ async fn applying_file_over_ended_task_suggests_dequeue() {
     std::fs::write(&path, "name: x\naction: {sample: fail}\n").expect("writable");
     let refused = run(&cluster, &format!("enqueue -f '{}'", path.display())).await;
     assert_eq!(refused.code, 1, "{refused:?}");
-    for part in ["task 1 (x)", "task 1 is FINISHED", "`schedcli dequeue 1`"] {
-        assert!(refused.stderr.contains(part), "{part}: {refused:?}");
-    }
+    let parts = ["task 1 (x)", "task 1 is FINISHED", "`schedcli dequeue 1`"];
+    assert_contains_all(&refused.stderr, &parts);
 }

@@ -1,6 +1,6 @@
 //! `enqueue --dry-run`: when a task would start, and what the cluster would refuse.
 
-use crate::support::{run, run_at, start_node};
+use crate::support::{run, run_json, run_ok_with_input, run_with_input, start_node};
 use sched_core::Timestamp;
 use std::time::SystemTime;
 
@@ -33,9 +33,9 @@ async fn dry_run_reports_whether_past_time_is_refused_or_runs_at_once() {
     // The same in a file.
     let text = "{name: a, schedule: {at: \"2020-01-01T00:00:00Z\"}, action: {sample: ok}}";
     let words = "enqueue -f - --dry-run";
-    let ran = run_at(&cluster.endpoints()[0], words, text.as_bytes()).await;
+    let ran = run_with_input(&cluster, words, text.as_bytes()).await;
     assert!(ran.code == 1 && ran.stderr.contains("in the past"), "{ran:?}");
-    assert_eq!(run(&cluster, "list -o json").await.json(), serde_json::json!([]));
+    assert_eq!(run_json(&cluster, "list -o json").await, serde_json::json!([]));
 }
 
 #[tokio::test]
@@ -44,9 +44,7 @@ async fn a_dry_run_shows_the_first_run_of_a_new_definition() {
     let try_out = async |schedule: &str, more: &str| {
         let text = format!("{{name: a, schedule: {{{schedule}}}, action: {{sample: ok}}}}");
         let words = format!("enqueue -f - {more}");
-        run_at(&cluster.endpoints()[0], &words, text.as_bytes())
-            .await
-            .expect_success()
+        run_ok_with_input(&cluster, &words, text.as_bytes()).await
     };
     let at = |year: u32| format!("at: \"{year}-01-15T10:00\", tz: Europe/Zurich");
     assert!(

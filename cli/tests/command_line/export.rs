@@ -1,7 +1,7 @@
 //! `export`: what it writes can be applied to another cluster.
 
 use crate::fixture::Fixture;
-use crate::support::{run, run_at, run_ok, start_node};
+use crate::support::{run, run_json, run_ok, run_ok_with_input, start_node};
 
 const FILE: &str = r#"
 - {name: last, schedule: {after_each: first}, action: {sample: ok}}
@@ -19,9 +19,7 @@ const FILE: &str = r#"
 #[tokio::test]
 async fn an_export_applied_to_an_empty_cluster_gives_the_same_export() {
     let cluster = start_node().await;
-    run_at(&cluster.endpoints()[0], "enqueue -f -", FILE.as_bytes())
-        .await
-        .expect_success();
+    run_ok_with_input(&cluster, "enqueue -f -", FILE.as_bytes()).await;
     // By id, which another cluster would not know.
     run_ok(&cluster, "enqueue --name by-id --after-each 1 --sample ok").await;
     for format in ["table", "json"] {
@@ -31,13 +29,11 @@ async fn an_export_applied_to_an_empty_cluster_gives_the_same_export() {
             assert!(exported.contains(number), "{exported}");
         }
         let other = start_node().await;
-        run_at(&other.endpoints()[0], "enqueue -f -", exported.as_bytes())
-            .await
-            .expect_success();
+        run_ok_with_input(&other, "enqueue -f -", exported.as_bytes()).await;
 
         assert_eq!(run_ok(&other, &words).await, exported);
     }
-    let one = run(&cluster, "export by-id -o json").await.json();
+    let one = run_json(&cluster, "export by-id -o json").await;
     assert_eq!(one[0]["schedule"]["after_each"], serde_json::json!(["first"]));
 }
 

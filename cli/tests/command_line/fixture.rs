@@ -4,6 +4,7 @@ use crate::support::run_ok;
 use parking_lot::{Mutex, MutexGuard};
 use sched_client::v1::{self, task_ref::By, wait_request::Subject};
 use sched_core::Timestamp;
+use sched_core::call::Call;
 use sched_core::task::{Policy, TaskSpec};
 use sched_core::validate;
 use sched_fake::FakeCluster;
@@ -146,6 +147,13 @@ impl Fixture {
         match spec.action.as_mut().and_then(|action| action.kind.as_mut()) {
             Some(v1::action::Kind::Command(command)) => command.stdin = bytes.into(),
             other => panic!("{other:?}"),
+        }
+    }
+
+    /// Waits until it has received `call` at least `count` times.
+    pub(crate) async fn wait_for_calls(&self, call: Call, count: usize) {
+        while self.received_calls().iter().filter(|seen| **seen == call).count() < count {
+            tokio::task::yield_now().await;
         }
     }
 

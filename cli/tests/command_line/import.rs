@@ -1,6 +1,6 @@
 //! `import` and `next --from`: the plan, the documents, and what is refused.
 
-use crate::support::{run_at, run_without_cluster};
+use crate::support::{assert_contains_all, assert_fails_without_cluster, run_at, run_without_cluster};
 
 const CRONTAB: &[u8] =
     b"MAILTO=ops@example.org\n# Nightly\n30 2 */2 * MON /usr/bin/backup --full\n@reboot /usr/bin/mount\n";
@@ -13,7 +13,7 @@ async fn import(more: &str, input: &[u8]) -> crate::support::CliOutput {
 #[tokio::test]
 async fn import_shows_a_plan_and_sends_nothing() {
     let text = import("", CRONTAB).await.expect_success();
-    for part in [
+    let parts = [
         "NEXT THERE",
         "-backup-",
         "  at 02:30 on Monday",
@@ -21,9 +21,8 @@ async fn import_shows_a_plan_and_sends_nothing() {
         "Not imported:",
         "a cluster does not start",
         "Nothing has changed. --apply creates or updates 1 tasks",
-    ] {
-        assert!(text.contains(part), "{part:?} is not in {text}");
-    }
+    ];
+    assert_contains_all(&text, &parts);
 }
 
 #[tokio::test]
@@ -60,12 +59,8 @@ async fn import_refuses_empty_or_invalid_input() {
     import("--as container", CRONTAB)
         .await
         .expect_failure(2, &["--as", "only for kubernetes"]);
-    run_without_cluster("import kubernetes /dev/zero")
-        .await
-        .expect_failure(2, &["neither a file nor a folder"]);
-    run_without_cluster("import quartz /absent")
-        .await
-        .expect_failure(2, &["/absent"]);
+    assert_fails_without_cluster("import kubernetes /dev/zero", 2, &["neither a file nor a folder"]).await;
+    assert_fails_without_cluster("import quartz /absent", 2, &["/absent"]).await;
     for system in ["kubernetes", "dkron", "quartz"] {
         let ran = run_at("127.0.0.1:1", &format!("import {system} - --tz UTC"), b"{[<").await;
         ran.expect_failure(2, &["-: "]);

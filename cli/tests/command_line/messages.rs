@@ -1,7 +1,7 @@
 //! What is said when something is wrong, and with which exit code.
 
 use crate::fixture::Fixture;
-use crate::support::{assert_fails, run, run_at, run_ok, run_without_cluster, start_node};
+use crate::support::{assert_fails, run, run_at, run_json, run_ok, run_without_cluster, start_node};
 use crate::wrong_values::{InvalidValueCase, invalid_value_cases};
 use sched_client::v1;
 use sched_core::call::Call;
@@ -21,23 +21,12 @@ async fn promote_reports_unknown_node_while_waiting_for_it_to_join() {
     set_nodes(vec![node(1, "n1")]);
     let promoting = run(&cluster, "--deadline 60s cluster promote n2");
     let joining = async {
-        while cluster
-            .received_calls()
-            .iter()
-            .filter(|call| **call == Call::Nodes)
-            .count()
-            < 2
-        {
-            tokio::task::yield_now().await;
-        }
+        cluster.wait_for_calls(Call::Nodes, 2).await;
         set_nodes(vec![node(1, "n1"), node(2, "n2")]);
     };
     let (ran, ()) = tokio::join!(promoting, joining);
     assert_eq!(ran.code, 0, "{ran:?}");
-    assert!(
-        ran.stderr.contains("no member is called \"n2\"; members: n1 (1)"),
-        "{ran:?}"
-    );
+    ran.assert_stderr_contains("no member is called \"n2\"; members: n1 (1)");
 }
 
 #[tokio::test]
@@ -259,7 +248,7 @@ async fn control_sequences_from_cluster_are_escaped() {
     .await;
     let shown = run_ok(&cluster, "get 1").await;
     assert!(shown.contains("\\u{1b}]0;owned"), "{shown}");
-    let json = run(&cluster, "get 1 -o json").await.json();
+    let json = run_json(&cluster, "get 1 -o json").await;
     assert_eq!(json["description"], evil, "programs get the text itself");
 }
 
@@ -281,5 +270,5 @@ async fn a_closed_pipe_is_no_error() {
 async fn without_arguments_the_help_is_shown() {
     let ran = run_without_cluster("").await;
     assert_eq!(ran.code, 2);
-    assert!(ran.stderr.contains("Usage: schedcli"), "{ran:?}");
+    ran.assert_stderr_contains("Usage: schedcli");
 }

@@ -28,7 +28,7 @@ async fn next_lists_occurrences_without_a_cluster() {
     assert_eq!(next(rule).await, "Sun 2027-03-28 12:00 UTC\nSun 2028-04-16 12:00 UTC\n");
     let ended = "next --rrule FREQ=DAILY;COUNT=1 --dtstart 2026-01-01T12:00:00Z -o json";
     let ran = run_without_cluster(&format!("{ended} {after}")).await;
-    assert!(ran.stderr.contains("does not occur"), "{ran:?}");
+    ran.assert_stderr_contains("does not occur");
     assert_eq!(ran.json(), serde_json::json!([]));
 }
 

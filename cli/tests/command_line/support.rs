@@ -31,9 +31,19 @@ impl CliOutput {
     pub(crate) fn expect_failure(self, code: i32, parts: &[&str]) {
         assert_eq!(self.code, code, "{self:?}");
         assert_eq!(self.stdout, "", "{self:?}");
-        for part in parts {
-            assert!(self.stderr.contains(part), "{part:?} is not in {self:?}");
-        }
+        assert_contains_all(&self.stderr, parts);
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_stderr_contains(&self, part: &str) {
+        assert!(self.stderr.contains(part), "{part:?} is not in {self:?}");
+    }
+}
+
+#[track_caller]
+pub(crate) fn assert_contains_all(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is not in {text}");
     }
 }
 
@@ -127,6 +137,18 @@ impl User {
             .env("XDG_CONFIG_HOME", self.home.path());
         run_to_completion(command, input.as_bytes()).await
     }
+
+    pub(crate) async fn log_in(&self, endpoint: &str, token: &str) {
+        self.run("", &format!("login {endpoint}"), token).await.expect_success();
+    }
+
+    pub(crate) async fn run_ok(&self, line: &str) {
+        self.run("", line, "").await.expect_success();
+    }
+
+    pub(crate) async fn assert_fails(&self, line: &str, code: i32, parts: &[&str]) {
+        self.run("", line, "").await.expect_failure(code, parts);
+    }
 }
 
 async fn run_to_completion(mut command: Command, input: &[u8]) -> CliOutput {
@@ -152,6 +174,18 @@ pub(crate) async fn run_ok(cluster: &impl Endpoints, line: &str) -> String {
     run(cluster, line).await.expect_success()
 }
 
+pub(crate) async fn run_json(cluster: &impl Endpoints, line: &str) -> serde_json::Value {
+    run(cluster, line).await.json()
+}
+
+pub(crate) async fn run_with_input(cluster: &impl Endpoints, line: &str, input: &[u8]) -> CliOutput {
+    run_at(&cluster.endpoint_list(), line, input).await
+}
+
+pub(crate) async fn run_ok_with_input(cluster: &impl Endpoints, line: &str, input: &[u8]) -> String {
+    run_with_input(cluster, line, input).await.expect_success()
+}
+
 /// Runs a command that must fail with `code` and say all of `parts`.
 pub(crate) async fn assert_fails(cluster: &impl Endpoints, line: &str, code: i32, parts: &[&str]) {
     run(cluster, line).await.expect_failure(code, parts);
@@ -167,6 +201,10 @@ pub(crate) async fn run_in(folder: &Path, cluster: &impl Endpoints, line: &str) 
 /// Runs what needs no cluster.
 pub(crate) async fn run_without_cluster(line: &str) -> CliOutput {
     run_at("127.0.0.1:1", line, b"").await
+}
+
+pub(crate) async fn assert_fails_without_cluster(line: &str, code: i32, parts: &[&str]) {
+    run_without_cluster(line).await.expect_failure(code, parts);
 }
 
 fn golden_path(name: &str) -> PathBuf {

@@ -1,7 +1,7 @@
 //! What the verbs do.
 
 use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run};
-use crate::support::{run, run_at, run_ok, start_node};
+use crate::support::{run, run_json, run_ok, run_ok_with_input, run_with_input, start_node};
 use sched_client::v1;
 use sched_core::Timestamp;
 use sched_core::call::Call;
@@ -186,14 +186,12 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
 async fn enqueue_prints_the_id() {
     let cluster = start_node().await;
     assert_eq!(run_ok(&cluster, "enqueue --manual --sample ok").await, "1\n");
-    let json = run(&cluster, "-o json enqueue --at 2037-01-15T08:00:00Z --sample ok")
-        .await
-        .json();
+    let json = run_json(&cluster, "-o json enqueue --at 2037-01-15T08:00:00Z --sample ok").await;
     let expected = serde_json::json!({"id": 2, "name": null, "state": "QUEUED", "paused": false,
         "next_run": "2037-01-15T08:00:00.000Z"});
     assert_eq!(json, expected);
     let again = "-o json enqueue --manual --request-id r --sample ok";
-    assert_eq!(run(&cluster, again).await.json(), run(&cluster, again).await.json());
+    assert_eq!(run_json(&cluster, again).await, run_json(&cluster, again).await);
 }
 
 const FILE: &str = "
@@ -226,21 +224,12 @@ async fn a_file_is_applied_again_without_effect() {
         };
         json.as_array().expect("a list").iter().map(row).collect()
     };
-    let first = run(&cluster, &enqueue).await.json();
-    assert_eq!(
-        results(&first),
-        [(1, "created".into()), (2, "created".into()), (3, "created".into())]
-    );
-    let again = run(&cluster, &enqueue).await.json();
-    assert_eq!(
-        results(&again),
-        [
-            (1, "unchanged".into()),
-            (2, "unchanged".into()),
-            (3, "unchanged".into())
-        ]
-    );
-    let stored = run(&cluster, "-o json get a").await.json();
+    let each_task_is = |result: &str| [1_u64, 2, 3].map(|id| (id, result.to_owned()));
+    let first = run_json(&cluster, &enqueue).await;
+    assert_eq!(results(&first), each_task_is("created"));
+    let again = run_json(&cluster, &enqueue).await;
+    assert_eq!(results(&again), each_task_is("unchanged"));
+    let stored = run_json(&cluster, "-o json get a").await;
     assert_eq!(
         stored["document"]["action"]["dir"].as_str(),
         folder.path().join("sub").to_str(),
@@ -253,12 +242,9 @@ async fn a_file_is_applied_again_without_effect() {
             .replace("sample: ok", "sample: fail"),
     )
     .expect("writable");
-    let changed = run(&cluster, &enqueue).await.json();
-    assert_eq!(
-        results(&changed),
-        [(1, "updated".into()), (2, "updated".into()), (3, "updated".into())]
-    );
-    let again = run(&cluster, &enqueue).await.json();
+    let changed = run_json(&cluster, &enqueue).await;
+    assert_eq!(results(&changed), each_task_is("updated"));
+    let again = run_json(&cluster, &enqueue).await;
     assert!(results(&again).iter().all(|(_, result)| result == "unchanged"));
 }
 
@@ -266,7 +252,7 @@ async fn a_file_is_applied_again_without_effect() {
 async fn file_with_invalid_task_sends_nothing() {
     let cluster = Fixture::start();
     let text = b"- {action: {sample: ok}}\n- {name: late, schedule: {cron: nonsense}, action: {sample: ok}}\n";
-    let ran = run_at(&cluster.endpoints()[0], "enqueue -f -", text).await;
+    let ran = run_with_input(&cluster, "enqueue -f -", text).await;
     ran.expect_failure(2, &["standard input, task 2 (late): schedule.cron"]);
     assert!(cluster.received_calls().is_empty());
 }
@@ -277,7 +263,7 @@ async fn large_file_is_submitted_in_batches() {
     let text: String = (0..2_500)
         .map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n"))
         .collect();
-    let ran = run_at(&cluster.endpoints()[0], "-o json enqueue -f -", text.as_bytes()).await;
+    let ran = run_with_input(&cluster, "-o json enqueue -f -", text.as_bytes()).await;
     assert_eq!(ran.stderr, "", "no bar without a terminal");
     let json: serde_json::Value = serde_json::from_str(&ran.stdout).expect("JSON");
     assert_eq!(json.as_array().expect("a list").len(), 2_500);
@@ -294,9 +280,7 @@ async fn lists_are_read_in_pages_up_to_their_limit() {
     let text: String = (0..30)
         .map(|_| "- {schedule: {manual: true}, action: {sample: ok}}\n")
         .collect();
-    run_at(&cluster.endpoints()[0], "enqueue -f -", text.as_bytes())
-        .await
-        .expect_success();
+    run_ok_with_input(&cluster, "enqueue -f -", text.as_bytes()).await;
     let ids = |json: serde_json::Value| -> Vec<u64> {
         json.as_array()
             .expect("a list")
@@ -337,7 +321,7 @@ async fn wait_prints_final_state_and_sets_exit_code() {
     let cluster = full_cluster().await;
     let failed = run(&cluster, "wait 1:2").await;
     assert_eq!((failed.code, failed.stdout.as_str()), (1, "FAILED\n"));
-    assert!(failed.stderr.contains("exit code 3"), "{failed:?}");
+    failed.assert_stderr_contains("exit code 3");
     cluster.state().runs.insert(
         (1, 2),
         v1::Run {
@@ -348,7 +332,7 @@ async fn wait_prints_final_state_and_sets_exit_code() {
     assert_eq!(run_ok(&cluster, "wait 1:2").await, "FINISHED\n");
     let late = run(&cluster, "wait report --timeout 10ms").await;
     assert_eq!((late.code, late.stdout.as_str()), (1, "RUNNING\n"));
-    assert!(late.stderr.contains("time passed"), "{late:?}");
+    late.assert_stderr_contains("time passed");
     cluster.state().tasks.get_mut(&1).expect("task 1").state = v1::TaskState::Finished.into();
     assert_eq!(run_ok(&cluster, "wait report").await, "FINISHED\n");
 }
