@@ -454,12 +454,16 @@ mod tests {
         drop(reply);
     }
 
+    fn queue_with_in_flight_max(in_flight_max: usize) -> Queue {
+        Queue {
+            in_flight_max,
+            ..queue(usize::MAX)
+        }
+    }
+
     #[test]
     fn client_commands_in_flight_are_limited() {
-        let queue = Queue {
-            in_flight_max: 10,
-            ..queue(usize::MAX)
-        };
+        let queue = queue_with_in_flight_max(10);
         let clients: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 10);
         assert!(queue.take_group().items.is_empty(), "the rest waits");
@@ -482,10 +486,7 @@ mod tests {
     #[test]
     fn release_wakes_proposer_only_if_commands_are_queued() {
         use futures::FutureExt;
-        let queue = Queue {
-            in_flight_max: 1,
-            ..queue(usize::MAX)
-        };
+        let queue = queue_with_in_flight_max(1);
         let is_woken = || queue.wake.notified().now_or_never().is_some();
         let first = push(&queue, CLIENT, 1, 10).unwrap();
         assert_eq!((queue.take_group().client_items, is_woken()), (1, false));
@@ -500,10 +501,7 @@ mod tests {
 
     #[test]
     fn low_traffic_client_bypasses_in_flight_limit_during_flood() {
-        let queue = Queue {
-            in_flight_max: 10,
-            ..queue(usize::MAX)
-        };
+        let queue = queue_with_in_flight_max(10);
         let flood: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 10);
         let other = ProposalSource::Client(CommandOrigin(2));

@@ -15,10 +15,8 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         cluster.start(order[1]).await;
         let waiting = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.len() == 1);
         for node in &order[..2] {
-            let mut bootstrap = cluster.replica(*node).watch_bootstrap_state();
-            wait_or_panic("two of three to wait for the third", bootstrap.wait_for(waiting))
-                .await
-                .unwrap();
+            let bootstrap = cluster.replica(*node).watch_bootstrap_state();
+            wait_for_value("two of three to wait for the third", bootstrap, waiting).await;
         }
         cluster.stop(order[0]).await;
         cluster.start(order[2]).await;
@@ -110,12 +108,10 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
         .start(|options| options.initial_cluster = vec![others.clone(), address.to_string()])
         .await;
     let replica = alone.start(|options| options.initial_cluster = list).await;
-    let mut bootstrap = replica.watch_bootstrap_state();
+    let bootstrap = replica.watch_bootstrap_state();
     let waits = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.iter().any(|w| w.contains("other initial members")));
-    wait_or_panic("the other list to be seen", bootstrap.wait_for(waits))
-        .await
-        .unwrap();
-    drop((replica, theirs, bootstrap));
+    wait_for_value("the other list to be seen", bootstrap, waits).await;
+    drop((replica, theirs));
     alone.stop().await;
     other.stop().await;
 
@@ -170,16 +166,17 @@ async fn crash_at_any_step_of_bootstrap_is_harmless() {
     }
 }
 
+fn reports_empty_log(state: &BootstrapState) -> bool {
+    matches!(state, BootstrapState::Failed { reason } if reason.contains("log is empty"))
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_fails_on_node_that_lost_its_log() {
     let mut cluster = Cluster::new(1, |_| {});
     crash_during_bootstrap(&cluster, 1, 1, true);
     let replica = cluster.start(0).await;
-    let mut bootstrap = replica.watch_bootstrap_state();
-    let refused =
-        |f: &BootstrapState| matches!(f, BootstrapState::Failed { reason } if reason.contains("log is empty"));
-    wait_or_panic("the refusal", bootstrap.wait_for(refused)).await.unwrap();
-    drop((replica, bootstrap));
+    wait_for_value("the refusal", replica.watch_bootstrap_state(), reports_empty_log).await;
+    drop(replica);
     cluster.stop_all().await;
 }
 
@@ -192,11 +189,8 @@ async fn member_that_lost_its_log_neither_votes_nor_follows() {
     std::fs::remove_dir_all(cluster.nodes[lost].dir.path().join("groups")).unwrap();
     // The leader sends it messages all the time.
     let replica = cluster.start(lost).await;
-    let mut bootstrap = replica.watch_bootstrap_state();
-    let refused =
-        |f: &BootstrapState| matches!(f, BootstrapState::Failed { reason } if reason.contains("log is empty"));
-    wait_or_panic("the refusal", bootstrap.wait_for(refused)).await.unwrap();
+    wait_for_value("the refusal", replica.watch_bootstrap_state(), reports_empty_log).await;
     assert!(replica.core().log_store.vote().is_none());
-    drop((replica, bootstrap));
+    drop(replica);
     cluster.stop_all().await;
 }

@@ -11,10 +11,7 @@ fn keep_default_options(_: &mut crate::Options) {}
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_node_keeps_acknowledged_tasks_after_restart() {
     let mut cluster = Cluster::start_and_bootstrap(1, keep_default_options).await;
-    let mut tasks = Vec::new();
-    for _ in 0..10 {
-        tasks.push(submit_one(cluster.replica(0)).await.unwrap());
-    }
+    let tasks = submit_many(cluster.replica(0), 10).await;
     cluster.stop(0).await;
     cluster.start(0).await;
     cluster.leader().await;
@@ -32,9 +29,7 @@ async fn concurrent_callers_share_entries_and_replicas_agree() {
     let callers = (0..64).map(|_| {
         let replica = replica.clone();
         tokio::spawn(async move {
-            for _ in 0..10 {
-                submit_one(&replica).await.unwrap();
-            }
+            submit_many(&replica, 10).await;
         })
     });
     for caller in futures::future::join_all(callers).await {
@@ -86,9 +81,7 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
         let key = new_request_key();
         let first = task_id_from_reply(propose_one(&replica, submit_item(key.clone(), 10)).await).unwrap();
         acknowledged.push(first);
-        for _ in 0..20 {
-            acknowledged.push(submit_one(&replica).await.unwrap());
-        }
+        acknowledged.extend(submit_many(&replica, 20).await);
         drop(replica);
         cluster.stop(leader).await;
         assert_eq!(
@@ -184,9 +177,7 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
     let away = cluster.follower(leader);
     cluster.stop(away).await;
     let replica = cluster.replica(leader).clone();
-    for _ in 0..400 {
-        submit_one(&replica).await.unwrap();
-    }
+    submit_many(&replica, 400).await;
     replica.snapshot_now().await.unwrap().unwrap();
     wait_or_panic("the purge", async {
         let mut applied = replica.core().board.applied.subscribe();

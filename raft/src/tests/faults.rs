@@ -4,9 +4,19 @@ use super::support::*;
 use crate::types::EncodedCommands;
 use sched_proto::peer;
 use sched_trust::NodeKey;
+use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
+
+async fn send_and_wait_for_close(address: SocketAddr, parts: &[&[u8]]) {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    for part in parts {
+        stream.write_all(part).await.unwrap();
+    }
+    // A clean close and a reset are both fine.
+    let _ = wait_or_panic("the end of the connection", stream.read_to_end(&mut Vec::new())).await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_bytes_close_only_their_connection() {
@@ -19,23 +29,12 @@ async fn invalid_bytes_close_only_their_connection() {
         // A TLS record that is not a handshake.
         &[22; 4096],
     ] {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(garbage).await.unwrap();
-        let mut answer = Vec::new();
-        // A clean close and a reset are both fine.
-        let _ = wait_or_panic("the end of the connection", stream.read_to_end(&mut answer)).await;
+        send_and_wait_for_close(address, &[garbage]).await;
     }
     // The preface, then invalid frames.
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
-    stream.write_all(&[0x55; 1024]).await.unwrap();
-    let mut answer = Vec::new();
-    let _ = wait_or_panic("the end of the connection", stream.read_to_end(&mut answer)).await;
+    send_and_wait_for_close(address, &[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &[0x55; 1024]]).await;
     // Half of the preface, then nothing.
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(b"PRI * HTTP/2.0").await.unwrap();
-    let mut answer = Vec::new();
-    let _ = wait_or_panic("the end of a silent connection", stream.read_to_end(&mut answer)).await;
+    send_and_wait_for_close(address, &[b"PRI * HTTP/2.0"]).await;
     submit_one(cluster.replica(0)).await.unwrap();
     cluster.stop_all().await;
 }
@@ -55,24 +54,17 @@ async fn misrouted_messages_are_refused() {
     let sender = identity(&CLUSTER_KEY, &NodeKey::generate().unwrap(), 5);
     let mut client = client_with_identity(sender, cluster.nodes[0].address);
     let ballot = |term, node, committed| Some(peer::Ballot { term, node, committed });
+    let altered = |change: fn(&mut peer::Route)| {
+        let mut route = good.clone();
+        change(&mut route);
+        Some(route)
+    };
     for bad in [
         None,
-        Some(peer::Route {
-            cluster: vec![1; 16].into(),
-            ..good.clone()
-        }),
-        Some(peer::Route {
-            to: node + 1,
-            ..good.clone()
-        }),
-        Some(peer::Route {
-            group: 1,
-            ..good.clone()
-        }),
-        Some(peer::Route {
-            from: node,
-            ..good.clone()
-        }),
+        altered(|route| route.cluster = vec![1; 16].into()),
+        altered(|route| route.to += 1),
+        altered(|route| route.group = 1),
+        altered(|route| route.from = route.to),
     ] {
         let assert_refused = |status: Status| assert_eq!(status.code(), Code::FailedPrecondition, "{bad:?}");
         let request = peer::VoteRequest {
@@ -138,11 +130,8 @@ async fn unreadable_entry_stops_the_node_with_advice() {
     submit_one(&replica).await.unwrap();
     let junk = EncodedCommands(bytes::Bytes::from_static(b"written by a release of the future"));
     replica.core().raft.write(junk).await.unwrap();
-    let mut fatal = cluster.nodes[0].fatal.subscribe();
-    let told = wait_or_panic("the fatal hook", fatal.wait_for(|told| !told.is_empty()))
-        .await
-        .unwrap()
-        .clone();
+    let fatal = cluster.nodes[0].fatal.subscribe();
+    let told = wait_for_value("the fatal hook", fatal, |told| !told.is_empty()).await;
     assert_eq!(told.len(), 1);
     let (error, folder) = (&told[0], cluster.nodes[0].dir.path().display().to_string());
     assert!(error.problem.contains("cannot be read by this release"), "{error}");
@@ -163,9 +152,7 @@ async fn follower_with_restored_log_does_not_affect_others() {
     let backup = tempfile::tempdir().unwrap();
     copy_tree(cluster.nodes[follower].dir.path(), backup.path());
     let replica = cluster.start(follower).await;
-    for _ in 0..20 {
-        submit_one(cluster.replica(leader)).await.unwrap();
-    }
+    submit_many(cluster.replica(leader), 20).await;
     // The leader detects the loss only of entries whose acknowledgement it has received.
     let (leads, lags) = (cluster.replica(leader).clone(), replica.node());
     let acknowledged = || {
@@ -180,9 +167,7 @@ async fn follower_with_restored_log_does_not_affect_others() {
     copy_tree(backup.path(), cluster.nodes[follower].dir.path());
     drop(cluster.start(follower).await);
     let before = cluster.replica(leader).metrics().term;
-    for _ in 0..20 {
-        submit_one(cluster.replica(leader)).await.unwrap();
-    }
+    submit_many(cluster.replica(leader), 20).await;
     let reached = |cluster: &Cluster| {
         let members = cluster.replica(leader).members();
         members.iter().filter(|member| member.reachable == Some(true)).count()

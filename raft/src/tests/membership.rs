@@ -13,10 +13,9 @@ async fn joined_node_replaces_a_voter() {
     let task = submit_one(&replica).await.unwrap();
 
     // Any member works, as it names the leader.
-    let asked = cluster.nodes[cluster.follower(leader)].address.to_string();
+    let asked = cluster.nodes[cluster.follower(leader)].address;
     let mut new = Node::new();
-    let joined = new.start(|options| options.join = vec![asked]).await;
-    joined.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
+    let joined = new.join(asked).await;
     assert!(is_member(&replica, joined.node()));
     assert!(!replica.members().iter().any(|m| m.node == joined.node() && m.voter));
     wait_for_task(&joined, task).await;

@@ -1,7 +1,7 @@
 //! Nodes that are not who they say they are, and nodes without the cluster key.
 
 use super::support::*;
-use crate::{Channel, EnrollError, KeyHolder, Metrics, Replica, enroll};
+use crate::{Channel, EnrollError, KeyHolder, Replica, enroll};
 use parking_lot::Mutex;
 use sched_proto::peer::join_reply::Outcome;
 use sched_proto::peer::peer_client::PeerClient;
@@ -75,15 +75,9 @@ async fn send_forged_messages(connect: impl Fn() -> PeerClient<Channel>, target:
 
 /// What no stranger may change.
 fn consensus_state(replica: &Replica) -> (u64, u64, Vec<(u64, String)>) {
-    let Metrics {
-        term, last_log_index, ..
-    } = replica.metrics();
-    let members = replica.members().into_iter();
-    (
-        term,
-        last_log_index,
-        members.map(|m| (m.node.0, m.peer_address)).collect(),
-    )
+    let metrics = replica.metrics();
+    let members = replica.members().into_iter().map(|m| (m.node.0, m.peer_address));
+    (metrics.term, metrics.last_log_index, members.collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -181,11 +175,9 @@ async fn removed_member_can_only_query_its_membership() {
     drop((client, replica));
     cluster.stop(leader).await;
     let replica = cluster.start(leader).await;
-    let mut known = replica.core().board.removed.subscribe();
-    wait_or_panic("the removal", known.wait_for(|known| known.contains(&removed.0)))
-        .await
-        .unwrap();
-    drop((known, replica));
+    let known = replica.core().board.removed.subscribe();
+    wait_for_value("the removal", known, |known| known.contains(&removed.0)).await;
+    drop(replica);
     cluster.stop_all().await;
 }
 
@@ -297,25 +289,17 @@ async fn join_token_is_valid_for_only_one_node() {
 async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let first = cluster.replica(0).clone();
-    let address = cluster.nodes[0].address.to_string();
     let mut second = Node::new();
-    let join = vec![address];
-    let leader = second.start(|options| options.join = join).await;
-    leader.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
+    let leader = second.join(cluster.nodes[0].address).await;
     first.change_voters(vec![first.node(), leader.node()]).await.unwrap();
     first.transfer_leadership(Duration::from_secs(30)).await.unwrap();
-    let mut roles = leader.watch_role();
-    wait_or_panic("the second node to lead", roles.wait_for(|role| role.leading))
-        .await
-        .unwrap();
+    wait_for_value("the second node to lead", leader.watch_role(), |role| role.leading).await;
     let task = submit_one(&leader).await.unwrap();
 
     let mut third = Node::new();
-    let join = vec![second.address.to_string()];
-    let joined = third.start(|options| options.join = join).await;
-    joined.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
+    let joined = third.join(second.address).await;
     wait_for_task(&joined, task).await;
-    drop((first, leader, joined, roles));
+    drop((first, leader, joined));
     third.stop().await;
     second.stop().await;
     cluster.stop_all().await;

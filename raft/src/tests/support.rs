@@ -113,6 +113,13 @@ impl Node {
         replica
     }
 
+    /// Starts the node, and waits until it has joined the cluster of `member`.
+    pub(super) async fn join(&mut self, member: SocketAddr) -> Replica {
+        let replica = self.start(|options| options.join = vec![member.to_string()]).await;
+        replica.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
+        replica
+    }
+
     /// Binds the port of a stopped node, which the runtime releases soon.
     async fn bind_again(&self) -> TcpListener {
         wait_or_panic("the port to be free", async {
@@ -254,6 +261,16 @@ pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     .await;
 }
 
+/// Waits until a watched value meets a condition, and returns it.
+pub(super) async fn wait_for_value<T: Clone>(
+    what: &str,
+    mut values: watch::Receiver<T>,
+    condition: impl Fn(&T) -> bool,
+) -> T {
+    let value = wait_or_panic(what, values.wait_for(condition)).await.unwrap();
+    T::clone(&value)
+}
+
 /// Waits until a read on a node succeeds.
 pub(super) async fn wait_until_readable(replica: &Replica) {
     wait_or_panic("a read to succeed", async {
@@ -320,6 +337,15 @@ pub(super) async fn submit_one(replica: &Replica) -> Result<TaskId, ProposeError
     task_id_from_reply(propose_one(replica, submit_item(new_request_key(), 100)).await)
 }
 
+/// Submits `count` tasks, one after the other, and returns their ids.
+pub(super) async fn submit_many(replica: &Replica, count: usize) -> Vec<TaskId> {
+    let mut tasks = Vec::new();
+    for _ in 0..count {
+        tasks.push(submit_one(replica).await.unwrap());
+    }
+    tasks
+}
+
 pub(super) fn task_id_from_reply(answer: Result<Reply, ProposeError>) -> Result<TaskId, ProposeError> {
     match answer? {
         Reply::Task { id, .. } => Ok(id),
@@ -358,11 +384,8 @@ pub(super) fn has_task(replica: &Replica, task: TaskId) -> bool {
 
 /// Waits until a node has applied the entry at `index`.
 pub(super) async fn wait_applied(replica: &Replica, index: u64) {
-    wait_or_panic("an index to be applied", async {
-        let mut applied = replica.core().board.applied.subscribe();
-        applied.wait_for(|applied| applied.index >= index).await.unwrap();
-    })
-    .await;
+    let applied = replica.core().board.applied.subscribe();
+    wait_for_value("an index to be applied", applied, |applied| applied.index >= index).await;
 }
 
 pub(super) fn is_member(replica: &Replica, node: NodeId) -> bool {
