@@ -139,33 +139,22 @@ mod tests {
 
     #[test]
     fn log_checksum_covers_exactly_the_remaining_entries() {
+        let range_and_sum = |inventory: &LogSummaryTracker| {
+            let summary = inventory.summary();
+            (summary.first, summary.next, summary.sum)
+        };
         let mut inventory = inventory_with_entries(5..100);
         inventory.truncate(50);
         inventory.purge(position_at(19));
-        let standing = inventory.summary();
         assert_eq!(
-            (standing.first, standing.next, standing.sum),
+            range_and_sum(&inventory),
             (20, 50, inventory_with_entries(20..50).summary().sum)
         );
         inventory.truncate(7);
-        assert_eq!(
-            (
-                inventory.summary().first,
-                inventory.summary().next,
-                inventory.summary().sum
-            ),
-            (7, 7, 0)
-        );
+        assert_eq!(range_and_sum(&inventory), (7, 7, 0));
         let mut inventory = inventory_with_entries(5..9);
         inventory.purge(position_at(500));
-        assert_eq!(
-            (
-                inventory.summary().first,
-                inventory.summary().next,
-                inventory.summary().sum
-            ),
-            (501, 501, 0)
-        );
+        assert_eq!(range_and_sum(&inventory), (501, 501, 0));
     }
 
     #[test]

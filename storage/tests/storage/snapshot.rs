@@ -212,6 +212,7 @@ fn invalid_data_from_a_peer_is_refused() {
     let info = build(&from);
     let reader = snapshot_reader(&from, &info.id);
     let manifest = reader.manifest().clone();
+    let applied_index = || to.state.applied_state().unwrap().index();
     let whole = |name: &str| reader.read(name, 0, usize::MAX).unwrap();
 
     let mut outside = manifest.clone();
@@ -247,11 +248,7 @@ fn invalid_data_from_a_peer_is_refused() {
     }
     let e = writer.finish().err().unwrap();
     assert!(e.to_string().contains("bytes, expected"), "{e}");
-    assert_eq!(
-        to.state.applied_state().unwrap().index(),
-        None,
-        "the tables are unchanged"
-    );
+    assert_eq!(applied_index(), None, "the tables are unchanged");
 
     // Intact files, but the manifest claims a later log position.
     let mut boastful = manifest.clone();
@@ -262,11 +259,7 @@ fn invalid_data_from_a_peer_is_refused() {
     }
     let e = writer.finish().unwrap().install().err().unwrap();
     assert!(e.is_damage() && e.to_string().contains("manifest says"), "{e}");
-    assert_eq!(
-        to.state.applied_state().unwrap().index(),
-        None,
-        "the tables are unchanged"
-    );
+    assert_eq!(applied_index(), None, "the tables are unchanged");
     apply(&to.state, 1..=3);
     assert_eq!(dump(&to.state.view()), expected_tables(3));
 }
