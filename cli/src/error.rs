@@ -25,7 +25,7 @@ pub(crate) enum CliError {
     /// A call failed; with advice for the user.
     Advised(Box<ClientError>, &'static str),
     /// The command failed, and its messages are already printed.
-    Said(u8),
+    AlreadyReported(u8),
     /// The data could not be written.
     Output(io::Error),
     /// A file could not be written.
@@ -45,7 +45,7 @@ impl CliError {
             CliError::Client(error) | CliError::About(_, error) | CliError::Advised(error, _) => {
                 client_exit_code(error)
             }
-            CliError::Said(code) => *code,
+            CliError::AlreadyReported(code) => *code,
             // The reader has seen enough: `schedcli list | head`.
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             CliError::Output(_) | CliError::File(_) => REFUSED,
@@ -55,7 +55,7 @@ impl CliError {
     /// Whether the error needs no message.
     pub(crate) fn is_silent(&self) -> bool {
         match self {
-            CliError::Said(_) => true,
+            CliError::AlreadyReported(_) => true,
             CliError::Output(error) => error.kind() == io::ErrorKind::BrokenPipe,
             _ => false,
         }
@@ -78,7 +78,7 @@ impl fmt::Display for CliError {
             CliError::Client(error) => error.fmt(f),
             CliError::About(what, error) => write!(f, "{what}: {error}"),
             CliError::Advised(error, advice) => write!(f, "{error}\n{advice}"),
-            CliError::Said(_) => Ok(()),
+            CliError::AlreadyReported(_) => Ok(()),
             CliError::Output(error) => write!(f, "standard output: {error}"),
         }
     }

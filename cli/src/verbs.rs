@@ -338,7 +338,7 @@ impl CommandContext {
             "schedcli: task {word} has no run that is {}",
             states.join(" or ")
         ));
-        Err(CliError::Said(NOT_FOUND))
+        Err(CliError::AlreadyReported(NOT_FOUND))
     }
 }
 
@@ -398,7 +398,7 @@ async fn call_for_each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
                     return (results, Err(error));
                 }
                 output::print_message(&format!("schedcli: {}", output::escape_controls(&error.to_string())));
-                outcome = outcome.and(Err(CliError::Said(error.exit_code())));
+                outcome = outcome.and(Err(CliError::AlreadyReported(error.exit_code())));
             }
         }
     }

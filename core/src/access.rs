@@ -7,7 +7,7 @@
 //! [`Call::permission`](crate::call::Call::permission) is the one table of what each call needs. Records of other namespaces look like
 //! records that do not exist.
 //!
-//! The API layer needs three things. [`Call::of`](crate::call::Call::of) finds the call by its name. [`Access::read`] says what a token
+//! The API layer needs three things. [`Call::from_name`](crate::call::Call::from_name) finds the call by its name. [`Access::read`] says what a token
 //! may do, and [`Access::check_call`] whether that includes the call; for each record that a reply contains, [`Access::can_access_namespace`] decides. Before a
 //! task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!

@@ -66,7 +66,7 @@ pub enum Kind {
     AuditLine = 24,
     /// [`crate::minute::MinuteTotals`].
     Minute = 25,
-    /// [`crate::notice::Notice`].
+    /// [`crate::notice::Notification`].
     Notice = 26,
     /// [`crate::notice::Alarm`].
     Alarm = 27,
@@ -185,7 +185,7 @@ fn append_checksum(bytes: &mut Vec<u8>) {
 pub struct EncodedItem(Vec<u8>);
 
 impl EncodedItem {
-    /// Encodes a command, for [`Item::encoded`](crate::Item::encoded).
+    /// Encodes a command, for [`CommandWithOrigin::encoded`](crate::CommandWithOrigin::encoded).
     pub(crate) fn new(item: &impl Serialize) -> Self {
         Self(encode_with_buffer(|bytes| append_value(item, bytes)))
     }

@@ -127,7 +127,7 @@ pub struct Attempt {
     pub ended: Option<AttemptEnd>,
     /// Whether it is at-most-once. Like the next three, later changes of the task do not affect it.
     pub at_most_once: bool,
-    /// Whether another worker can follow its action ([`crate::task::Site::Remote`]).
+    /// Whether another worker can follow its action ([`crate::task::ExecutionLocation::Remote`]).
     pub can_be_followed: bool,
     /// How long the cluster waits for its worker when that is silent, in milliseconds.
     pub lease_ms: u64,

@@ -335,7 +335,7 @@ pub struct TaskStatus {
     pub finished_kept: u32,
     /// Failed run records kept now.
     pub failed_kept: u32,
-    /// Where the kept finished and failed runs begin; see [`oldest_of`](Self::oldest_of).
+    /// Where the kept finished and failed runs begin; see [`retention_cursor_mut`](Self::retention_cursor_mut).
     pub oldest: [Option<RetentionCursor>; 2],
     /// Ledger lines ever written; the newest [`crate::limits::LEDGER_LINES_MAX`] are kept.
     pub ledger_lines: u64,

@@ -1,6 +1,6 @@
 //! Tasks as people write them: from flags, YAML and JSON to a task, and back.
 //!
-//! A [`Document`] maps the names of fields ([`fields()`]) to their texts. [`Document::task`] reads it, and [`Document::of`] writes a task.
+//! A [`Document`] maps the names of fields ([`fields()`]) to their texts. [`Document::to_task`] reads it, and [`Document::from_spec`] writes a task.
 //! Errors name fields by their place in a document, also within their texts, there in backticks; a command line puts its flags there.
 //!
 //! [`request`] has the other requests, and [`view`] the JSON form of answers. The crate prints nothing, and reads no files.

@@ -54,7 +54,7 @@ struct SecretObject {
 pub(crate) enum SecretOrText {
     /// The value itself.
     Text(String),
-    /// A reference, as [`write`] writes it.
+    /// A reference, as [`write()`] writes it.
     Secret(String),
 }
 

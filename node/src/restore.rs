@@ -8,13 +8,13 @@ use crate::backup::{BackupHeader, CHUNK_BYTES, MAGIC, StoredKeys, store};
 use crate::clock::wall_clock_now;
 use crate::{keys, state};
 use ring::digest::{Context, SHA256};
-use sched_core::apply::{LogPosition, apply_entry};
+use sched_core::apply::{self, apply_entry};
 use sched_core::codec::{self, Kind};
 use sched_core::command::{Command, CommandWithOrigin, Entry, Reply};
 use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::RECORD_BYTES_MAX;
 use sched_core::tables::StagedView;
-use sched_core::{NodeId, StorageFault, Timestamp};
+use sched_core::{NodeId, StorageFault, Timestamp, apply};
 use sched_storage::{
     AppliedState, DataDir, LogPosition, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError,
 };
@@ -191,7 +191,7 @@ impl<'a> OfflineTables<'a> {
 
     fn apply(&mut self, command: Command) -> Result<Reply, RestoreError> {
         self.last.index += 1;
-        let at = LogPosition {
+        let at = apply::LogPosition {
             index: self.last.index,
             term: self.last.term,
         };

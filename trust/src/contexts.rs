@@ -17,7 +17,7 @@ pub struct ClusterLogin {
     pub token: Token,
 }
 
-/// The file `contexts.toml`. See [`paths::contexts`](crate::paths::contexts).
+/// The file `contexts.toml`. See [`paths::contexts_file_path`](crate::paths::contexts_file_path).
 ///
 /// ```toml
 /// current = "shop"

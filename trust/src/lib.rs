@@ -4,7 +4,7 @@
 //! - Each node has a [`NodeKey`]. The cluster key certifies it at every start ([`NodeCertificate`]).
 //! - Everyone else has a [`Token`], which contains the fingerprint. [`Credentials`] finds the one to use.
 //!
-//! [`Listener`] serves a port with TLS, and [`Peer`] identifies the node that has connected. [`endpoint`] dials a port, and [`TrustAnchor`]
+//! [`Listener`] serves a port with TLS, and [`Peer`] identifies the node that has connected. [`endpoint()`] dials a port, and [`TrustAnchor`]
 //! decides whether the server may be trusted.
 //!
 //! **Nothing that the cluster depends on expires.** Its certificates are valid from 1970 to 4096, and [`TrustAnchor`] checks them at a fixed

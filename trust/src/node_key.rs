@@ -29,7 +29,7 @@ impl NodeKey {
         pkcs8::generate_private_key().map(Self)
     }
 
-    /// Reads the key of a node, or creates it at the first start. See [`paths::node_key`](crate::paths::node_key).
+    /// Reads the key of a node, or creates it at the first start. See [`paths::node_key_path`](crate::paths::node_key_path).
     ///
     /// # Errors
     /// The file cannot be read or written, others can read it, or it is damaged.

@@ -98,7 +98,7 @@ pub struct WorkerOptions {
     pub output: OutputLimits,
     /// Time between asking an attempt to end and killing it.
     pub grace: Duration,
-    /// The program that, given [`sched_supervisor::SUPERVISOR_ARG`], supervises a process: [`supervisor::program`]. Without one, no command
+    /// The program that, given [`sched_supervisor::SUPERVISOR_ARG`], supervises a process: [`supervisor::supervisor_program_path`]. Without one, no command
     /// can be adopted, processes that leave the group of their run outlive the run, and nothing confines
     /// commands.
     pub supervisor: Option<PathBuf>,

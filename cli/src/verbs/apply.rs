@@ -369,6 +369,6 @@ impl RefusalPrinter {
         if self.told > REFUSALS_PRINTED_MAX {
             output::print_message(&format!("schedcli: {}: {} tasks were refused", self.name, self.told));
         }
-        self.code.map_or(Ok(()), |code| Err(CliError::Said(code)))
+        self.code.map_or(Ok(()), |code| Err(CliError::AlreadyReported(code)))
     }
 }

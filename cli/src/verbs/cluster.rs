@@ -16,7 +16,7 @@ pub(super) async fn status(cluster: &CommandContext) -> Result<(), CliError> {
     warn_if_unconfirmed(status.confirmed);
     match status.confirmed {
         true => Ok(()),
-        false => Err(CliError::Said(REFUSED)),
+        false => Err(CliError::AlreadyReported(REFUSED)),
     }
 }
 
@@ -44,7 +44,7 @@ pub(super) async fn show_spool(cluster: &CommandContext, args: &ShowArgs) -> Res
 pub(super) async fn clear_spool(cluster: &CommandContext, args: &ClearSpool) -> Result<(), CliError> {
     if !args.yes && !confirm_clear_spool(cluster).await? {
         output::print_message("schedcli: nothing was removed");
-        return Err(CliError::Said(REFUSED));
+        return Err(CliError::AlreadyReported(REFUSED));
     }
     let cleared = ClearedSpoolView {
         removed: cluster.client.call(v1::ClearSpoolRequest::default()).await?.removed,
@@ -80,5 +80,9 @@ pub(super) async fn reset_clock(cluster: &CommandContext) -> Result<(), CliError
 pub(super) async fn check_cluster(cluster: &CommandContext) -> Result<(), CliError> {
     let check = ClusterCheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
     cluster.print(&check, view::format_check_result)?;
-    if check.ok { Ok(()) } else { Err(CliError::Said(REFUSED)) }
+    if check.ok {
+        Ok(())
+    } else {
+        Err(CliError::AlreadyReported(REFUSED))
+    }
 }

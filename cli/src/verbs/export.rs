@@ -59,7 +59,7 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     if is_complete {
         Ok(())
     } else {
-        Err(CliError::Said(REFUSED))
+        Err(CliError::AlreadyReported(REFUSED))
     }
 }
 

@@ -46,7 +46,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     let documents = to_documents(&jobs);
     if documents.is_empty() {
         output::print_message("schedcli: no job can be imported");
-        return Err(CliError::Said(REFUSED));
+        return Err(CliError::AlreadyReported(REFUSED));
     }
     if let Some(job) = jobs.iter().find(|job| args.prune && job.is_invalid) {
         return Err(CliError::Usage(format!(

@@ -71,7 +71,7 @@ pub(super) fn print_next_occurrences(
                 "schedcli: no further occurrence was found up to {}; there may be one later",
                 format_in_zone(until, zone)
             ));
-            Err(CliError::Said(REFUSED))
+            Err(CliError::AlreadyReported(REFUSED))
         }
         None if times.is_empty() => {
             let what = format!("schedcli: {schedule} does not occur after {after}");

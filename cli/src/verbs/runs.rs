@@ -42,7 +42,7 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
             output::print_message(
                 "schedcli: the scheduler is shut down: the run waits in the spool until `schedcli start`",
             );
-            Err(CliError::Said(REFUSED))
+            Err(CliError::AlreadyReported(REFUSED))
         }
         _ => Ok(()),
     }
@@ -199,7 +199,7 @@ async fn newest_run(cluster: &CommandContext, task: &TaskRef) -> Result<RunId, C
     let task = cluster.client.task(task).await?.task.unwrap_or_default();
     if task.runs_created == 0 {
         output::print_message(&format!("schedcli: task {} has had no run yet", task.id));
-        return Err(CliError::Said(NOT_FOUND));
+        return Err(CliError::AlreadyReported(NOT_FOUND));
     }
     Ok(RunId::new(TaskId(task.id), task.runs_created))
 }
@@ -290,7 +290,7 @@ fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliErr
         let text = format!("schedcli: run {name} is {}: {reason}{logs}", State(run.state()));
         output::print_message(&output::escape_controls(&text));
     }
-    Err(CliError::Said(REFUSED))
+    Err(CliError::AlreadyReported(REFUSED))
 }
 
 pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistory) -> Result<(), CliError> {
@@ -306,7 +306,7 @@ pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistor
             output::escape_controls(&args.task)
         ))? {
             output::print_message("schedcli: nothing was deleted");
-            return Err(CliError::Said(REFUSED));
+            return Err(CliError::AlreadyReported(REFUSED));
         }
     }
     let reply = cluster.client.call(request).await?;

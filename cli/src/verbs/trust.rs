@@ -23,7 +23,7 @@ fn show_cluster_keys(cluster: &CommandContext, reply: v1::TrustReply) -> Result<
 async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateClusterKeyArgs) -> Result<(), CliError> {
     if args.now && !args.yes && !confirm_rotation()? {
         output::print_message("schedcli: the key is the same as before");
-        return Err(CliError::Said(REFUSED));
+        return Err(CliError::AlreadyReported(REFUSED));
     }
     let old = cluster.credentials.token().map_err(ClientError::from)?.cluster;
     let request = v1::RotateKeyRequest {

@@ -35,7 +35,7 @@ def test_a_wheel_holds_everything(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("file", ["README.md"])
-def test_what_is_shown_works(file: str, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_examples_in_docs_run(file: str, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCHED_ENDPOINT", cluster.endpoints)
     result = doctest.testfile(str(HERE / file), module_relative=False, optionflags=doctest.ELLIPSIS)
     assert result.failed == 0 and result.attempted > 10

@@ -55,7 +55,7 @@ impl Client {
         let in_order = |result: Option<_>| {
             result
                 .or_else(|| answers.next())
-                .unwrap_or_else(|| Err(self.nonsense("an item has no result")))
+                .unwrap_or_else(|| Err(self.protocol_error("an item has no result")))
         };
         Ok(results.into_iter().map(in_order).collect())
     }
@@ -97,12 +97,12 @@ impl Client {
         };
         if reply.results.len() != batch.len() {
             let (got, sent) = (reply.results.len(), batch.len());
-            return Err(self.nonsense(&format!("{got} results for {sent} tasks")));
+            return Err(self.protocol_error(&format!("{got} results for {sent} tasks")));
         }
         let outcome = |result: v1::SubmitResult| match result.result {
             Some(v1::submit_result::Result::Accepted(accepted)) => Ok(accepted),
             Some(v1::submit_result::Result::Refused(failure)) => Err(ClientError::Refused(failure)),
-            None => Err(self.nonsense("a result is empty")),
+            None => Err(self.protocol_error("a result is empty")),
         };
         Ok(reply.results.into_iter().map(outcome).collect())
     }

@@ -153,7 +153,7 @@ impl Client {
         self.call(submission.to_wire()?).await
     }
 
-    pub(crate) fn nonsense(&self, problem: &str) -> ClientError {
+    pub(crate) fn protocol_error(&self, problem: &str) -> ClientError {
         self.caller.protocol_error(problem.to_owned())
     }
 

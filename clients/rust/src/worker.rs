@@ -41,7 +41,7 @@
 //! **Guarantees.** A run is executed at least once: an attempt whose worker died or was cut off is given to another worker, by default
 //! within 12 s. A worker starts an attempt at most once, and repeats its report until the cluster has recorded it. A worker that has lost
 //! contact starts nothing after 4 s, asks its handlers to stop after 6 s, drops them after 8 s and has given everything up after 10 s, so
-//! that an attempt elsewhere does not overlap. For actions that cannot be undone, use the run or the token as a key ([`Job::run`],
+//! that an attempt elsewhere does not overlap. For actions that cannot be undone, use the run or the token as a key ([`Job::run_id`],
 //! [`Job::token`]).
 //!
 //! At-most-once runs start only after the cluster's grant, continue without contact, and are not given to another worker.

@@ -1,4 +1,4 @@
-//! Numbers, days and times in plain English, for [`explain`](super::explain).
+//! Numbers, days and times in plain English, for [`explain`](super::explain()).
 
 use super::civil::{self, DAY_S};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS};

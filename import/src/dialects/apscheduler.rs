@@ -54,7 +54,7 @@ impl LocalTime {
         }
     }
 
-    fn to_datetime(&self) -> Option<DateTime> {
+    fn to_datetime(self) -> Option<DateTime> {
         let [year, month, day, hour, minute, second] = self.parts;
         // Every part but the year is below 60.
         let date = jiff::civil::Date::new(i16::try_from(year).ok()?, month as i8, day as i8).ok()?;
@@ -62,7 +62,7 @@ impl LocalTime {
     }
 
     /// Returns the instant. A time that does not exist counts with the offset before the gap.
-    fn to_instant(&self, zone: &TimeZone) -> Option<i64> {
+    fn to_instant(self, zone: &TimeZone) -> Option<i64> {
         let local = self.to_datetime()?;
         let offset = match zone.to_ambiguous_timestamp(local).offset() {
             AmbiguousOffset::Unambiguous { offset } => offset,

@@ -319,7 +319,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
     }
 }
 
-/// The parameters of a trigger; their sizes are checked by [`sched_core::validate::trigger_params`].
+/// The parameters of a trigger; their sizes are checked by [`sched_core::validate::validate_trigger_params`].
 pub fn trigger_params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
     wire.into_iter().map(|param| (param.key, param.value)).collect()
 }

@@ -1,13 +1,13 @@
 //! The dashboard: pages under `/ui`, rendered by the node and readable without a script.
 //!
-//! A request becomes a [`PageRequest`](visit::PageRequest): the caller, the filters of its link, and its time zone. A page first brings this node's
+//! A request becomes a [`PageRequest`]: the caller, the filters of its link, and its time zone. A page first brings this node's
 //! tables up to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a
 //! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`renders`]).
 //!
 //! Everything that changes something is a form, which is carried out once however often it arrives ([`actions`], [`session`]). A stream
 //! notifies browsers of changes, and the script loads the page again ([`live`]).
 //!
-//! Templates only place texts. A field that a template marks as `safe` was made by [`format`], [`charts`] or [`text`], which escape
+//! Templates only place texts. A field that a template marks as `safe` was made by [`mod@format`], [`charts`] or [`text`], which escape
 //! untrusted text.
 
 mod actions;

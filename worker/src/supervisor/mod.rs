@@ -256,7 +256,7 @@ impl SupervisorManager {
     /// supervisor useless often concerns all of them.
     ///
     /// # Errors
-    /// As the system says. What goes wrong later is [told](SupervisedProcess::ended) by the supervisor.
+    /// As the system says. What goes wrong later is [told](SupervisedProcess::wait_for_exit) by the supervisor.
     pub(super) async fn start(
         &self,
         job: &Job,

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Supervisors are forked by a [`ForkServer`], which saves the start of a program for each. A supervisor whose run has left nothing behind
-//! takes another [`request()`], which saves the fork and the set-up of a [`MountView`].
+//! takes another [`send_request`], which saves the fork and the set-up of a [`MountView`].
 //!
 //! The supervisor starts the run's process and hears of every acknowledged heartbeat. It ends the process tree on its own when the lease or
 //! the time limit expires, even if the worker is stopped, starved or dead. The end of the worker ends nothing: output and exit status go to

@@ -1,4 +1,4 @@
-//! A request to a supervisor: one byte with the open files for a process, and then its [description](crate::Spec).
+//! A request to a supervisor: one byte with the open files for a process, and then its [description](crate::ProcessSpec).
 //!
 //! Orders are text, and the first byte of a request is not. This is how a supervisor skips orders that came too late for its previous run.
 //!
@@ -64,7 +64,7 @@ pub(crate) fn is_order(byte: u8) -> bool {
     byte > HAS_INPUT | HAS_LANDLOCK_RULES
 }
 
-/// Asks an idle supervisor to start the process of a [`Spec`](crate::Spec), given in its encoded form. Does not block. Returns how much of
+/// Asks an idle supervisor to start the process of a [`ProcessSpec`](crate::ProcessSpec), given in its encoded form. Does not block. Returns how much of
 /// the description fitted into the socket: the caller writes the rest.
 ///
 /// # Errors

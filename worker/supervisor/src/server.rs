@@ -7,7 +7,7 @@
 //!
 //! It saves the start of a program for each supervisor. To load and link even a small one takes six times as long as a fork.
 //!
-//! The server knows nothing about runs. Each supervisor reads its [requests](crate::request()) from its own socket, so that a fault concerns
+//! The server knows nothing about runs. Each supervisor reads its [requests](crate::send_request) from its own socket, so that a fault concerns
 //! one run only. No supervisor needs the server after its birth. If the server dies, the worker starts another one.
 
 use crate::request::{Files, receive, send, send_request};

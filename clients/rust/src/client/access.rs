@@ -45,7 +45,7 @@ impl Client {
         let reply: v1::LoginReply = self.call(request).await?;
         let record = reply
             .token
-            .ok_or_else(|| self.nonsense("the answer to a login has no token"))?;
+            .ok_or_else(|| self.protocol_error("the answer to a login has no token"))?;
         Ok((Token::new(cluster, record.id, secret), record))
     }
 

@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn both_audit_logs_are_merged_by_time() {
-        use AuditLog::{Cluster, Tasks};
+        use AuditLogPart::{Cluster, Tasks};
         let tables = tables();
         let call = AuditRequest {
             since_unix_ms: Some(4000),
