@@ -14,7 +14,7 @@ use sched_core::command::{Command, CommandWithOrigin, Entry, Reply};
 use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::RECORD_BYTES_MAX;
 use sched_core::tables::StagedView;
-use sched_core::{NodeId, StorageFault, Timestamp, apply};
+use sched_core::{NodeId, StorageFault, Timestamp};
 use sched_storage::{
     AppliedState, DataDir, LogPosition, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError,
 };

@@ -235,12 +235,8 @@ struct EntrySizesInner {
 }
 
 impl EntrySizes {
-    fn lock(&self) -> parking_lot::MutexGuard<'_, EntrySizesInner> {
-        self.0.lock()
-    }
-
     fn record_append(&self, records: &[(u64, Bytes)]) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         for (index, record) in records {
             let before = inner.sums.back().map_or(0, |(_, sum)| *sum);
             inner.sums.push_back((*index, before + record.len() as u64));
@@ -248,7 +244,7 @@ impl EntrySizes {
     }
 
     fn record_truncation(&self, last: Option<u64>) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         while inner
             .sums
             .back()
@@ -259,7 +255,7 @@ impl EntrySizes {
     }
 
     fn record_purge(&self, upto: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         // Keep one sum as the base for the entries after it.
         while inner.sums.len() > 1 && inner.sums.front().is_some_and(|(index, _)| *index < upto) {
             inner.sums.pop_front();
@@ -268,7 +264,7 @@ impl EntrySizes {
 
     /// Returns the size of the entries after `index`, as far as this process appended them.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let all = inner.sums.back().map_or(0, |(_, sum)| *sum);
         let at = inner.sums.partition_point(|(i, _)| *i <= index);
         let upto = match at {
@@ -280,7 +276,7 @@ impl EntrySizes {
 
     /// Returns the lowest index from which the entries up to `upto` have at most `bytes`.
     pub(crate) fn first_index_within_bytes(&self, upto: u64, bytes: u64) -> u64 {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let end = inner.sums.partition_point(|(i, _)| *i <= upto);
         let Some((_, sum)) = end.checked_sub(1).and_then(|last| inner.sums.get(last)) else {
             // Written before this process started, so their size is unknown. Only the limit on entries applies.

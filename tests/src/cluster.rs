@@ -550,7 +550,8 @@ impl Cluster {
     /// It takes longer than `limit`.
     pub async fn wait_for_run(&self, task: &str, limit: Duration, fits: impl Fn(&Value) -> bool) -> Result<Value> {
         let what = format!("the expected run of task {task}");
-        let runs = self.wait_for_json(&what, &["runs", task], limit, |runs| fits(&runs[0]));
+        let arguments = ["runs", task];
+        let runs = self.wait_for_json(&what, &arguments, limit, |runs| fits(&runs[0]));
         Ok(runs.await?[0].clone())
     }
 

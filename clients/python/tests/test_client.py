@@ -60,7 +60,7 @@ def test_the_calls_of_the_original(cluster: Cluster) -> None:
         assert c.getStatus().state == "RUNNING"
 
 
-def test_policies_bounds_and_dependencies_reach_the_node(cluster: Cluster) -> None:
+def test_tasks_are_triggered_paused_explained_and_listed(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as c:
         task = c.enqueue({"schedule": {"manual": True}, "action": {"command": ["/bin/sh", "-c", "echo $SCHED_PARAM_A"]}})
         run = c.run_task(task, {"A": "hello"})

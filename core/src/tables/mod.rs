@@ -209,7 +209,7 @@ pub struct SchedulerMetadata {
     pub namespaces: u64,
     /// Secrets in the tables.
     pub secrets: u64,
-    /// Positions of the parts of the audit log, in the order of [`super::AuditLogPart`].
+    /// Positions of the parts of the audit log, in the order of [`AuditLogPart`].
     pub audit: [AuditLogPosition; 2],
     /// Sessions of workers.
     pub sessions: u64,

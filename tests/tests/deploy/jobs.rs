@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use sched_tests::kubernetes::{Kubernetes, template};
-use sched_tests::{Plan, Worker, eventually, scenario};
+use sched_tests::{Plan, Worker, scenario};
 
 /// Workers, of which one after the other is killed.
 const WORKERS: usize = 3;

@@ -5,7 +5,7 @@
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::hook::Hook;
-use sched_tests::{Cluster, Plan, Recorder, Worker, eventually, scenario};
+use sched_tests::{Cluster, Plan, Recorder, Worker, scenario};
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

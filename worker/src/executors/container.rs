@@ -1,7 +1,7 @@
 //! `container`: runs an image on this machine, through Docker or Podman.
 //!
 //! The container belongs to its engine, so it survives a restart of the worker, which finds it again by its name and its record
-//! ([`crate::confinement`]). It is created under a name that is unique for the attempt, started once, and removed when the cluster has recorded its
+//! ([`crate::detached`]). It is created under a name that is unique for the attempt, started once, and removed when the cluster has recorded its
 //! end. A [supervisor](sched_supervisor::container) ends it if the worker cannot.
 
 mod engine;

@@ -6,7 +6,7 @@ use super::writer::Progress;
 use super::{OutputId, OutputLimits};
 use crate::WorkerClock;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::{RunId, Timestamp};
 use std::collections::BTreeMap;
 use std::io;
@@ -78,17 +78,17 @@ impl OutputStore {
     }
 
     pub(super) fn on_attempt_started(&self, id: OutputId, progress: watch::Receiver<Progress>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.kept.remove(id);
         state.live.insert(id, progress);
     }
 
     pub(super) fn on_attempt_detached(&self, progress: watch::Sender<Progress>) {
-        self.lock().detached.push(progress);
+        self.state.lock().detached.push(progress);
     }
 
     pub(super) fn on_attempt_ended(&self, id: OutputId, bytes: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.live.remove(&id);
         if bytes > 0 {
             state.kept.insert(id, bytes, self.clock.wall_clock_time());
@@ -147,7 +147,7 @@ impl OutputStore {
 
     /// Finds an attempt's output, and its progress while it is under way.
     fn find(&self, run: RunId, attempt: u32) -> Option<(OutputId, Option<watch::Receiver<Progress>>)> {
-        let state = self.lock();
+        let state = self.state.lock();
         let range = match attempt {
             0 => OutputId { run, attempt: 0 }..=OutputId { run, attempt: u32::MAX },
             attempt => OutputId { run, attempt }..=OutputId { run, attempt },
@@ -167,13 +167,9 @@ impl OutputStore {
             .max_by_key(|(id, _)| *id)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Adds what an earlier life left. What has begun anew meanwhile is newer.
     fn index_existing_output(&self, found: Vec<(OutputId, u64, Timestamp)>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (id, bytes, ended) in found {
             if !state.live.contains_key(&id) && !state.kept.contains(id) {
                 state.kept.insert(id, bytes, ended);
@@ -184,7 +180,7 @@ impl OutputStore {
     /// Deletes what is over the limits.
     async fn prune(&self) {
         loop {
-            let excess = self.lock().kept.remove_entries_over_limits(
+            let excess = self.state.lock().kept.remove_entries_over_limits(
                 &self.limits,
                 self.clock.wall_clock_time(),
                 PRUNE_BATCH_FILES,
@@ -209,6 +205,7 @@ impl OutputStore {
     fn time_to_next_prune(&self) -> Duration {
         let (least, most) = PRUNE_INTERVAL_RANGE;
         let until = self
+            .state
             .lock()
             .kept
             .time_to_next_expiry(&self.limits, self.clock.wall_clock_time());
@@ -217,7 +214,7 @@ impl OutputStore {
 
     #[cfg(test)]
     pub(crate) fn bytes_kept(&self) -> u64 {
-        self.lock().kept.bytes()
+        self.state.lock().kept.bytes()
     }
 }
 
