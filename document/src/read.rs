@@ -199,7 +199,7 @@ fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
         line.split_once("cron:")
             .is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']))
     };
-    if (["alias", "anchor", "unexpected character"]
+    if (["alias", "anchor", "unknown value", "unexpected character"]
         .iter()
         .any(|word| problem.contains(word)))
         && text.lines().any(is_bare)
