@@ -6,7 +6,7 @@
 //! - [`clock`] the only code that reads the system clock; [`zones`] the only code that reads zone data
 //! - [`services`] the client API and the leader's duties, without sockets, files and worker
 //! - `leader` the leader's duties: ticker, dispatcher, session registry, spool, retention
-//! - [`keys`] the node's own key and those of the cluster; `enter` decides which new nodes get the latter
+//! - [`keys`] the node's own key and those of the cluster; `enroll` decides which new nodes get the latter
 //! - `server` the client port, which also serves `sched-web`; `api` the handlers of gRPC; `auth` tokens and fair queuing; `metrics`
 //! - `embedded` this node's own worker, of `sched-worker`
 //! - [`inspect`] checks the data folder of a stopped node

@@ -21,8 +21,8 @@
 //! | `net/` | the peer protocol: who may send, log streams, votes, snapshots |
 //! | `transport/` | the network: TLS on sockets, or that of the simulation |
 //! | `bootstrap.rs`, `join.rs` | creating a cluster; adding, moving and removing members |
-//! | `enter.rs` | getting the cluster key |
-//! | `found.rs` | a new cluster from restored tables |
+//! | `enroll.rs` | getting the cluster key |
+//! | `restore.rs` | a new cluster from restored tables |
 //! | `watch.rs`, `transfer.rs` | roles, fatal errors, snapshot and purge triggers; leadership transfer |
 //!
 //! # Invariants
