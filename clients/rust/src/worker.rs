@@ -1,7 +1,7 @@
 //! A remote worker: takes the runs of a queue from the cluster and executes them in this process.
 //!
 //! ```no_run
-//! use sched_client::{Answer, Job, Worker};
+//! use sched_client::{HandlerResult, Job, Worker};
 //! use std::time::Duration;
 //!
 //! #[derive(serde::Deserialize)]
@@ -9,21 +9,21 @@
 //!     width: u32,
 //! }
 //!
-//! async fn resize(job: Job) -> Result<Answer, Box<dyn std::error::Error + Send + Sync>> {
+//! async fn resize(job: Job) -> Result<HandlerResult, Box<dyn std::error::Error + Send + Sync>> {
 //!     // What is not as expected fails the attempt, with the error as its reason.
-//!     let Resize { width } = job.json()?;
+//!     let Resize { width } = job.payload_as_json()?;
 //!     if width > 10_000 {
-//!         return Ok(Answer::snooze(Duration::from_secs(60), "too large for now"));
+//!         return Ok(HandlerResult::snooze(Duration::from_secs(60), "too large for now"));
 //!     }
 //!     for percent in [25, 50, 75] {
-//!         job.progress(percent, "resizing");
+//!         job.report_progress(percent, "resizing");
 //!         tokio::select! {
 //!             () = tokio::time::sleep(Duration::from_millis(100)) => {}
 //!             // Cancelled, out of time, or cut off from the cluster: the run may go elsewhere.
-//!             why = job.stopped() => return Err(why.describe().into()),
+//!             why = job.wait_for_stop_request() => return Err(why.describe().into()),
 //!         }
 //!     }
-//!     Ok(Answer::json(&serde_json::json!({"pixels": width * width}))?)
+//!     Ok(HandlerResult::json(&serde_json::json!({"pixels": width * width}))?)
 //! }
 //!
 //! # async fn example() -> Result<(), sched_client::ClientError> {
