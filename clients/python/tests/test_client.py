@@ -94,10 +94,12 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
         with pytest.raises(errors.Invalid) as wrong:
             c.enqueue({"action": {"command": [""]}})
         assert wrong.value.field == "action.command"
-        for name, value in {"overlap": "sometimes", "grace": 30, "of_a_newer_release": 1}.items():
+        for name, value in {"overlap": "sometimes", "grace": 30}.items():
             with pytest.raises(errors.Invalid) as wrong:
                 c.enqueue({"action": {"sample": "ok"}, "policy": {name: value}})
             assert wrong.value.field == f"policy.{name}"
+        with pytest.raises(errors.Invalid, match="unknown field `of_a_newer_release`"):
+            c.enqueue({"action": {"sample": "ok"}, "policy": {"of_a_newer_release": 1}})
         with pytest.raises(errors.Invalid, match="manual"):
             c.move_task(first, delay="1h")
         with pytest.raises(errors.WrongState, match="not paused"):
