@@ -3,7 +3,7 @@
 //! An event is named by its place in the log, which is the same on each node. So a watcher can continue on any node where it stopped on
 //! another one. Each node keeps the newest events in memory. It starts with none after a restart, and after it has received a snapshot.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::LeaderHint;
 use sched_core::ids::{RunId, TaskId};
 use std::collections::VecDeque;
@@ -119,13 +119,9 @@ impl Events {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, EventBuffer> {
-        self.kept.lock()
-    }
-
     /// Adds the effects of whole entries. If some are missing, the gap shows when the next entry is added.
     pub(crate) fn add(&self, batch: &[LeaderHint]) {
-        let mut kept = self.lock();
+        let mut kept = self.kept.lock();
         let mut changes: Vec<Change> = Vec::new();
         for effect in batch {
             match (effect, Change::from_effect(effect)) {
@@ -142,7 +138,7 @@ impl Events {
 
     /// Returns the events after a place, at most `limit`, and the place up to which they are complete. `None` if some are no longer known.
     pub(crate) fn read_after(&self, place: EventId, limit: usize) -> Option<(Vec<(EventId, Change)>, EventId)> {
-        let kept = self.lock();
+        let kept = self.kept.lock();
         if place < kept.complete_after {
             return None;
         }
@@ -157,7 +153,7 @@ impl Events {
 
     /// Returns the place after all events.
     pub(crate) fn newest_id(&self) -> EventId {
-        EventId::after_log_entry(self.lock().last)
+        EventId::after_log_entry(self.kept.lock().last)
     }
 
     /// Returns a receiver that is notified after each entry.
@@ -244,7 +240,7 @@ mod tests {
         for index in 1..=101 {
             events.add(&entry(index, &tasks));
         }
-        assert_eq!(events.lock().events.len(), EVENTS_MAX);
+        assert_eq!(events.kept.lock().events.len(), EVENTS_MAX);
         assert_eq!(after(&events, "1.998", 1), None);
         assert_eq!(after(&events, "1.999", 1), Some((vec![0], "2.0".to_owned())));
         assert_eq!(after(&events, "1", 1), Some((vec![0], "2.0".to_owned())));

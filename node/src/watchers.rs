@@ -1,6 +1,6 @@
 //! Watchers of tasks, runs and access records. Every node has them; the effects of applied commands wake them, without polling.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::LeaderHint;
 use sched_core::ids::TaskId;
 use std::collections::HashMap;
@@ -16,13 +16,9 @@ pub(crate) struct Watchers {
 }
 
 impl Watchers {
-    fn lock(&self) -> MutexGuard<'_, HashMap<TaskId, (Arc<Notify>, usize)>> {
-        self.by_task.lock()
-    }
-
     /// Returns a handle that is notified of every change of the task or its runs, until it is dropped.
     pub(crate) fn watch(self: &Arc<Self>, task: TaskId) -> TaskWatcher {
-        let mut by_task = self.lock();
+        let mut by_task = self.by_task.lock();
         let (notify, watchers) = by_task.entry(task).or_default();
         *watchers += 1;
         TaskWatcher {
@@ -34,7 +30,7 @@ impl Watchers {
 
     /// Whether a task has a watcher on this node.
     pub(crate) fn is_watched(&self, task: TaskId) -> bool {
-        self.lock().contains_key(&task)
+        self.by_task.lock().contains_key(&task)
     }
 
     /// Returns a receiver that is notified when rights or rules have changed.
@@ -44,7 +40,10 @@ impl Watchers {
 
     /// Notifies all watchers, because effects were missed.
     pub(crate) fn notify_all(&self) {
-        self.lock().values().for_each(|(notify, _)| notify.notify_waiters());
+        self.by_task
+            .lock()
+            .values()
+            .for_each(|(notify, _)| notify.notify_waiters());
         self.access.send_modify(|changes| *changes += 1);
     }
 
@@ -53,7 +52,7 @@ impl Watchers {
         if batch.contains(&LeaderHint::AccessChanged) {
             self.access.send_modify(|changes| *changes += 1);
         }
-        let by_task = self.lock();
+        let by_task = self.by_task.lock();
         if by_task.is_empty() {
             return;
         }
@@ -87,7 +86,7 @@ impl TaskWatcher {
 
 impl Drop for TaskWatcher {
     fn drop(&mut self) {
-        let mut by_task = self.watchers.lock();
+        let mut by_task = self.watchers.by_task.lock();
         if let Some((_, watchers)) = by_task.get_mut(&self.task) {
             *watchers -= 1;
             if *watchers == 0 {
@@ -117,8 +116,8 @@ mod tests {
             changed.await;
         }
         drop(other);
-        assert_eq!(watchers.lock().len(), 1);
+        assert_eq!(watchers.by_task.lock().len(), 1);
         drop(watch);
-        assert!(watchers.lock().is_empty());
+        assert!(watchers.by_task.lock().is_empty());
     }
 }

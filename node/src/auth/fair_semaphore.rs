@@ -4,7 +4,7 @@
 //! until all of them are authenticated, decoded and checked, and so would the workers. So only a few calls at a time do this work. The
 //! others wait for a permit, which costs next to nothing.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_raft::{CommandOrigin, FairQueue, Ticket};
 use std::future::poll_fn;
 use std::ops::Deref;
@@ -42,10 +42,6 @@ impl FairSemaphore {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Waits for a permit.
     pub(crate) async fn acquire(&self, flow: CommandOrigin) -> Permit<&Self> {
         Self::acquire_owned(self, flow).await
@@ -54,7 +50,7 @@ impl FairSemaphore {
     /// Waits for a permit that lives as long as `this` can.
     pub(crate) async fn acquire_owned<S: Deref<Target = Self>>(this: S, flow: CommandOrigin) -> Permit<S> {
         let (ticket, granted) = {
-            let mut state = this.lock();
+            let mut state = this.state.lock();
             if state.free > 0 {
                 state.free -= 1;
                 drop(state);
@@ -98,7 +94,7 @@ impl<S: Deref<Target = FairSemaphore>> Permit<S> {
 
 impl<S: Deref<Target = FairSemaphore>> Drop for Permit<S> {
     fn drop(&mut self) {
-        let mut state = self.semaphore.lock();
+        let mut state = self.semaphore.state.lock();
         let withdrawn = self.ticket.and_then(|ticket| state.waiting.withdraw(ticket));
         if withdrawn.is_some() {
             return;
@@ -153,7 +149,7 @@ mod tests {
         drop(calls.remove(0));
         assert!(poll!(&mut calls[0]).is_ready());
         drop(calls);
-        assert_eq!(semaphore.lock().free, 1);
+        assert_eq!(semaphore.state.lock().free, 1);
     }
 
     #[tokio::test]
@@ -161,11 +157,11 @@ mod tests {
         let semaphore = FairSemaphore::new(1);
         let permit = semaphore.acquire(FLOOD).await;
         let call = std::pin::pin!(async {
-            assert_eq!(semaphore.lock().free, 0);
+            assert_eq!(semaphore.state.lock().free, 0);
             pending::<()>().await;
         });
         let mut call = Box::pin(permit.hold_for_first_poll(call));
         assert!(poll!(&mut call).is_pending());
-        assert_eq!(semaphore.lock().free, 1);
+        assert_eq!(semaphore.state.lock().free, 1);
     }
 }

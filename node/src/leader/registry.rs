@@ -9,7 +9,7 @@ pub(super) use slots::Slots;
 use super::link::Link;
 use crate::clock::Clock;
 use crate::state;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::access::AllowList;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::plan::WorkerRequirements;
@@ -107,7 +107,7 @@ pub(crate) struct Reservation<'a> {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         // The dispatcher frees the slot once it has seen the effects of the proposal.
-        self.registry.lock().ended_reservations.push(self.session);
+        self.registry.state.lock().ended_reservations.push(self.session);
         self.registry.slots_changed.notify_one();
     }
 }
@@ -239,12 +239,8 @@ impl WorkerRegistry {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     pub(crate) fn len(&self) -> usize {
-        self.lock().sessions.len()
+        self.state.lock().sessions.len()
     }
 
     /// Binds a connection to a newly opened session and ends the session's older connection. Returns false if the term is over.
@@ -257,7 +253,7 @@ impl WorkerRegistry {
         link: &Arc<Link>,
         view: impl FnOnce() -> V,
     ) -> Result<bool, StorageFault> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(leader) = &state.closed {
             link.send_and_close(redirect_message(leader.clone()));
             return Ok(false);
@@ -283,7 +279,7 @@ impl WorkerRegistry {
     /// Whether a different worker with this name is connected. A disconnected one does not count: it may be the same worker with a new
     /// journal.
     pub(crate) fn is_name_taken(&self, worker: &str, journal: u128) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state
             .sessions_by_name(worker)
             .any(|entry| entry.link.is_some() && entry.journal != journal)
@@ -291,19 +287,21 @@ impl WorkerRegistry {
 
     /// Removes a connection from its session, unless a newer one has replaced it.
     pub(crate) fn detach_link(&self, id: SessionId, link: &Arc<Link>) {
-        self.lock()
+        self.state
+            .lock()
             .update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
     }
 
     /// Stops assigning runs to a session whose worker says goodbye, unless a newer connection has replaced this one.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
-        self.lock()
+        self.state
+            .lock()
             .update_session(id, |entry| entry.draining |= entry.uses_connection(link));
     }
 
     /// Returns the connection state and lease start of a session.
     pub(crate) fn session_contact_state(&self, id: SessionId) -> Option<SessionContact> {
-        let state = self.lock();
+        let state = self.state.lock();
         let entry = state.sessions.get(&id)?;
         Some(SessionContact {
             connected: entry.link.is_some(),
@@ -314,7 +312,7 @@ impl WorkerRegistry {
 
     /// Restarts the lease of a session that was opened again while it was being expired.
     pub(super) fn restart_lease(&self, id: SessionId, bound: AttemptToken) {
-        if let Some(entry) = self.lock().sessions.get_mut(&id)
+        if let Some(entry) = self.state.lock().sessions.get_mut(&id)
             && entry.bound <= bound
         {
             entry.bound = bound;
@@ -324,7 +322,7 @@ impl WorkerRegistry {
 
     /// Plans the next expiry of a session that stays for attempts with longer leases. Its worker must open it again.
     pub(super) fn schedule_next_expiry(&self, id: SessionId, bound: AttemptToken, silence: WorkerContactLoss) {
-        if let Some(entry) = self.lock().sessions.get_mut(&id)
+        if let Some(entry) = self.state.lock().sessions.get_mut(&id)
             && entry.bound == bound
             && entry.lease.expired
         {
@@ -338,7 +336,7 @@ impl WorkerRegistry {
 
     /// Removes a closed session and tells its worker.
     pub(crate) fn remove(&self, id: SessionId, reason: &str) {
-        let removed = self.lock().remove(id);
+        let removed = self.state.lock().remove(id);
         if let Some((_, Some(link))) = removed {
             link.send_and_close(reopen_message(reason));
         }
@@ -346,7 +344,7 @@ impl WorkerRegistry {
 
     /// Ends the term and redirects all workers to the new leader.
     pub(crate) fn close(&self, leader: String) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for entry in state.sessions.values() {
             if let Some(link) = &entry.link {
                 link.send_and_close(redirect_message(leader.clone()));
@@ -359,18 +357,19 @@ impl WorkerRegistry {
     }
 
     pub(crate) fn session_link(&self, id: SessionId) -> Option<Arc<Link>> {
-        self.lock().sessions.get(&id)?.link.clone()
+        self.state.lock().sessions.get(&id)?.link.clone()
     }
 
     /// Returns a worker's connection, to read output from it.
     pub(crate) fn worker_link(&self, worker: &str) -> Option<Arc<Link>> {
-        self.lock()
+        self.state
+            .lock()
             .sessions_by_name(worker)
             .find_map(|entry| entry.link.clone())
     }
 
     pub(crate) fn connected_sessions(&self) -> Vec<(SessionId, Arc<Link>)> {
-        let state = self.lock();
+        let state = self.state.lock();
         state
             .sessions
             .iter()
@@ -380,7 +379,7 @@ impl WorkerRegistry {
 
     /// Returns the number of connected workers, their slots, and their free slots.
     pub(crate) fn capacity(&self) -> (u32, u64, u64) {
-        let state = self.lock();
+        let state = self.state.lock();
         let linked = state.sessions.values().filter(|entry| entry.link.is_some());
         linked.fold((0, 0, 0), |(workers, slots, free), entry| {
             (
@@ -395,12 +394,12 @@ impl WorkerRegistry {
     pub(crate) fn has_matching_worker(&self, demands: &WorkerRequirements) -> bool {
         let could =
             |entry: &SessionEntry| entry.link.is_some() && !entry.is_drained && entry.meets_requirements(demands);
-        self.lock().sessions.values().any(could)
+        self.state.lock().sessions.values().any(could)
     }
 
     /// Locks the slots.
     pub(super) fn slots(&self) -> Slots<'_> {
-        Slots(self.lock())
+        Slots(self.state.lock())
     }
 
     /// Reserves a slot for a run that is about to be submitted, if one is free and no ready run waits for it.
@@ -418,7 +417,7 @@ impl WorkerRegistry {
     ///
     /// The worker can report before the dispatcher has seen the assignment. The slot is still a [`Reservation`] then.
     pub(crate) fn record_progress(&self, id: SessionId, run: RunId, token: AttemptToken, progress: Progress) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(entry) = state.sessions.get_mut(&id) else {
             return;
         };
@@ -430,7 +429,7 @@ impl WorkerRegistry {
 
     /// Returns the latest progress of an attempt.
     pub(crate) fn progress(&self, run: RunId, token: AttemptToken, id: SessionId) -> Option<Progress> {
-        let state = self.lock();
+        let state = self.state.lock();
         let (said_by, progress) = state.sessions.get(&id)?.progress.get(&run)?;
         (*said_by == token).then(|| progress.clone())
     }
@@ -442,18 +441,18 @@ impl WorkerRegistry {
             seq,
             received: self.clock.since_boot(),
         };
-        self.lock().beats.insert(id, beat);
+        self.state.lock().beats.insert(id, beat);
         self.beat.notify_one();
     }
 
     /// Takes the unconfirmed heartbeats, the newest one of each session.
     pub(super) fn take_heartbeats(&self) -> PendingHeartbeats {
-        PendingHeartbeats(std::mem::take(&mut self.lock().beats))
+        PendingHeartbeats(std::mem::take(&mut self.state.lock().beats))
     }
 
     /// Extends the leases for confirmed heartbeats and acknowledges them to the workers.
     pub(super) fn confirm_heartbeats(&self, beats: PendingHeartbeats) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.record_quorum(self.clock.since_boot());
         for (id, beat) in beats.0 {
             // The runs of an expired session are being taken back. Its worker must not take an acknowledgement for a new lease.
@@ -471,7 +470,7 @@ impl WorkerRegistry {
 
     /// Returns the time until the next expiry is due.
     pub(super) fn time_until_next_expiry(&self, now: Duration) -> Option<Duration> {
-        let state = self.lock();
+        let state = self.state.lock();
         let leases = state.sessions.values().map(|entry| entry.lease);
         leases
             .map(|lease| lease.due.saturating_sub(lease.worker_silence_duration(now)))
@@ -480,7 +479,7 @@ impl WorkerRegistry {
 
     /// Whether a worker has missed a heartbeat.
     pub(super) fn has_worker_missed_heartbeat(&self, now: Duration) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state
             .sessions
             .values()
@@ -489,7 +488,7 @@ impl WorkerRegistry {
 
     /// Returns the expiries that are due, and stops assigning runs to their sessions. A quorum has just confirmed this leader.
     pub(super) fn expire_due_leases(&self, now: Duration) -> Vec<DueSessionExpiry> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.record_quorum(now);
         let is_over = |(id, entry): (&SessionId, &SessionEntry)| {
             (entry.lease.due <= entry.lease.worker_silence_duration(now)).then_some(*id)

@@ -4,7 +4,7 @@ use super::fair::{FairQueue, Ticket};
 use super::{CommandOrigin, ProposeResult, reply_with_error};
 use crate::error::ProposeError;
 use crate::options::Options;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::codec::EncodedItem;
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
 use tokio::sync::{Notify, oneshot};
@@ -75,19 +75,15 @@ impl Queue {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, SourceQueues> {
-        self.lanes.lock()
-    }
-
     /// Returns the number of queued commands.
     pub(crate) fn queued_items(&self) -> usize {
-        let lanes = self.lock();
+        let lanes = self.lanes.lock();
         lanes.internal.items + lanes.clients.items
     }
 
     /// Adds a proposal. It waits for the next entry.
     pub(super) fn push(&self, lane: ProposalSource, proposal: Proposal) -> Result<Ticket, ProposeError> {
-        let mut lanes = self.lock();
+        let mut lanes = self.lanes.lock();
         if lanes.closed {
             return Err(ProposeError::Stopped);
         }
@@ -119,7 +115,7 @@ impl Queue {
     pub(super) async fn notify_proposer(&self, lane: ProposalSource) {
         match lane {
             ProposalSource::Rider => return,
-            ProposalSource::Client(_) if self.lock().in_flight > 0 => tokio::task::yield_now().await,
+            ProposalSource::Client(_) if self.lanes.lock().in_flight > 0 => tokio::task::yield_now().await,
             ProposalSource::Client(_) | ProposalSource::Internal => {}
         }
         self.flush();
@@ -134,7 +130,7 @@ impl Queue {
 
     /// Removes a proposal from the queue. Returns whether it was still there, and will thus never be proposed.
     pub(super) fn withdraw(&self, lane: ProposalSource, ticket: Ticket) -> bool {
-        let mut lanes = self.lock();
+        let mut lanes = self.lanes.lock();
         let queue = match lane {
             ProposalSource::Internal | ProposalSource::Rider => &mut lanes.internal,
             ProposalSource::Client(_) => &mut lanes.clients,
@@ -160,7 +156,7 @@ impl Queue {
 
     /// Takes as many commands as fit into one entry, and drops those whose callers have given up.
     fn take_group(&self) -> ProposalGroup {
-        let mut lanes = self.lock();
+        let mut lanes = self.lanes.lock();
         let mut group = ProposalGroup::default();
         if lanes.clients_first {
             lanes.take_client_commands(&mut group, self.in_flight_max);
@@ -188,7 +184,7 @@ impl Queue {
         if client_items == 0 {
             return;
         }
-        let mut lanes = self.lock();
+        let mut lanes = self.lanes.lock();
         let was_full = lanes.in_flight >= self.in_flight_max;
         lanes.in_flight -= client_items;
         // The last entry wakes the proposer too: a stream under backpressure can stall between `push` and `announce`.
@@ -201,7 +197,7 @@ impl Queue {
 
     /// Rejects all queued proposals. None of them was proposed.
     pub(super) fn refuse_all(&self, error: &ProposeError) {
-        let mut lanes = self.lock();
+        let mut lanes = self.lanes.lock();
         let waiting: Vec<Proposal> = lanes.internal.drain().chain(lanes.clients.drain()).collect();
         drop(lanes);
         for proposal in waiting {
@@ -211,7 +207,7 @@ impl Queue {
 
     /// Closes the queue and rejects all queued proposals.
     pub(crate) fn close(&self) {
-        self.lock().closed = true;
+        self.lanes.lock().closed = true;
         self.refuse_all(&ProposeError::Stopped);
         self.wake.notify_one();
     }
@@ -372,7 +368,7 @@ mod tests {
     async fn ready_callers_share_an_entry_only_if_commands_are_in_flight() {
         for (in_flight, expected) in [(0, 1), (1, 2)] {
             let queue = std::sync::Arc::new(queue(usize::MAX));
-            queue.lock().in_flight = in_flight;
+            queue.lanes.lock().in_flight = in_flight;
             let first = push(&queue, CLIENT, 1, 10).unwrap();
             let second = tokio::spawn({
                 let queue = queue.clone();
@@ -388,7 +384,7 @@ mod tests {
     fn releasing_last_in_flight_entry_wakes_proposer_for_queued_commands() {
         use futures::FutureExt;
         let queue = queue(usize::MAX);
-        queue.lock().in_flight = 2;
+        queue.lanes.lock().in_flight = 2;
         let _answer = push(&queue, CLIENT, 1, 10).unwrap();
         queue.release_in_flight(1);
         assert!(queue.next_group().now_or_never().is_none());
@@ -415,7 +411,7 @@ mod tests {
             .collect();
         let group = queue.take_group();
         assert_eq!(group.items.len(), ENTRY_COMMANDS_MAX);
-        let lanes = queue.lock();
+        let lanes = queue.lanes.lock();
         assert_eq!(lanes.internal.items, 2000 - ENTRY_COMMANDS_MAX * 3 / 4);
         assert_eq!(lanes.clients.items, 2000 - ENTRY_COMMANDS_MAX / 4);
         drop((lanes, clients, internal));
@@ -469,7 +465,7 @@ mod tests {
         assert!(queue.take_group().items.is_empty(), "the rest waits");
         let internal = push(&queue, ProposalSource::Internal, 20, 10).unwrap();
         assert_eq!(
-            (queue.take_group().items.len(), queue.lock().in_flight),
+            (queue.take_group().items.len(), queue.lanes.lock().in_flight),
             (20, 10),
             "the limit does not apply to the leader"
         );
@@ -508,7 +504,11 @@ mod tests {
         let mut sparse: Vec<_> = (0..2).map(|_| push(&queue, other, 1, 10).unwrap()).collect();
         let group = queue.take_group();
         assert_eq!((group.items.len(), group.client_items), (1, 0));
-        assert_eq!(queue.lock().in_flight, 10, "the limit of the flood stays the same");
+        assert_eq!(
+            queue.lanes.lock().in_flight,
+            10,
+            "the limit of the flood stays the same"
+        );
         for (_, reply) in group.callers {
             assert!(reply.send(Vec::new()).is_ok());
         }

@@ -1,7 +1,7 @@
 //! The users of this machine, as far as a process needs to know its own: from files or a directory service, as the system is set up.
 
 use nix::unistd::{self, Gid, Uid, getgrouplist};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::time_since_boot;
 use std::collections::BTreeMap;
@@ -38,22 +38,18 @@ impl UserCache {
         now: Duration,
         look_up: impl FnOnce(&str) -> Result<User, String>,
     ) -> Result<User, String> {
-        let known = self.lock().get(name).cloned();
+        let known = self.0.lock().get(name).cloned();
         if let Some((_, user)) = known.filter(|(until, _)| now < *until) {
             return Ok(user);
         }
         // Others do not wait for a slow directory service.
         let user = look_up(name)?;
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         if known.len() >= CACHED_USERS_MAX {
             known.clear();
         }
         known.insert(name.to_owned(), (now + USER_CACHE_TTL, user.clone()));
         Ok(user)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Duration, User)>> {
-        self.0.lock()
     }
 }
 
@@ -168,7 +164,7 @@ mod tests {
         }
         for number in 0..1000 {
             users.find_with(&number.to_string(), now, with_uid(number)).unwrap();
-            assert!(users.lock().len() <= CACHED_USERS_MAX);
+            assert!(users.0.lock().len() <= CACHED_USERS_MAX);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The thread that owns the file: takes whatever waits, makes it durable, says so.
 
 use super::file::JournalFile;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use sched_engine::{Event, Record};
 use std::io;
 use std::sync::Arc;
@@ -48,12 +48,6 @@ pub(super) struct Queue {
     wake: Condvar,
 }
 
-impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-}
-
 /// Where orders are given.
 pub(super) enum Writer {
     Thread {
@@ -96,7 +90,7 @@ impl Writer {
     pub(super) fn submit(&self, order: WriterCommand, patience: Duration) {
         match self {
             Writer::Thread { queue, .. } => {
-                let mut state = queue.lock();
+                let mut state = queue.state.lock();
                 state.orders.push(order);
                 let due = Instant::now() + patience;
                 if state.due.is_none_or(|known| due < known) {
@@ -118,7 +112,7 @@ impl Writer {
     pub(super) fn close(&mut self) {
         match self {
             Writer::Thread { queue, thread } => {
-                queue.lock().closed = true;
+                queue.state.lock().closed = true;
                 queue.wake.notify_one();
                 if let Some(thread) = thread.take()
                     && thread.join().is_err()
@@ -139,7 +133,7 @@ impl Drop for Writer {
 
 /// Waits for orders; `None` when there are no more.
 fn wait_for_commands(queue: &Queue) -> Option<Vec<WriterCommand>> {
-    let mut state = queue.lock();
+    let mut state = queue.state.lock();
     loop {
         let left = state.due.map(|due| due.saturating_duration_since(Instant::now()));
         match left {
