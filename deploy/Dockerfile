@@ -19,11 +19,11 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     && cp /etc/ssl/certs/ca-certificates.crt /out/ \
     && strip --strip-debug -o /out/schednode target/release/schednode \
     && strip --strip-debug -o /out/schedworker target/release/schedworker \
-    && strip --strip-debug -o /out/sched-supervise-6 target/release/sched-supervise-6 \
+    && strip --strip-debug -o /out/sched-supervise-7 target/release/sched-supervise-7 \
     && strip --strip-debug -o /out/schedcli target/release/schedcli
 
 FROM scratch AS prebuilt
-COPY schednode schedworker sched-supervise-6 schedcli ca-certificates.crt /out/
+COPY schednode schedworker sched-supervise-7 schedcli ca-certificates.crt /out/
 
 FROM ${BINARIES} AS binaries
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds schednode, schedworker, sched-supervise-6 and schedcli. The first build shows its progress and the remaining time.
+# Builds schednode, schedworker, sched-supervise-7 and schedcli. The first build shows its progress and the remaining time.
 #
 # RocksDB is compiled in parallel with the crates, at low priority: it depends on nothing, while crates wait for each other.
 set -euo pipefail

@@ -10,7 +10,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-PROGRAMS=(schednode schedworker sched-supervise-6 schedcli)
+PROGRAMS=(schednode schedworker sched-supervise-7 schedcli)
 TARGET_DIR=$(realpath "${TARGET_DIR:-target/release}")
 mkdir -p "${OUT:-target/packages}"
 OUT=$(realpath "${OUT:-target/packages}")

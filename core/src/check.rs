@@ -220,7 +220,7 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
         (
             "slots",
             meta.slots,
-            state.sessions.values().map(|session| u64::from(session.slots)).sum(),
+            state.sessions.values().map(|session| session.user_slots()).sum(),
         ),
         ("spooled", meta.spool_len(), state.spool.len() as u64),
     ];

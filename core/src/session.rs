@@ -78,11 +78,27 @@ pub const ACTION_KIND_QUEUE_PREFIX: &str = "@";
 pub const ANY_QUEUE: &str = "@any";
 
 /// Whether a worker with these queues takes runs of the given queue, or runs without one for `None`. A worker with queues takes only their
-/// runs, unless [`ANY_QUEUE`] is one of them; one without takes only runs without a queue. [`NODE_QUEUE`] changes nothing about that.
+/// runs, unless [`ANY_QUEUE`] is one of them; one without takes only runs without a queue.
 pub fn serves_queue(queues: &BTreeSet<String>, queue: Option<&str>) -> bool {
     match queue {
         Some(queue) => queues.contains(queue),
-        None => queues.contains(ANY_QUEUE) || queues.iter().all(|queue| queue == NODE_QUEUE),
+        None => queues.contains(ANY_QUEUE) || queues.is_empty(),
+    }
+}
+
+/// Whether a worker with these queues takes runs of users, and not only those of [`NODE_QUEUE`].
+pub fn serves_users(queues: &BTreeSet<String>) -> bool {
+    !queues.iter().eq([NODE_QUEUE])
+}
+
+impl Session {
+    /// Returns its slots for runs of users.
+    pub fn user_slots(&self) -> u64 {
+        if serves_users(&self.queues) {
+            self.slots.into()
+        } else {
+            0
+        }
     }
 }
 

@@ -244,7 +244,7 @@ rows! {
     ACTION_SUCCESS_CODE "action.success_code" "N" Numbers of COMMAND_OR_IMAGE => Codes(Command.success_codes, Container.success_codes),
         "An exit code of CMD that counts as success; may be repeated [default: 0]";
     ACTION_USER "action.user" "NAME" Text of COMMAND_OR_IMAGE => Optional(Command.user, Container.user),
-        "User that CMD runs as, where the worker runs as root, or in the container [default: the worker's user, its --task-user if that is root, or the image's user]";
+        "User that CMD runs as, where the worker runs as root, or in the container [default: the user of the namespace, or of the image]";
     ACTION_LIMIT_CPU "action.limit_cpu" "D" Text of COMMAND => Seconds(Command.limits.cpu_s),
         "Processor time that each process of CMD may use, in whole seconds [default: none]";
     ACTION_LIMIT_MEMORY "action.limit_memory" "SIZE" Text of COMMAND_OR_IMAGE => Size(Command.limits.memory_bytes, Container.limits.memory_bytes),

@@ -4,11 +4,11 @@ use crate::shared::SharedNodeState;
 use crate::{backup, clock};
 use sched_raft::Role;
 use sched_storage::DataDir;
-use sched_worker::confinement::TaskOptions;
 use sched_worker::executors::NodeQueueExecutor;
 use sched_worker::output::OutputLimits;
 use sched_worker::{
-    GRACE_DEFAULT, Worker, WorkerClock, WorkerCredentials, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
+    GRACE_DEFAULT, TaskOptions, Worker, WorkerClock, WorkerCredentials, WorkerError, WorkerHandle, WorkerOptions,
+    WorkerStatus,
 };
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -35,7 +35,8 @@ impl EmbeddedWorker {
     ) -> Result<Self, WorkerError> {
         let (tx, nodes) = watch::channel(Vec::new());
         let options = WorkerOptions {
-            name: shared.config.name.clone(),
+            // The worker beside a node can then have the machine's name, as the node has.
+            name: shared.config.name.clone() + if shared.config.runs_tasks() { "" } else { ".node" },
             slots: shared.config.slots,
             labels: shared.config.labels.clone(),
             node: Some(shared.replica.node()),
@@ -85,7 +86,6 @@ fn task_options(shared: &SharedNodeState) -> TaskOptions {
     TaskOptions {
         rules: config.owner.clone(),
         data_dir: config.data_dir.clone(),
-        secret_files: config.secret_files(),
         is_local: config.listen.ip().is_loopback() && config.peer_listen.ip().is_loopback(),
     }
 }

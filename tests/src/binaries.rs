@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// Environment variable with another folder for the programs under test (`schednode`, `schedworker`, `schedcli`, and `sched-supervise-6`, which
+/// Environment variable with another folder for the programs under test (`schednode`, `schedworker`, `schedcli`, and `sched-supervise-7`, which
 /// `schednode` finds beside itself). Their age is not checked there.
 pub const FOLDER_VARIABLE: &str = "SCHED_TEST_BINARIES";
 

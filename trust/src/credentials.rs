@@ -70,6 +70,11 @@ impl Credentials {
         }
     }
 
+    /// Returns the credentials of the holder of a cluster key, which is an admin.
+    pub fn from_cluster_key_file(path: &Path) -> Self {
+        Self::new(Source::Key(path.to_owned()))
+    }
+
     /// Finds the credentials. The first of these counts:
     ///
     /// 1. `context`, which the user has named in this call

@@ -178,7 +178,14 @@ impl AttemptRunner {
 pub(crate) fn log_step(job: &Job, step: &'static str) {
     if !matches!(job.action, Action::Sample(_)) {
         let (name, kind) = (job.task_name.as_deref(), job.action.name());
-        tracing::info!(run = %job.run, name, kind, attempt = %job.token, "{step}");
+        let command = match &job.action {
+            Action::Command(command) => Some(command),
+            _ => None,
+        };
+        // Arguments can contain passwords, so only viewers of the task see them.
+        let program = command.and_then(|command| command.argv.first());
+        let user = command.and_then(|command| command.user.as_deref());
+        tracing::info!(run = %job.run, name, kind, user, program, attempt = %job.token, "{step}");
     }
 }
 

@@ -49,6 +49,10 @@ pub struct WorkerSettings {
     #[arg(long, env = "SCHED_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 
+    /// File with the cluster key, for a worker beside a node. Used if there is no `token_file`, and read again for each connection.
+    #[arg(long, env = "SCHED_CLUSTER_KEY_FILE", value_name = "FILE")]
+    pub cluster_key_file: Option<PathBuf>,
+
     /// Maximum number of concurrent runs.
     #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
     pub slots: Option<u32>,
@@ -79,6 +83,7 @@ impl WorkerSettings {
             join: self.join.or(less.join),
             name: self.name.or(less.name),
             token_file: self.token_file.or(less.token_file),
+            cluster_key_file: self.cluster_key_file.or(less.cluster_key_file),
             slots: self.slots.or(less.slots),
             labels: self.labels.or(less.labels),
             common: self.common.with_fallback(less.common),
@@ -98,6 +103,9 @@ pub struct WorkerConfig {
     /// See [`WorkerSettings::token_file`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
+    /// See [`WorkerSettings::cluster_key_file`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_key_file: Option<PathBuf>,
     /// See [`WorkerSettings::slots`].
     pub slots: u32,
     /// See [`WorkerSettings::labels`].
@@ -105,7 +113,7 @@ pub struct WorkerConfig {
     pub labels: BTreeMap<String, String>,
     /// See [`CommonSettings::containment`].
     pub containment: ProcessContainment,
-    /// See [`CommonSettings::task_user`] and what follows it.
+    /// See [`CommonSettings::allow_actions`] and what follows it.
     #[serde(flatten)]
     pub owner: OwnerRules,
     /// See [`CommonSettings::drain_ms`].
@@ -127,7 +135,8 @@ impl WorkerConfig {
     /// # Errors
     /// Names the first setting that is missing or not acceptable, and says what would be accepted.
     pub fn resolve(settings: WorkerSettings) -> Result<Self, ConfigError> {
-        let common = settings.common;
+        let mut common = settings.common;
+        common.allow_users.get_or_insert_with(|| vec!["none".to_owned()]);
         let mail = MailConfig::resolve(&common)?;
         let data_dir = settings
             .data_dir
@@ -151,6 +160,7 @@ impl WorkerConfig {
             join,
             name,
             token_file: settings.token_file.filter(|file| !file.as_os_str().is_empty()),
+            cluster_key_file: settings.cluster_key_file.filter(|file| !file.as_os_str().is_empty()),
             slots: check_nonzero("slots", slots)?,
             labels: parse_labels(settings.labels.unwrap_or_default())?,
             containment: common.containment.unwrap_or_default(),
@@ -166,12 +176,6 @@ impl WorkerConfig {
     /// Returns how long runs may continue after the worker is asked to stop.
     pub fn drain_timeout(&self) -> Duration {
         Duration::from_millis(self.drain_ms)
-    }
-
-    /// Returns the files with tokens and passwords.
-    pub(crate) fn secret_files(&self) -> Vec<PathBuf> {
-        let token = self.token_file.iter();
-        token.chain([&self.mail.password_file]).cloned().collect()
     }
 
     /// Whether the cluster can only be reached from this machine.
@@ -247,14 +251,6 @@ mod tests {
             ..settings("127.0.0.1:1")
         };
         assert!(resolve_error(long).contains("drain_ms"));
-    }
-
-    #[test]
-    fn commands_may_not_read_the_file_with_the_token() {
-        let mut settings = settings("10.0.0.1:7400");
-        settings.token_file = Some("/etc/sched/token".into());
-        let hidden = WorkerConfig::resolve(settings).unwrap().secret_files();
-        assert!(hidden.contains(&"/etc/sched/token".into()), "{hidden:?}");
     }
 
     #[test]

@@ -24,7 +24,6 @@
 
 mod attempt;
 pub mod config;
-pub mod confinement;
 pub mod daemon;
 mod detached;
 pub mod executors;
@@ -32,22 +31,26 @@ mod host;
 pub mod journal;
 mod orphans;
 pub mod output;
+pub mod service;
 pub mod signals;
 pub mod standalone;
 pub mod supervisor;
 mod survival;
 pub mod traces;
 pub mod umask;
+mod users;
 
+use crate::config::OwnerRules;
+use crate::users::{CommandUsers, WorkFolders};
 use sched_client::worker::stop;
 pub use sched_client::worker::{WorkerClock, WorkerCredentials};
+use sched_core::session::ANY_QUEUE;
 use sched_proto::convert::worker as wire;
 
 #[cfg(test)]
 mod tests;
 
 use attempt::AttemptRunner;
-use confinement::{Confinement, TaskOptions, WorkFolders};
 use detached::DetachedAttempts;
 use executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
@@ -99,8 +102,8 @@ pub struct WorkerOptions {
     /// Time between asking an attempt to end and killing it.
     pub grace: Duration,
     /// The program that, given [`sched_supervisor::SUPERVISOR_ARG`], supervises a process: [`supervisor::supervisor_program_path`]. Without one, no command
-    /// can be adopted, processes that leave the group of their run outlive the run, and nothing confines
-    /// commands.
+    /// can be adopted, processes that leave the group of their run outlive the run, and namespaces have no
+    /// users of their own.
     pub supervisor: Option<PathBuf>,
     /// How supervisors hold the processes of a run.
     pub containment: ProcessContainment,
@@ -112,6 +115,17 @@ pub struct WorkerOptions {
     pub tracer: Tracer,
     /// Executes the work of the cluster itself. Only for the worker of a node.
     pub node_tasks: Option<NodeQueueExecutor>,
+}
+
+/// What a worker needs to know about tasks.
+#[derive(Clone, Debug, Default)]
+pub struct TaskOptions {
+    /// What the worker's owner allows.
+    pub rules: OwnerRules,
+    /// The data folder of this process, which contains the worker's.
+    pub data_dir: PathBuf,
+    /// Whether all addresses of the cluster are loopback addresses. Then it belongs to the user who has started it.
+    pub is_local: bool,
 }
 
 /// Why a worker could not be started.
@@ -190,13 +204,31 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         dir: output_dir,
         source,
     })?;
-    let is_own = options.tasks.is_local && !rustix::process::geteuid().is_root();
-    let rules = options.tasks.rules.clone().with_cluster_defaults(is_own);
+    let is_root = rustix::process::geteuid().is_root();
+    let rules = options
+        .tasks
+        .rules
+        .with_cluster_defaults(options.tasks.is_local && !is_root);
     let mut queues = rules.queues();
     if options.node_tasks.is_some() {
         queues.insert(NODE_QUEUE.to_owned());
+    } else if queues.iter().eq([ANY_QUEUE]) {
+        queues.clear();
     }
-    let confinement = Confinement::detect(options.tasks, folders, options.supervisor.as_deref());
+    let separates_namespaces = is_root && options.supervisor.is_some();
+    if rules.allow_actions.allows("command") {
+        if separates_namespaces {
+            let top = std::path::absolute(&options.tasks.data_dir).unwrap_or_else(|_| dir.clone());
+            if let Some(closed) = folders.open_path(&top).map_err(dir_error)? {
+                tracing::warn!(closed = %closed.display(), "commands start in their work folder, but cannot name it by its path");
+            }
+        } else if !options.tasks.is_local {
+            tracing::warn!(
+                "commands run as the worker's user, and can read its token; a worker that runs as root separates them"
+            );
+        }
+    }
+    let users = CommandUsers::new(folders, rules.allow_users.clone(), separates_namespaces);
     let supervision = options
         .supervisor
         .map(|program| SupervisorManager::new(program, &dir, options.grace, options.containment))
@@ -208,7 +240,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         executors: Executors {
             command: CommandExecutor::new(
                 BaseEnvironment::from_environment(),
-                confinement,
+                users,
                 supervision.clone(),
                 outside.clone(),
                 clock.clone(),

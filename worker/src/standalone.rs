@@ -1,11 +1,11 @@
 //! The stand-alone worker, `schedworker`. It stores nothing of the cluster, opens no port, and finds the leader through any node.
 
 use crate::config::WorkerConfig;
-use crate::confinement::TaskOptions;
 use crate::output::OutputLimits;
-use crate::supervisor;
 use crate::traces::Tracer;
-use crate::{GRACE_DEFAULT, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus};
+use crate::{
+    GRACE_DEFAULT, TaskOptions, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus, supervisor,
+};
 use sched_client::{Client, ClientError, Credentials, v1};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -178,14 +178,17 @@ pub(crate) fn hostname() -> String {
     if short.is_empty() { "worker".to_owned() } else { short }
 }
 
-/// Returns the credentials: the token in the file, or what the environment says. Reads the token, so that a mistake shows at the start.
-fn credentials(token_file: Option<&Path>) -> Result<Credentials, ClientError> {
+/// Returns the credentials: the token in the file, the cluster key, or what the environment says. Reads the token, so that a mistake shows at the start.
+fn credentials(token_file: Option<&Path>, key_file: Option<&Path>) -> Result<Credentials, ClientError> {
     let environment = |name: &str| match token_file {
         Some(file) if name == "SCHED_TOKEN_FILE" => Some(file.as_os_str().to_owned()),
         Some(_) if name == "SCHED_TOKEN" => None,
         _ => std::env::var_os(name),
     };
-    let credentials = Credentials::find(&environment, None)?;
+    let credentials = match key_file.filter(|_| token_file.is_none()) {
+        Some(file) => Credentials::from_cluster_key_file(file),
+        None => Credentials::find(&environment, None)?,
+    };
     credentials.token()?;
     Ok(credentials)
 }
@@ -217,7 +220,7 @@ impl StandaloneWorker {
     pub fn open(mut config: WorkerConfig) -> Result<Self, StandaloneError> {
         let folder = Folder::open(&config.data_dir, &config.name)?;
         config.name.clone_from(&folder.name);
-        let credentials = credentials(config.token_file.as_deref())?;
+        let credentials = credentials(config.token_file.as_deref(), config.cluster_key_file.as_deref())?;
         let client = Client::builder()
             .endpoints(&config.join)
             .credentials(credentials.clone());
@@ -271,7 +274,6 @@ impl StandaloneWorker {
             tasks: TaskOptions {
                 rules: config.owner.clone(),
                 data_dir: folder.dir.clone(),
-                secret_files: config.secret_files(),
                 is_local: config.is_cluster_loopback_only(),
             },
             tracer: tracer.clone(),
@@ -363,11 +365,11 @@ mod tests {
     fn token_file_overrides_environment_and_is_read_at_startup() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("token");
-        let error = credentials(Some(&file)).unwrap_err().to_string();
+        let error = credentials(Some(&file), Some(dir.path())).unwrap_err().to_string();
         assert!(error.contains("token: does not exist"), "{error}");
         let token = sched_fake::admin_token();
         fs::write(&file, token.to_text().as_bytes()).unwrap();
-        let found = credentials(Some(&file)).unwrap().token().unwrap();
+        let found = credentials(Some(&file), Some(dir.path())).unwrap().token().unwrap();
         assert_eq!(found.to_text().as_str(), token.to_text().as_str());
     }
 }

@@ -48,14 +48,14 @@ pub(super) fn open<V: View>(
                 ctx.put(&Key::Worker(&session.worker), Kind::WorkerEntry, &id);
             }
             let opened_at = live.opened_at;
-            ctx.meta.slots = ctx.meta.slots + u64::from(session.slots) - u64::from(live.slots);
+            ctx.meta.slots = ctx.meta.slots + session.user_slots() - live.user_slots();
             ctx.put(&Key::Session(id), Kind::Session, &Session { opened_at, ..session });
             id
         }
         None => {
             let id = SessionId(bound);
             ctx.meta.sessions += 1;
-            ctx.meta.slots += u64::from(session.slots);
+            ctx.meta.slots += session.user_slots();
             ctx.put(&Key::Session(id), Kind::Session, &session);
             ctx.put(&Key::Worker(&session.worker), Kind::WorkerEntry, &id);
             ctx.put(&Key::Journal(journal), Kind::JournalEntry, &id);
@@ -328,7 +328,7 @@ fn load_session_unless_reopened<V: View>(
 
 fn remove<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, session: &Session) -> Result<(), StorageFault> {
     ctx.meta.sessions -= 1;
-    ctx.meta.slots -= u64::from(session.slots);
+    ctx.meta.slots -= session.user_slots();
     ctx.delete(&Key::Session(id));
     ctx.delete(&Key::Journal(session.journal));
     delete_worker_name(ctx, id, &session.worker)?;

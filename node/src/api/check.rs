@@ -310,7 +310,7 @@ fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Find
     let (workers, slots, free) = term.registry.capacity();
     if workers == 0 {
         let text = "no worker is connected: nothing can run".to_owned();
-        findings.error("workers", text, "start a node with slots, and check its log");
+        findings.error("workers", text, "start a schedworker, and check its log");
     } else if free == 0 && meta.ready > 0 {
         let text = format!("all {slots} slots are in use and {} runs are waiting", meta.ready);
         findings.warn("workers", text, "add workers or slots, or run the tasks less often");

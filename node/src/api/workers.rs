@@ -9,10 +9,10 @@ use crate::shared::StopOnFault;
 use crate::state;
 use sched_core::call::Call;
 use sched_core::ids::SessionId;
-use sched_core::session::{DrainedWorker, NODE_QUEUE, Session};
+use sched_core::session::{ANY_QUEUE, DrainedWorker, NODE_QUEUE, Session};
 use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{Drain, Worker, WorkerFault, WorkerState, WorkersReply, WorkersRequest};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
 /// Lists workers by name. They are few enough to be sorted at each call; pages are limited anyway.
@@ -105,8 +105,7 @@ fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionCon
         last_contact_ms: contact.map(|contact| u64::try_from(contact.ago.as_millis()).unwrap_or(u64::MAX)),
         drain: None,
         fault: String::new(),
-        // All nodes serve their own queue, which is internal.
-        queues: session.queues.into_iter().filter(|queue| queue != NODE_QUEUE).collect(),
+        queues: shown_queues(session.queues),
     }
 }
 
@@ -116,4 +115,12 @@ fn drain_to_wire(drained: DrainedWorker) -> Drain {
         principal: drained.by,
         note: drained.note,
     }
+}
+
+/// Returns the queues of a worker without those that go without saying. The queue of nodes is shown only if the worker has no other.
+fn shown_queues(mut queues: BTreeSet<String>) -> Vec<String> {
+    if queues.len() > 1 && queues.remove(NODE_QUEUE) && queues.iter().eq([ANY_QUEUE]) {
+        queues.clear();
+    }
+    queues.into_iter().collect()
 }

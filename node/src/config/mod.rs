@@ -27,9 +27,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 use std::path::{Path, PathBuf};
 
 /// Default port for clients.
-const PORT_DEFAULT: u16 = 7400;
+pub(crate) const PORT_DEFAULT: u16 = 7400;
 /// Default port for peers.
-const PEER_PORT_DEFAULT: u16 = 7500;
+pub(crate) const PEER_PORT_DEFAULT: u16 = 7500;
 /// Each connection costs some tens of KiB.
 const CONNECTION_LIMIT_DEFAULT: u32 = 16_384;
 /// The proposer's own queue takes more; a call in progress costs at most its 64 KiB payload several times over.
@@ -83,7 +83,7 @@ pub struct Config {
     pub containment: ProcessContainment,
     /// See [`CommonSettings::drain_ms`].
     pub drain_ms: u64,
-    /// See [`CommonSettings::task_user`] and what follows it.
+    /// See [`CommonSettings::allow_actions`] and what follows it.
     #[serde(flatten)]
     pub owner: OwnerRules,
     /// See [`Settings::heartbeat_ms`].
@@ -288,27 +288,27 @@ impl Config {
         self.listen.ip().is_loopback() && self.peer_listen.ip().is_loopback() && all.all(|address| is_loopback(address))
     }
 
+    /// Keeps commands away from the node's user id, unless the cluster is this user's own: that of `schednode dev`, or one on this machine only.
+    ///
+    /// # Errors
+    /// The settings allow commands that a node must not run.
+    pub fn restrict_tasks(&mut self, is_dev: bool) -> Result<(), ConfigError> {
+        let is_own = is_dev || self.is_local();
+        self.owner
+            .restrict_to_node(rustix::process::geteuid().is_root(), is_own)
+    }
+
+    /// Whether the node's worker takes tasks of users.
+    pub fn runs_tasks(&self) -> bool {
+        self.owner.allow_actions.names().is_none_or(|names| !names.is_empty())
+    }
+
     /// Returns the operator's own certificate for browsers, if one is set.
     pub fn web_certificate_files(&self) -> Option<WebCertificateFiles> {
         (!self.tls_cert.as_os_str().is_empty()).then(|| WebCertificateFiles {
             certificate: self.tls_cert.clone(),
             key: self.tls_key.clone(),
         })
-    }
-
-    /// Returns the files with keys and passwords outside of the data folder; empty paths for those that are not set. The cluster key stays
-    /// in its file after the node has copied it.
-    pub(crate) fn secret_files(&self) -> Vec<PathBuf> {
-        vec![
-            self.cluster_key_file.clone(),
-            self.tls_key.clone(),
-            self.mail.password_file.clone(),
-            // Its token may read the cluster key.
-            match self.stateful_set.is_empty() {
-                true => PathBuf::new(),
-                false => kubernetes::SERVICE_ACCOUNT_DIR.into(),
-            },
-        ]
     }
 
     /// Fills in the ports the system chose, when port 0 was asked for.

@@ -29,20 +29,6 @@ fn defaults_use_loopback_and_only_data_dir_is_required() {
     ));
 }
 
-#[test]
-fn configured_key_files_are_listed_as_secret_files() {
-    let config = Config::resolve(Settings {
-        cluster_key_file: Some("/etc/sched/cluster.key".into()),
-        tls_cert: Some("/etc/sched/web.crt".into()),
-        tls_key: Some("/etc/sched/web.key".into()),
-        ..base_settings()
-    });
-    let hidden = config.unwrap().secret_files();
-    for file in ["/etc/sched/cluster.key", "/etc/sched/web.key"] {
-        assert!(hidden.contains(&file.into()), "{file}: {hidden:?}");
-    }
-}
-
 /// Asserts that the changed settings are rejected with a message that begins with `setting` and contains `part`.
 #[track_caller]
 fn assert_rejected(setting: &str, part: &str, change: impl FnOnce(&mut Settings)) {

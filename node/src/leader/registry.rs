@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use sched_core::access::AllowList;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::plan::WorkerRequirements;
-use sched_core::session::WorkerContactLoss;
+use sched_core::session::{WorkerContactLoss, serves_users};
 use sched_core::tables::View;
 use sched_core::{StorageFault, lease};
 use sched_proto::v1::Progress;
@@ -377,10 +377,13 @@ impl WorkerRegistry {
             .collect()
     }
 
-    /// Returns the number of connected workers, their slots, and their free slots.
+    /// Returns the number of connected workers that take runs of users, their slots, and their free slots.
     pub(crate) fn capacity(&self) -> (u32, u64, u64) {
         let state = self.state.lock();
-        let linked = state.sessions.values().filter(|entry| entry.link.is_some());
+        let linked = state
+            .sessions
+            .values()
+            .filter(|entry| entry.link.is_some() && serves_users(&entry.queues));
         linked.fold((0, 0, 0), |(workers, slots, free), entry| {
             (
                 workers + 1,

@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 /// Permission bits of group and others.
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
+/// The same without the right to pass through a folder.
+const READ_AND_WRITE_BITS: u32 = 0o066;
 const WRITABLE_BY_ALL: u32 = 0o002;
 /// Created by the system in new file systems.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -63,7 +65,7 @@ pub fn restrict_to_owner(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
     if !is_owned_by_current_user(&meta) && !is_volume {
         return Err(wrong_owner_error(folder, &meta));
     }
-    restrict_permissions(folder, &meta)?;
+    restrict_permissions(folder, &meta, exempt)?;
     restrict_entries(folder, exempt)
 }
 
@@ -87,7 +89,7 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
         if !is_owned_by_current_user(&meta) && !may_be_foreign {
             return Err(wrong_owner_error(&path, &meta));
         }
-        restrict_permissions(&path, &meta)?;
+        restrict_permissions(&path, &meta, exempt)?;
         if meta.is_dir() && !is_exempt {
             restrict_entries(&path, exempt)?;
         }
@@ -106,13 +108,19 @@ fn is_owned_by_current_user(meta: &Metadata) -> bool {
     meta.uid() == rustix::process::geteuid().as_raw()
 }
 
-/// Removes the permissions of group and others.
-fn restrict_permissions(path: &Path, meta: &Metadata) -> Result<()> {
+/// Removes the permissions of group and others. Root's folders above `exempt` stay passable: runs of other users may be using them.
+fn restrict_permissions(path: &Path, meta: &Metadata, exempt: &[PathBuf]) -> Result<()> {
     let mode = meta.mode() & 0o7777;
-    if mode & GROUP_AND_OTHER_BITS == 0 || !is_owned_by_current_user(meta) {
+    let is_passable = meta.uid() == 0 && exempt.iter().any(|folder| folder.starts_with(path));
+    let removed = if is_passable {
+        READ_AND_WRITE_BITS
+    } else {
+        GROUP_AND_OTHER_BITS
+    };
+    if mode & removed == 0 || !is_owned_by_current_user(meta) {
         return Ok(());
     }
-    let restricted = Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS);
+    let restricted = Permissions::from_mode(mode & !removed);
     fs::set_permissions(path, restricted).map_err(io_error(path, "set permissions"))
 }
 
@@ -149,7 +157,12 @@ mod tests {
         }
         symlink("/etc/passwd", work.join("link")).unwrap();
         restrict_to_owner(dir.path(), std::slice::from_ref(&work)).unwrap();
-        assert_eq!([dir.path(), &inner, &work].map(mode), [0o2700; 3]);
+        let passable = if rustix::process::geteuid().is_root() {
+            0o2711
+        } else {
+            0o2700
+        };
+        assert_eq!([dir.path(), &inner, &work].map(mode), [passable, 0o2700, passable]);
         assert_eq!(mode(&file), 0o600);
         assert_eq!(mode(&work.join("theirs")), 0o644, "files of tasks keep their mode");
     }

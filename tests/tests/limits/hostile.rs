@@ -119,7 +119,15 @@ async fn check_task_umask(cluster: &Cluster) -> Result<()> {
 /// Checks the file modes below a folder, except for the tasks' own files, and returns the number of files.
 fn check_files_private(folder: &Path, of_tasks: &Path) -> Result<usize> {
     let mode = |path: &Path| Ok::<_, std::io::Error>(std::fs::symlink_metadata(path)?.permissions().mode() & 0o777);
-    ensure!(mode(folder)? == 0o700, "{}: {:o}", folder.display(), mode(folder)?);
+    // Commands of root's worker pass through on the way to their work folders.
+    let is_passable =
+        rustix::process::geteuid().is_root() && (of_tasks.starts_with(folder) || folder.ends_with("namespaces"));
+    ensure!(
+        mode(folder)? == if is_passable { 0o711 } else { 0o700 },
+        "{}: {:o}",
+        folder.display(),
+        mode(folder)?
+    );
     let mut files = 0;
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();

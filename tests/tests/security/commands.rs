@@ -1,7 +1,4 @@
 //! Commands have no access to the node that starts them, nor to commands of other namespaces.
-//!
-//! The cluster of the test has an address that is not loopback: a cluster that only this machine can reach belongs to the user who has
-//! started it, and its commands have the rights of that user.
 
 use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
@@ -16,11 +13,25 @@ const TRY_SHELL_FUNCTION: &str =
 #[test]
 fn commands_cannot_access_keys_or_other_namespaces() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
+        if !geteuid().is_root() {
+            eprintln!("NOT CHECKED: only root can give commands other users");
+            return Ok(());
+        }
         start(cluster).await?;
         let data = cluster.nodes[0].data.clone();
-        let private = "echo private > file; echo private; pwd";
+        // The process stays, so that others can try to touch it.
+        let waiting = [
+            "--namespace",
+            "shop",
+            "--",
+            "/bin/sh",
+            "-c",
+            "echo $$ > pid; exec sleep 600",
+        ];
+        let waiting = cluster.enqueue(&waiting).await?.to_string();
+        let private = "echo private > file; until [ -s pid ]; do sleep 0.05; done; cat pid; pwd";
         let shop = run(cluster, "shop", private).await?;
-        let folder = shop.lines().nth(1).unwrap_or_default();
+        let (other_run, folder) = shop.trim().split_once('\n').unwrap_or_default();
         ensure!(std::path::Path::new(folder).join("file").exists(), "{shop}");
 
         let identity = data.join("IDENTITY");
@@ -36,16 +47,17 @@ fn commands_cannot_access_keys_or_other_namespaces() {
             format!("try new-file touch '{}'", data.join("new").display()),
         ];
         let node = cluster.nodes[0].pid()?;
-        if geteuid().is_root() {
+        attempts.push(format!("try rename mv '{0}' '{0}.old'", data.join("worker").display()));
+        for pid in [&node.to_string(), "$PPID", other_run] {
+            ensure!(pid == "$PPID" || std::path::Path::new("/proc").join(pid).exists());
             attempts.extend([
-                format!("try signal-to-the-node kill -0 {node}"),
-                "try signal-to-the-supervisor kill -0 $PPID".to_owned(),
-                format!("try memory-of-the-node head -c 1 /proc/{node}/environ"),
+                format!("try signal-{pid} kill -0 {pid}"),
+                format!("try memory-{pid} head -c 1 /proc/{pid}/environ"),
+                format!("try limit-{pid} prlimit --pid {pid} --core=0:0"),
+                format!("try nice-{pid} renice -n 19 -p {pid}"),
+                format!("try disk-{pid} ionice -c 3 -p {pid}"),
+                format!("try processors-{pid} taskset -p 1 {pid}"),
             ]);
-        } else {
-            eprintln!(
-                "NOT CHECKED: signals and memory; without root, this depends on the kernel's version of Landlock"
-            );
         }
         let said = run(
             cluster,
@@ -56,41 +68,13 @@ fn commands_cannot_access_keys_or_other_namespaces() {
         ensure!(!said.contains("works"), "{said}");
         ensure!(said.matches("fails").count() == attempts.len(), "{said}");
 
-        // Programs such as sudo get no other rights, and commands are never root.
-        let said = run(
-            cluster,
-            "default",
-            "grep NoNewPrivs /proc/self/status; id -u; umask; ulimit -c",
-        )
-        .await?;
-        let lines: Vec<&str> = said.lines().collect();
-        ensure!(lines.len() == 4 && lines[0].ends_with('1') && lines[1] != "0", "{said}");
-        ensure!(lines[2..] == ["0077", "0"], "{said}");
-        // What they need works.
-        let said = run(
-            cluster,
-            "default",
-            "echo more >> file; cat file; ls / > /dev/null && echo listed",
-        )
-        .await?;
-        ensure!(said == "more\nlisted\n", "{said}");
-        Ok(())
-    });
-}
+        cluster.cli_ok(&["cancel", &waiting]).await?;
 
-#[test]
-fn replaced_key_file_stays_unreadable_under_a_reused_supervisor() {
-    scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
-        start(cluster).await?;
-        // On a busy machine, a supervisor can exit before the next command comes.
-        while run(cluster, "default", "echo $PPID").await? != run(cluster, "default", "echo $PPID").await? {}
-        let key = cluster.keys.file()?;
-        let new = key.with_extension("new");
-        std::fs::copy(&key, &new)?;
-        std::fs::rename(&new, &key)?;
-        let script = format!("{TRY_SHELL_FUNCTION}\ntry key-file grep -q . '{}'", key.display());
+        // The same tools work on the command's own process, and its folder can be named by its path.
+        let own = "prlimit --pid $$ --core=0:0 && renice -n 19 -p $$ && ionice -c 3 -p $$ && taskset -p $(taskset -p $$ | cut -d: -f2) $$";
+        let script = format!("({own}) > /dev/null && umask > $HOME/file && cat file > /dev/stdout");
         let said = run(cluster, "default", &script).await?;
-        ensure!(said == "key-file fails\n", "{said}");
+        ensure!(said == "0077\n", "{said}");
         Ok(())
     });
 }

@@ -25,22 +25,14 @@ pub struct CommonSettings {
     #[arg(long, env = "SCHED_DRAIN_MS", value_name = "MS")]
     pub drain_ms: Option<u64>,
 
-    /// User of commands whose task names none, on a worker that runs as root: commands never run as root.
-    #[arg(long, env = "SCHED_TASK_USER", value_name = "NAME")]
-    pub task_user: Option<String>,
-
-    /// Runs commands with all rights of the worker's user, so they can read the worker's keys. Only needed where the system offers no way
-    /// to confine them.
-    #[arg(long, env = "SCHED_UNCONFINED_COMMANDS", value_name = "BOOL", num_args = 0..=1, require_equals = true,
-        default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
-    pub unconfined_commands: Option<bool>,
-
     /// Actions that this worker executes: `command`, `container`, `http`, `kubernetes`, `mail`, `sample`; `any` or `none`. Others fail here,
-    /// except containers and Jobs, which wait for a worker that runs them.
+    /// except containers and Jobs, which wait for a worker that runs them. Default: `any`, but `none` for a node that other
+    /// machines can reach and that does not run as root.
     #[arg(long, env = "SCHED_ALLOW_ACTIONS", value_name = "ACTION,…", value_delimiter = ',')]
     pub allow_actions: Option<Vec<String>>,
 
-    /// Users that commands may name on this worker; `any` or `none`. The rules of the task's namespace must allow them, too.
+    /// Users that commands may name on this worker; `any` or `none`. `any` includes neither root nor the users of nodes and namespaces. The
+    /// rules of the namespace must allow them, too. Default: `any` for nodes, which refuse `root`, and `none` for stand-alone workers.
     #[arg(long, env = "SCHED_ALLOW_USERS", value_name = "NAME,…", value_delimiter = ',')]
     pub allow_users: Option<Vec<String>>,
 
@@ -133,8 +125,6 @@ impl CommonSettings {
         Self {
             containment: self.containment.or(less.containment),
             drain_ms: self.drain_ms.or(less.drain_ms),
-            task_user: self.task_user.or(less.task_user),
-            unconfined_commands: self.unconfined_commands.or(less.unconfined_commands),
             allow_actions: self.allow_actions.or(less.allow_actions),
             allow_users: self.allow_users.or(less.allow_users),
             containers: self.containers.or(less.containers),

@@ -11,8 +11,6 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-/// The user with the fewest rights.
-const TASK_USER_DEFAULT: &str = "nobody";
 /// Actions that a worker executes itself.
 const ACTIONS: [&str; 6] = ["command", "container", "http", "kubernetes", "mail", "sample"];
 /// Extra rights that a container can have: the machine's network, and full privileges.
@@ -66,10 +64,6 @@ impl Serialize for EngineChoice {
 /// Rules of a worker's owner. An action must also pass the rules of its task's namespace.
 #[derive(Clone, PartialEq, Eq, Serialize, Debug)]
 pub struct OwnerRules {
-    /// User of commands whose task names none, on a worker that runs as root.
-    pub task_user: String,
-    /// Whether commands have all rights of the worker's user. Does not apply to root.
-    pub unconfined_commands: bool,
     /// Kinds of actions.
     #[serde(serialize_with = "serialize_allow_list")]
     pub allow_actions: AllowList,
@@ -103,8 +97,6 @@ pub struct OwnerRules {
 impl Default for OwnerRules {
     fn default() -> Self {
         Self {
-            task_user: TASK_USER_DEFAULT.to_owned(),
-            unconfined_commands: false,
             allow_actions: AllowList::ANY,
             allow_users: AllowList::ANY,
             containers: None,
@@ -119,14 +111,8 @@ impl OwnerRules {
     /// Checks the settings.
     ///
     /// # Errors
-    /// The task user is root, or an action is unknown.
+    /// An action, a privilege, a path or the engine is invalid.
     pub fn resolve(settings: CommonSettings) -> Result<Self, ConfigError> {
-        let task_user = settings.task_user.filter(|user| !user.is_empty());
-        let task_user = task_user.unwrap_or_else(|| TASK_USER_DEFAULT.to_owned());
-        if matches!(task_user.as_str(), "root" | "0") {
-            let problem = "commands never run as root; expected another user, for example nobody";
-            return Err(invalid_setting("task_user", &task_user, problem));
-        }
         let allow_actions = parse_allow_list(settings.allow_actions);
         check_known_names("allow_actions", "an action", &allow_actions, &ACTIONS)?;
         let container_privileges = settings.container_privileges.map(|names| parse_allow_list(Some(names)));
@@ -148,11 +134,34 @@ impl OwnerRules {
             container_paths,
             container_privileges,
             kubernetes: settings.kubernetes.map(|names| parse_allow_list(Some(names))),
-            task_user,
-            unconfined_commands: settings.unconfined_commands.unwrap_or(false),
             allow_users: parse_allow_list(settings.allow_users),
             allow_actions,
         })
+    }
+
+    /// Restricts the rules to those of a node. Root is for stand-alone workers only. `may_share_user` says whether commands may have the node's
+    /// user id; if they must not and would, the node runs no tasks.
+    ///
+    /// # Errors
+    /// The rules name root, or commands that the node must not run.
+    pub fn restrict_to_node(&mut self, is_root: bool, may_share_user: bool) -> Result<(), ConfigError> {
+        let names = |list: &AllowList, name| !list.is_any() && list.allows(name);
+        if names(&self.allow_users, "root") {
+            let problem = "a node runs no commands as root; start `schedworker --allow-users root` beside it";
+            return Err(invalid_setting("allow_users", &self.allow_users, problem));
+        }
+        if is_root || may_share_user {
+            return Ok(());
+        }
+        if names(&self.allow_actions, "command") {
+            let problem =
+                "commands would have the node's user id, and could read its keys; start `schedworker` beside the node";
+            return Err(invalid_setting("allow_actions", &self.allow_actions, problem));
+        }
+        if self.allow_actions.is_any() {
+            self.allow_actions = AllowList::from_names::<String>([]);
+        }
+        Ok(())
     }
 
     /// Fills in the settings that depend on the cluster. In a cluster that belongs to the user of this process, commands could use the same
@@ -173,7 +182,7 @@ impl OwnerRules {
         self
     }
 
-    /// Returns the queues of the runs that the worker can take; none if these are just the runs without a queue.
+    /// Returns the queues of the runs that the worker can take.
     pub(crate) fn queues(&self) -> BTreeSet<String> {
         let has_engine = self
             .containers
@@ -193,11 +202,7 @@ impl OwnerRules {
             ),
         ];
         let queues = kinds.into_iter().filter(|(_, is_served)| *is_served);
-        let queues: BTreeSet<String> = queues.map(|(queue, _)| queue.to_owned()).collect();
-        match queues.iter().eq([ANY_QUEUE]) {
-            true => BTreeSet::new(),
-            false => queues,
-        }
+        queues.map(|(queue, _)| queue.to_owned()).collect()
     }
 
     /// Returns the namespace of Kubernetes for Jobs that name none, if there is only one.
@@ -364,6 +369,26 @@ mod tests {
     }
 
     #[test]
+    fn node_runs_no_commands_under_its_own_user_and_none_as_root() {
+        for (actions, users, is_root, may_share_user, expected) in [
+            ("", "", false, false, Some("none")),
+            ("http", "", false, false, Some("http")),
+            ("http,command", "", false, false, None),
+            ("", "", false, true, Some("any")),
+            ("command", "www", true, false, Some("command")),
+            ("", "www,root", true, true, None),
+        ] {
+            let mut rules = rules(actions, users);
+            let found = rules.restrict_to_node(is_root, may_share_user).ok();
+            assert_eq!(
+                found.map(|()| rules.allow_actions.to_string()).as_deref(),
+                expected,
+                "{actions} {users}"
+            );
+        }
+    }
+
+    #[test]
     fn container_paths_and_privileges_follow_owner_rules() {
         let container = |edit: fn(&mut ContainerAction)| {
             let mut action = ContainerAction::default();
@@ -431,20 +456,17 @@ mod tests {
                 .queues();
             queues.into_iter().collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(queues("any", "none", "none"), "");
+        assert_eq!(queues("any", "none", "none"), "@any");
         assert_eq!(queues("any", "auto", "none"), "@any @container");
         assert_eq!(queues("any", "auto", "shop"), "@any @container @kubernetes");
         assert_eq!(queues("kubernetes", "auto", "shop"), "@kubernetes");
-        assert_eq!(queues("command", "auto", "shop"), "");
+        assert_eq!(queues("command", "auto", "shop"), "@any");
+        assert_eq!(queues("none", "auto", "shop"), "");
     }
 
     #[test]
-    fn root_and_unknown_actions_are_refused() {
+    fn invalid_rules_are_refused() {
         for (settings, expected) in [
-            (
-                settings_with(|settings| settings.task_user = Some("root".to_owned())),
-                "never run as root",
-            ),
             (
                 settings_with(|settings| settings.allow_actions = list("http,queue")),
                 "expected command, container, http, kubernetes, mail, sample, any or none",

@@ -3,7 +3,6 @@
 use super::process::ProcessGroup;
 use super::{Executor, Outcome, not_started, secrets};
 use crate::WorkerClock;
-use crate::confinement::{Confinement, ProcessContext};
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
@@ -11,6 +10,7 @@ use crate::supervisor::{
     NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager,
     cause_from_stop_reason, order_from_stop_signal,
 };
+use crate::users::{CommandUsers, ProcessContext};
 use crate::wire::Job;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -18,7 +18,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_proto::action::{Action, CommandAction, ProcessLimits};
-use sched_supervisor::{AttemptFile, MountView, SupervisorCommand, pre_exec};
+use sched_supervisor::{AttemptFile, SupervisorCommand, pre_exec};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fs::File;
@@ -75,7 +75,7 @@ impl BaseEnvironment {
 /// Starts processes.
 pub struct CommandExecutor {
     surroundings: BaseEnvironment,
-    confinement: Arc<Confinement>,
+    users: Arc<CommandUsers>,
     /// Holds what runs, whatever becomes of the daemon.
     supervision: Option<SupervisorManager>,
     outside: Arc<DetachedAttempts>,
@@ -86,14 +86,14 @@ impl CommandExecutor {
     /// Returns an executor whose processes, with supervision, outlive the daemon, but not their lease or their time limit.
     pub(crate) fn new(
         surroundings: BaseEnvironment,
-        confinement: Confinement,
+        users: CommandUsers,
         supervision: Option<SupervisorManager>,
         outside: Arc<DetachedAttempts>,
         clock: WorkerClock,
     ) -> Self {
         Self {
             surroundings,
-            confinement: Arc::new(confinement),
+            users: Arc::new(users),
             supervision,
             outside,
             clock,
@@ -113,17 +113,14 @@ impl CommandExecutor {
             Ok(prepared) => prepared,
             Err(reason) => return Outcome::failure(reason),
         };
-        let (dir, view) = (
-            place.dirs.last().cloned().unwrap_or_default(),
-            place.mount_view().cloned(),
-        );
+        let dir = place.dirs.last().or(place.entry.as_ref()).cloned().unwrap_or_default();
         let birth = || self.build_launch(job, action, place.clone(), &input);
         let ended = match &self.supervision {
             Some(supervision) => self.run_supervised(supervision, job, birth, stop, output).await,
             None => run_unsupervised(birth, stop, output).await.map(Some),
         };
         match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
-            Some(ended) => self.outcome_from_process_end(job, action, ended, (&dir, view.as_ref())),
+            Some(ended) => self.outcome_from_process_end(job, action, ended, &dir),
             None => Outcome::stopped_before_start(stop),
         }
     }
@@ -144,23 +141,23 @@ impl CommandExecutor {
             ProcessEnd::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
             _ => Outcome {
                 ended_at: at.map(|at| record.started.to_wall_clock_time(at)),
-                ..self.outcome_from_process_end(&record.job, action, ended, (dir, None))
+                ..self.outcome_from_process_end(&record.job, action, ended, dir)
             },
         }
     }
 
-    /// Judges the end of a process that was to start in this folder and view.
+    /// Judges the end of a process that was to start in this  folder.
     fn outcome_from_process_end(
         &self,
         job: &Job,
         action: &CommandAction,
         ended: ProcessOutcome,
-        (dir, view): (&Path, Option<&MountView>),
+        dir: &Path,
     ) -> Outcome {
         let (program, path) = (action.argv.first().map_or("", String::as_str), &self.surroundings.path);
         match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => Outcome::detached(),
-            (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, dir, path, view, &e),
+            (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, dir, path, &e),
             (ProcessEnd::Unknown, _) => {
                 Outcome::failure("the exit code is not known: the supervisor of the process was killed, and it with it")
             }
@@ -235,15 +232,14 @@ impl CommandExecutor {
             Some(secret) => Cow::Owned(secrets::resolve_secret_ref(secret, &job.secrets)?),
             None => Cow::Borrowed(&action.stdin[..]),
         };
-        if user.is_none() && dir.is_none() && self.confinement.is_context_cached(&job.namespace) {
-            return Ok((self.confinement.process_context(&job.namespace, None, None)?, input));
+        if user.is_none() && dir.is_none() && self.users.is_context_cached(&job.namespace) {
+            return Ok((self.users.process_context(&job.namespace, None, None)?, input));
         }
-        let (confinement, namespace) = (self.confinement.clone(), job.namespace.clone());
+        let (users, namespace) = (self.users.clone(), job.namespace.clone());
         let (user, dir) = (user.clone(), dir.clone());
-        let place = tokio::task::spawn_blocking(move || {
-            confinement.process_context(&namespace, user.as_deref(), dir.as_deref())
-        })
-        .await;
+        let place =
+            tokio::task::spawn_blocking(move || users.process_context(&namespace, user.as_deref(), dir.as_deref()))
+                .await;
         Ok((place.map_err(|e| e.to_string())??, input))
     }
 
@@ -265,8 +261,8 @@ impl CommandExecutor {
             dirs: place.dirs,
             user: place.credentials,
             umask: place.umask,
-            confinement: place.confinement,
-            rules: place.rules,
+            entry: place.entry,
+            login: place.login,
             limits: to_supervisor_limits(action.limits.unwrap_or_default()),
             keep_processes: action.keep_processes,
             stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?,
@@ -282,12 +278,18 @@ impl CommandExecutor {
         };
         let mut all: Vec<(OsString, OsString)> = vec![
             ("PATH".into(), self.surroundings.path.clone()),
-            ("LANG".into(), self.surroundings.lang.clone()),
             ("SHELL".into(), SHELL.into()),
             ("HOME".into(), place.home.clone()),
             ("USER".into(), place.name.clone()),
             ("LOGNAME".into(), place.name.clone()),
         ];
+        // A session has the system's own.
+        all.extend(
+            place
+                .login
+                .is_none()
+                .then(|| ("LANG".into(), self.surroundings.lang.clone())),
+        );
         let owned = |(name, value): (String, String)| (name.into(), value.into());
         all.extend(trace_variable(job).map(owned));
         all.extend(env.clone().into_iter().map(owned));
@@ -358,7 +360,13 @@ fn spawn_process_group(birth: ProcessLaunch) -> io::Result<ProcessGroup> {
     command.args(args).env_clear().envs(birth.env);
     let input = birth.stdin.map_or_else(Stdio::null, Stdio::from);
     command.stdin(input).stdout(birth.output).stderr(errors);
-    let birth = pre_exec::PreExec::new(&birth.dirs, birth.user.as_ref(), birth.umask, birth.limits)?;
+    let birth = pre_exec::PreExec::new(
+        birth.entry.as_deref(),
+        &birth.dirs,
+        birth.user.as_ref(),
+        birth.umask,
+        birth.limits,
+    )?;
     pre_exec::set_pre_exec(command.as_std_mut(), birth);
     ProcessGroup::spawn(&mut command)
 }

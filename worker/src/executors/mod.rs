@@ -10,7 +10,6 @@ mod not_started;
 mod process;
 mod sample;
 mod secrets;
-pub(crate) mod user;
 mod written;
 
 pub use command::{BaseEnvironment, CommandExecutor};

@@ -3,7 +3,7 @@
 use super::Outcome;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use sched_supervisor::MountView;
+use sched_supervisor::{ACCOUNT_REFUSED_ERRNO, SESSION_FAILED_ERRNO};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,14 +18,8 @@ const NOT_TRIED_RETRY_DELAY_MS: u64 = 1_000;
 /// The first line of a script is read so far, as the kernel does.
 const FIRST_LINE_BYTES_MAX: u64 = 255;
 
-/// Returns the outcome of a run whose program was not started in `dir` with this `PATH` and view of the file system.
-pub(super) fn outcome_from_start_error(
-    program: &str,
-    dir: &Path,
-    path: &OsStr,
-    view: Option<&MountView>,
-    error: &io::Error,
-) -> Outcome {
+/// Returns the outcome of a run whose program was not started in `dir` with this `PATH` .
+pub(super) fn outcome_from_start_error(program: &str, dir: &Path, path: &OsStr, error: &io::Error) -> Outcome {
     let passing = [
         Errno::AGAIN,
         Errno::NOMEM,
@@ -45,33 +39,24 @@ pub(super) fn outcome_from_start_error(
             let reason = format!("{program:?} was not started: the process that starts commands was killed");
             Outcome::snooze(NOT_TRIED_RETRY_DELAY_MS, reason)
         }
+        Some(ACCOUNT_REFUSED_ERRNO) => Outcome::failure(
+            "PAM refuses the account of the task's user, as it would for cron: the account or its password may have expired",
+        ),
+        Some(SESSION_FAILED_ERRNO) => Outcome::failure(
+            "PAM has not opened a session for the task's user, or not in time; the system's log has the reason",
+        ),
         Some(errno) if passing.contains(&errno) => {
             Outcome::snooze(NO_RESOURCES_DELAY_MS, format!("{program:?} cannot be started: {error}"))
         }
         errno => {
-            let reason = errno.and_then(|errno| explain_start_error(program, dir, path, view, errno));
+            let reason = errno.and_then(|errno| explain_start_error(program, dir, path, errno));
             Outcome::failure(reason.unwrap_or_else(|| format!("{program:?} cannot be started: {error}")))
         }
     }
 }
 
-fn explain_start_error(
-    program: &str,
-    dir: &Path,
-    path: &OsStr,
-    view: Option<&MountView>,
-    errno: Errno,
-) -> Option<String> {
+fn explain_start_error(program: &str, dir: &Path, path: &OsStr, errno: Errno) -> Option<String> {
     let file = find_program(program, dir, path);
-    // The worker sees the file, but the command did not.
-    if let (Errno::NOENT, Some(file), Some(view)) = (errno, &file, view)
-        && view.hides(file)
-    {
-        return Some(format!(
-            "{program:?} cannot be started: {} is closed to the command; put the program into a folder that every user may enter",
-            view.covered.display()
-        ));
-    }
     // A folder of `PATH` that is closed to the task's user makes the system say so of any program that it does not find.
     let errno = match (errno, &file) {
         (Errno::ACCESS, None) if !program.contains('/') => Errno::NOENT,

@@ -2,7 +2,6 @@
 
 mod adopted;
 mod cgroup;
-mod idle;
 mod program;
 mod supervised;
 
@@ -15,19 +14,19 @@ use crate::detached::format_token;
 use crate::stop::{StopCause, StopSignal, StopUrgency};
 use crate::wire::Job;
 use cgroup::Cgroups;
-use idle::{IdleSupervisors, Supervisor};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use sched_core::AttemptToken;
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::action::Action;
 use sched_supervisor::container::ContainerSpec;
 use sched_supervisor::pre_exec::{Credentials, Limits};
 use sched_supervisor::{
-    AttemptFile, Confinement, Files, ForkServer, MountView, PROGRAM, ProcessSpec, Ruleset, RunCgroup, SUPERVISOR_ARG,
-    StopReason, SupervisorCommand, send_request,
+    AttemptFile, Files, ForkServer, Login, PROGRAM, ProcessSpec, RunCgroup, SUPERVISOR_ARG, StopReason,
+    SupervisorCommand, send_request,
 };
+use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeWriter};
@@ -46,6 +45,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 const DETACH_DELAY: Duration = Duration::from_secs(1);
 /// Processes that are being started at once, for each processor: one waits for the disk or the kernel while another is worked on.
 const CONCURRENT_STARTS_PER_CORE: usize = 2;
+/// Maximum number of idle supervisors. Each costs a process and an open file, and short commands keep fewer than this busy.
+const IDLE_MAX: usize = 32;
 /// For a supervisor to read a description that is longer than the buffer of its socket.
 const SPEC_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -71,7 +72,16 @@ struct Inner {
     births: Arc<Semaphore>,
     /// Started with the first process, and again when it has died.
     server: Mutex<Option<ForkServer>>,
-    idle: Mutex<IdleSupervisors>,
+    /// Supervisors that wait for another run, the longest idle first. Some may have exited.
+    idle: Mutex<VecDeque<Supervisor>>,
+}
+
+/// The worker's end of a supervisor. An idle supervisor exits when this is dropped, or by itself after some seconds.
+#[derive(Clone, Debug)]
+struct Supervisor {
+    socket: Arc<UnixStream>,
+    /// Known from its first start on.
+    pid: Option<Pid>,
 }
 
 /// Leave to start one process, until it has started. Without it hundreds of due commands would share the processors for so long
@@ -276,8 +286,8 @@ impl SupervisorManager {
             dirs: birth.dirs,
             user: birth.user,
             umask: birth.umask,
-            confinement: birth.confinement,
-            is_trial: false,
+            entry: birth.entry,
+            login: birth.login,
             limits: birth.limits,
             keep_processes: birth.keep_processes,
             time_limit: job.time_limit,
@@ -293,9 +303,8 @@ impl SupervisorManager {
             attempt: attempt.as_fd(),
             output: birth.output.as_fd(),
             input: birth.stdin.as_ref().map(AsFd::as_fd),
-            rules: birth.rules.as_deref().map(AsFd::as_fd),
         };
-        let idle = (!is_repeated).then(|| inner.send_to_idle_supervisor(spec.mount_view(), &description, &files));
+        let idle = (!is_repeated).then(|| inner.send_to_idle_supervisor(&description, &files));
         let (supervisor, taken) = match idle.flatten() {
             Some(asked) => asked,
             None => {
@@ -303,7 +312,6 @@ impl SupervisorManager {
                 let supervisor = Supervisor {
                     socket: Arc::new(socket),
                     pid: None,
-                    view: spec.mount_view().cloned().map(Arc::new),
                 };
                 (supervisor, taken)
             }
@@ -335,20 +343,22 @@ impl Inner {
         self.server.lock()
     }
 
-    fn lock_idle_supervisors(&self) -> MutexGuard<'_, IdleSupervisors> {
-        // Each change is a single step.
-        self.idle.lock()
+    fn add_idle_supervisor(&self, supervisor: Supervisor) {
+        let mut idle = self.idle.lock();
+        if idle.len() == IDLE_MAX {
+            idle.pop_front();
+        }
+        idle.push_back(supervisor);
     }
 
-    /// Sends a [`send_request`] to an idle supervisor with this view, if there is one. Drops those that have exited.
+    /// Sends a [`send_request`] to the supervisor that was busy last, so that surplus ones stay idle and exit. Drops those that have exited.
     fn send_to_idle_supervisor(
         &self,
-        view: Option<&MountView>,
         description: &[u8],
         files: &Files<BorrowedFd<'_>>,
     ) -> Option<(Supervisor, usize)> {
         loop {
-            let supervisor = self.lock_idle_supervisors().take(view)?;
+            let supervisor = self.idle.lock().pop_back()?;
             if let Ok(taken) = send_request(&*supervisor.socket, description, files) {
                 return Some((supervisor, taken));
             }
@@ -395,10 +405,9 @@ pub(super) struct ProcessLaunch {
     pub(super) dirs: Vec<PathBuf>,
     pub(super) user: Option<Credentials>,
     pub(super) umask: Option<u32>,
-    /// What is kept from it.
-    pub(super) confinement: Option<Confinement>,
-    /// Rules that the confinement asks for.
-    pub(super) rules: Option<Arc<Ruleset>>,
+    /// A folder to enter before the change of user.
+    pub(super) entry: Option<PathBuf>,
+    pub(super) login: Option<Login>,
     pub(super) limits: Limits,
     /// What it leaves behind is not killed.
     pub(super) keep_processes: bool,

@@ -217,7 +217,7 @@ impl SupervisedProcess {
             }
             "idle" => {
                 self.closed = true;
-                self.supervision.0.lock_idle_supervisors().add(self.supervisor.clone());
+                self.supervision.0.add_idle_supervisor(self.supervisor.clone());
             }
             "failed" => {
                 let error = number().map_or_else(|| io::Error::other(rest.to_owned()), io::Error::from_raw_os_error);
@@ -264,7 +264,6 @@ mod tests {
         let supervisor = Supervisor {
             socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
             pid: None,
-            view: None,
         };
         (
             SupervisedProcess::new(supervision, supervisor, None, None, leave),

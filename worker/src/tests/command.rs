@@ -1,9 +1,9 @@
 use super::{BaseEnvironment, CommandExecutor};
-use crate::confinement::Confinement;
 use crate::output::{OutputLimits, OutputWriter};
 use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::supervisor::{ProcessContainment, SupervisorManager};
 use crate::tests::{RunnerHarness, command, expect_failure, failure, job, secret, secrets, shell_job};
+use crate::users::CommandUsers;
 use crate::wire::Job;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use sched_core::access::AllowList;
@@ -166,10 +166,10 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
         std::fs::write(dir.join(SUPERVISOR_ARG), format!("echo >> servers; {server}\n")).unwrap();
         let grace = Duration::from_secs(5);
         let supervision = SupervisorManager::new("/bin/sh".into(), dir, grace, ProcessContainment::Subreaper).unwrap();
-        let confinement = Confinement::unconfined(dir, "/nowhere/x", "me");
+        let users = CommandUsers::in_folder(dir, "/nowhere/x", "me");
         let executor = CommandExecutor::new(
             BaseEnvironment::from_environment(),
-            confinement,
+            users,
             Some(supervision),
             bench.runner.outside.clone(),
             crate::tests::clock(),

@@ -2,7 +2,6 @@
 
 use crate::attempt::AttemptRunner;
 use crate::config::{EngineChoice, OwnerRules};
-use crate::confinement::{Confinement, TaskOptions};
 use crate::detached::DetachedAttempts;
 use crate::executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
@@ -12,8 +11,9 @@ use crate::journal::JournalOptions;
 use crate::output::{OutputLimits, OutputStore};
 use crate::stop::StopRequester;
 use crate::traces::Tracer;
+use crate::users::CommandUsers;
 use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
-use crate::{WorkerClock, WorkerHandle, WorkerOptions, WorkerStatus, start};
+use crate::{TaskOptions, WorkerClock, WorkerHandle, WorkerOptions, WorkerStatus, start};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use sched_client::worker::link::{Connection, Dialer, OpenLeaderStream};
@@ -184,11 +184,11 @@ impl RunnerHarness {
             path: "/usr/bin:/bin".into(),
             lang: "C".into(),
         };
-        let confinement = Confinement::unconfined(dir.path(), "/nowhere/x", "me");
+        let users = CommandUsers::in_folder(dir.path(), "/nowhere/x", "me");
         let outside = Arc::new(DetachedAttempts::open(dir.path()).unwrap());
         let (_, cluster) = watch::channel("c1".to_owned());
         let executors = Executors {
-            command: CommandExecutor::new(surroundings, confinement, None, outside.clone(), clock()),
+            command: CommandExecutor::new(surroundings, users, None, outside.clone(), clock()),
             http: HttpExecutor::new(clock(), cluster.clone()),
             sample: SampleExecutor,
             mail: MailExecutor::new(mail, clock()),

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Supervisors are forked by a [`ForkServer`], which saves the start of a program for each. A supervisor whose run has left nothing behind
-//! takes another [`send_request`], which saves the fork and the set-up of a [`MountView`].
+//! takes another [`send_request`], which saves the fork.
 //!
 //! The supervisor starts the run's process and hears of every acknowledged heartbeat. It ends the process tree on its own when the lease or
 //! the time limit expires, even if the worker is stopped, starved or dead. The end of the worker ends nothing: output and exit status go to
@@ -18,8 +18,7 @@
 //! Then even processes that fork faster than the supervisor finds them are killed at once, and processes that outlive a killed
 //! supervisor are still found.
 //!
-//! A process can be confined ([`Confinement`]): a [`MountView`] hides files, and rules of Landlock ([`Ruleset`]) keep it from tracing and signalling
-//! other processes. Where no view is possible, rules hide the files too.
+//! A process of a named user runs in a PAM session ([`Login`]), as under cron.
 //!
 //! A container has a supervisor of another kind ([`container`]).
 //!
@@ -32,13 +31,12 @@ mod cgroup;
 mod clock;
 pub mod container;
 mod fork;
-mod landlock;
 mod lease;
 mod mask;
 mod order;
 mod output;
+mod pam;
 pub mod pre_exec;
-mod probe;
 mod procs;
 mod request;
 mod run;
@@ -47,25 +45,22 @@ mod spawn;
 mod spec;
 mod supervisor;
 mod tree;
-mod view;
 
 pub use attempt::{AttemptFile, ProcessEnd};
 pub use cgroup::{CgroupVersion, RunCgroup};
 pub use clock::time_since_boot;
-pub use landlock::Ruleset;
 pub use lease::Lease;
 pub use mask::SecretRedactor;
 pub use order::{StopReason, SupervisorCommand};
-pub use probe::{PROBE_SUCCESS_ERRNO, probe_confinement};
+pub use pam::{ACCOUNT_REFUSED_ERRNO, Login, SESSION_FAILED_ERRNO};
 pub use procs::{ProcessStat, processes};
 pub use request::{Files, send_request};
 pub use server::{ForkServer, main};
-pub use spec::{Confinement, LandlockMode, ProcessSpec};
-pub use view::MountView;
+pub use spec::ProcessSpec;
 
 /// Time between two looks at an attempt file, by a supervisor without its worker and by the worker that has adopted it.
 pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 /// First argument of a fork server, and of the supervisor of a container. The daemon also becomes one when it gets this argument.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
 /// Name of the supervisor program. The number is the version of its messages, so that the daemon never starts an incompatible one.
-pub const PROGRAM: &str = "sched-supervise-6";
+pub const PROGRAM: &str = "sched-supervise-7";

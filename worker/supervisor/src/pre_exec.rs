@@ -2,24 +2,18 @@
 #![allow(unsafe_code, reason = "`pre_exec` is unsafe: see the block for what makes it safe")]
 
 use crate::fork;
-use crate::landlock::Ruleset;
-use crate::probe::PROBE_SUCCESS_ERRNO;
-use crate::spec::Confinement;
 use rustix::fs::Mode;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
     setsid, umask,
 };
-use rustix::thread::{
-    CapabilitySet, CapabilitySets, Gid, Uid, clear_ambient_capability_set, set_capabilities, set_no_new_privs,
-    set_thread_gid, set_thread_groups, set_thread_res_uid,
-};
+use rustix::thread::{Gid, Uid, clear_ambient_capability_set, set_thread_gid, set_thread_groups, set_thread_res_uid};
 use std::ffi::CString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Time between SIGXCPU at the soft limit of processor time and SIGKILL at the hard limit, in seconds.
@@ -48,7 +42,7 @@ pub struct Limits {
 }
 
 /// Process settings applied before its program starts. Child processes inherit the limits, each with its own count.
-pub struct PreExec<'a> {
+pub struct PreExec {
     /// Working directory: the last of these that the process may enter.
     dirs: Vec<CString>,
     /// User and groups, if they differ from this process's.
@@ -60,22 +54,17 @@ pub struct PreExec<'a> {
     parent: Option<Pid>,
     /// The file of a cgroup that moves a process into it when the process writes `0`.
     cgroup: Option<OwnedFd>,
-    /// Whether the process gives up rights.
-    is_confined: bool,
     /// Folder to enter before the change of user.
     entry: Option<CString>,
-    /// Rules that the process accepts.
-    rules: Option<&'a Ruleset>,
-    /// Whether to end instead of starting the program.
-    is_trial: bool,
 }
 
-impl<'a> PreExec<'a> {
+impl PreExec {
     /// Returns settings for a process in a new session.
     ///
     /// # Errors
     /// The name of a folder contains a zero byte.
     pub fn new(
+        entry: Option<&Path>,
         dirs: &[PathBuf],
         credentials: Option<&Credentials>,
         umask: Option<u32>,
@@ -93,32 +82,8 @@ impl<'a> PreExec<'a> {
             limits,
             parent: None,
             cgroup: None,
-            is_confined: false,
-            entry: None,
-            rules: None,
-            is_trial: false,
+            entry: entry.map(|dir| CString::new(dir.as_os_str().as_bytes())).transpose()?,
         })
-    }
-
-    /// Confines the process. This process must have entered its view already, and `rules` are those that the confinement asks for.
-    ///
-    /// # Errors
-    /// The name of a folder contains a zero byte.
-    pub(crate) fn with_confinement(self, confinement: &Confinement, rules: Option<&'a Ruleset>) -> io::Result<Self> {
-        let entry = confinement.entry.as_ref();
-        let entry = entry.map(|folder| CString::new(folder.as_os_str().as_bytes()));
-        Ok(Self {
-            is_confined: true,
-            entry: entry.transpose()?,
-            rules,
-            ..self
-        })
-    }
-
-    /// Ends the process when everything is set up, with the error [`PROBE_SUCCESS_ERRNO`].
-    #[must_use]
-    pub(crate) fn with_exit_after_setup(self, is_trial: bool) -> Self {
-        Self { is_trial, ..self }
     }
 
     /// Ties the new process to this one. This process must start it from its main thread, because the kernel kills it when the thread that
@@ -158,12 +123,6 @@ impl<'a> PreExec<'a> {
         }
         // After the change of user, so that the user's access rights apply.
         enter_working_dir(&self.dirs)?;
-        if self.is_confined {
-            drop_privileges()?;
-        }
-        if let Some(rules) = &self.rules {
-            rules.apply()?;
-        }
         // After the change of user, which resets it.
         if let Some(parent) = self.parent {
             set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -172,28 +131,8 @@ impl<'a> PreExec<'a> {
                 return Err(rustix::io::Errno::SRCH.into());
             }
         }
-        apply_limits(self.limits)?;
-        if self.is_trial {
-            return Err(PROBE_SUCCESS_ERRNO.into());
-        }
-        Ok(())
+        apply_limits(self.limits)
     }
-}
-
-/// Drops all capabilities and the means to get others, such as setuid programs. Forbids core dumps, which can contain secrets.
-fn drop_privileges() -> io::Result<()> {
-    set_no_new_privs(true)?;
-    clear_ambient_capability_set()?;
-    let none = CapabilitySet::empty();
-    set_capabilities(
-        None,
-        CapabilitySets {
-            effective: none,
-            permitted: none,
-            inheritable: none,
-        },
-    )?;
-    set_capped_rlimit(Resource::Core, 0, 0)
 }
 
 /// Changes to the last of the folders that this process may enter.
@@ -209,7 +148,7 @@ fn enter_working_dir(dirs: &[CString]) -> io::Result<()> {
 }
 
 /// Applies the settings to the process that `command` starts.
-pub fn set_pre_exec(command: &mut Command, birth: PreExec<'static>) {
+pub fn set_pre_exec(command: &mut Command, birth: PreExec) {
     // SAFETY: between fork and exec, only async-signal-safe functions are allowed, because other threads may have held locks. `apply` makes
     // system calls on numbers and text that the closure owns. It takes no lock and allocates nothing, even if it fails.
     unsafe {

@@ -18,11 +18,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 /// Files in a request: those of [`Files`].
-const FILES_MAX: usize = 4;
+const FILES_MAX: usize = 3;
 /// Flag in the first byte of a request: an input comes with it, in addition to the output.
 const HAS_INPUT: u8 = 1;
-/// Flag for rules, like [`HAS_INPUT`].
-const HAS_LANDLOCK_RULES: u8 = 2;
 
 /// Open files for a process.
 #[derive(Clone, Copy, Debug)]
@@ -33,8 +31,6 @@ pub struct Files<F> {
     pub output: F,
     /// Standard input. `None`: it is empty.
     pub input: Option<F>,
-    /// The [`Ruleset`](crate::Ruleset) for [`LandlockMode::Sent`](crate::LandlockMode::Sent).
-    pub rules: Option<F>,
 }
 
 impl Files<OwnedFd> {
@@ -42,26 +38,14 @@ impl Files<OwnedFd> {
     pub(crate) fn unpack(what: u8, files: Vec<OwnedFd>) -> Option<Self> {
         let mut files = files.into_iter();
         let (attempt, output) = (files.next()?, files.next()?);
-        let mut optional = |bit: u8| {
-            if what & bit == 0 {
-                Some(None)
-            } else {
-                files.next().map(Some)
-            }
-        };
-        let (input, rules) = (optional(HAS_INPUT)?, optional(HAS_LANDLOCK_RULES)?);
-        files.next().is_none().then_some(Self {
-            attempt,
-            output,
-            input,
-            rules,
-        })
+        let input = if what == HAS_INPUT { Some(files.next()?) } else { None };
+        files.next().is_none().then_some(Self { attempt, output, input })
     }
 }
 
 /// Whether a byte belongs to an order, and does not begin a request.
 pub(crate) fn is_order(byte: u8) -> bool {
-    byte > HAS_INPUT | HAS_LANDLOCK_RULES
+    byte > HAS_INPUT
 }
 
 /// Asks an idle supervisor to start the process of a [`ProcessSpec`](crate::ProcessSpec), given in its encoded form. Does not block. Returns how much of
@@ -70,10 +54,9 @@ pub(crate) fn is_order(byte: u8) -> bool {
 /// # Errors
 /// [`BrokenPipe`](io::ErrorKind::BrokenPipe): the supervisor has ended. After any error, nothing is started.
 pub fn send_request(supervisor: impl AsFd, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<usize> {
-    let what = u8::from(files.input.is_some()) * HAS_INPUT + u8::from(files.rules.is_some()) * HAS_LANDLOCK_RULES;
+    let what = u8::from(files.input.is_some()) * HAS_INPUT;
     let mut all = vec![files.attempt, files.output];
     all.extend(files.input);
-    all.extend(files.rules);
     send(supervisor, what, &all, description)
 }
 
@@ -119,17 +102,12 @@ mod tests {
         for (what, count, is_valid) in [
             (0, 2, true),
             (HAS_INPUT, 3, true),
-            (HAS_LANDLOCK_RULES, 3, true),
-            (HAS_INPUT | HAS_LANDLOCK_RULES, 4, true),
             (0, 1, false),
             (0, 3, false),
             (HAS_INPUT, 2, false),
-            (HAS_INPUT | HAS_LANDLOCK_RULES, 3, false),
         ] {
             let unpacked = Files::unpack(what, files(count));
             assert_eq!(unpacked.is_some(), is_valid, "{what} with {count} files");
         }
-        let unpacked = Files::unpack(HAS_LANDLOCK_RULES, files(3)).unwrap();
-        assert!(unpacked.input.is_none() && unpacked.rules.is_some());
     }
 }

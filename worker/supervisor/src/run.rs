@@ -7,9 +7,9 @@
 //! When the worker's socket closes, the run continues, and the supervisor takes its orders from the [attempt file](crate::AttemptFile).
 
 use crate::attempt::{AttemptFile, ProcessEnd};
-use crate::landlock::Ruleset;
 use crate::order::{StopReason, SupervisorCommand};
 use crate::output::Output;
+use crate::pam::Session;
 use crate::pre_exec::PreExec;
 use crate::request::Files;
 use crate::spawn::spawn;
@@ -17,11 +17,13 @@ use crate::spec::ProcessSpec;
 use crate::tree::ProcessTree;
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, Lease, clock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::Mode;
 use rustix::io::Errno;
-use rustix::process::{Pid, WaitOptions, getpid, wait};
+use rustix::process::{Pid, WaitOptions, getpid, umask, wait};
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::fchown;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -43,15 +45,14 @@ pub(crate) fn send(mut worker: &UnixStream, message: &str) {
     let _ = worker.write_all(format!("{message}\n").as_bytes());
 }
 
-/// Supervises a process until it and all its descendants have ended, or the remaining ones may stay. Returns whether none is left. This
-/// process must be a subreaper without children, and in the view of the process. `ends` is readable when a child has ended.
+/// Supervises a process until it and all its descendants have ended, or the remaining ones may stay. Returns whether this process can
+/// serve another run. It must be a subreaper without children. `ends` is readable when a child has ended.
 ///
 /// # Errors
 /// The process was not started.
 pub(crate) fn supervise(
     spec: &ProcessSpec,
     files: Files<OwnedFd>,
-    rules: Option<&Ruleset>,
     worker: &UnixStream,
     ends: BorrowedFd<'_>,
 ) -> io::Result<bool> {
@@ -59,8 +60,9 @@ pub(crate) fn supervise(
     let file = AttemptFile::from(files.attempt);
     file.initialize_with_record(&spec.record)?;
     let started = clock::time_since_boot();
+    let mut session = None;
     let begun = Output::new(&file, files.output, &spec.secrets)
-        .and_then(|(output, sink)| Ok((output, start(spec, files.input, sink, rules, worker, &tree)?)));
+        .and_then(|(output, sink)| Ok((output, start(spec, files.input, sink, &mut session, worker, &tree)?)));
     let (output, main) = begun.inspect_err(|e| {
         let error = e.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
         let _ = file.set_process_end(ProcessEnd::NotStarted(error), started);
@@ -83,6 +85,7 @@ pub(crate) fn supervise(
         ends,
         main,
         keep_processes: spec.keep_processes,
+        has_session: session.is_some(),
         deadlines: Deadlines {
             lease: spec.lease,
             limit: spec.time_limit.map(|limit| started + limit),
@@ -96,18 +99,24 @@ pub(crate) fn supervise(
         left: Vec::new(),
         has_failed: false,
     };
-    Ok(watch.run())
+    Ok(watch.run() && session.is_none())
 }
 
-/// Starts the process, and closes the supervisor's copies of its files.
+/// Opens the user's session, starts the process, and closes the supervisor's copies of its files.
 fn start(
     spec: &ProcessSpec,
     input: Option<OwnedFd>,
     output: PipeWriter,
-    rules: Option<&Ruleset>,
+    session: &mut Option<Session>,
     worker: &UnixStream,
     tree: &ProcessTree,
 ) -> io::Result<Pid> {
+    let (mut mask, mut defaults) = (spec.umask, Vec::new());
+    if let Some(login) = &spec.login {
+        // Before the session, whose modules may set another one.
+        mask.take().map(Mode::from_raw_mode).map(umask);
+        defaults = session.insert(Session::open(login, worker)?).environment()?;
+    }
     if spec.starts_by.is_some_and(|by| by <= clock::time_since_boot()) {
         // The worker was suspended between its decision to start and now.
         return Err(Errno::TIME.into());
@@ -124,18 +133,19 @@ fn start(
         }
         None => None,
     };
-    let mut birth = PreExec::new(&spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
-    if let Some(confinement) = &spec.confinement {
-        birth = birth.with_confinement(confinement, rules)?;
+    if let Some(user) = &spec.user {
+        // `/dev/stdout` opens the pipe again, which only its owner may do.
+        let _ = fchown(&output, Some(user.uid), None);
     }
-    let birth = birth
-        .with_supervisor(cgroup.map(Into::into))
-        .with_exit_after_setup(spec.is_trial);
+    let birth = PreExec::new(spec.entry.as_deref(), &spec.dirs, spec.user.as_ref(), mask, spec.limits)?;
+    let birth = birth.with_supervisor(cgroup.map(Into::into));
     let input = match input {
         Some(input) => input,
         None => File::open("/dev/null")?.into(),
     };
-    spawn(spec, input.as_fd(), output.as_fd(), &birth)
+    let started = spawn(spec, &defaults, input.as_fd(), output.as_fd(), &birth);
+    session.iter().for_each(Session::restore_own_limits);
+    started
 }
 
 /// When a run is ended without an order, as times since boot.
@@ -181,6 +191,8 @@ struct TreeMonitor<'a> {
     main: Pid,
     /// Whether others may continue after it.
     keep_processes: bool,
+    /// Whether a PAM session has changed this process.
+    has_session: bool,
     deadlines: Deadlines,
     grace: Duration,
     /// The beginning of an order.
@@ -261,7 +273,7 @@ impl TreeMonitor<'_> {
         self.output.close();
         let why = self.why.map_or(String::new(), |why| format!(" {}", why as u64));
         // One message wakes the worker only once.
-        let idle = if is_empty { "\nidle" } else { "" };
+        let idle = if is_empty && !self.has_session { "\nidle" } else { "" };
         send(self.worker, &format!("ended {status}{why}{idle}"));
     }
 

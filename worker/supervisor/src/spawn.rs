@@ -2,7 +2,7 @@
 //!
 //! A fork copies the page tables, both processes then copy each page that they write, and the start of the program throws it all away. Here
 //! the new process borrows the memory of this one, which waits until the program has started. `posix_spawn` does the same, but it cannot
-//! change the user or accept rules.
+//! change the user.
 #![allow(
     unsafe_code,
     reason = "a process that shares memory has no safe wrapper: see each block for what makes it safe"
@@ -14,11 +14,10 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::ffi::{CString, c_char, c_int, c_void};
-use std::io;
+use std::ffi::{CString, OsString, c_char, c_int, c_void};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::ptr;
+use std::{io, ptr};
 
 /// Stack of the new process, without the copy of the arguments that `execvp` makes for a script. The longest path needs 4 KiB of it.
 const STACK_BYTES: usize = 64 * 1024;
@@ -34,24 +33,26 @@ struct SpawnContext<'a> {
     argv: &'a [*const c_char],
     input: BorrowedFd<'a>,
     output: BorrowedFd<'a>,
-    birth: &'a PreExec<'a>,
+    birth: &'a PreExec,
     /// Set by the new process if its program has not started.
     error: Option<Errno>,
 }
 
-/// Starts the program of `spec` as a child of this process, which must have only one thread. After an error, no child is left.
+/// Starts the program of `spec` as a child of this process, which must have only one thread. `defaults` are variables that `spec` may
+/// replace. After an error, no child is left.
 pub(crate) fn spawn(
     spec: &ProcessSpec,
+    defaults: &[(OsString, OsString)],
     input: BorrowedFd<'_>,
     output: BorrowedFd<'_>,
-    birth: &PreExec<'_>,
+    birth: &PreExec,
 ) -> io::Result<Pid> {
     if spec.argv.is_empty() {
         return Err(Errno::INVAL.into());
     }
     let args = spec.argv.iter().map(|arg| CString::new(arg.as_bytes()));
     let args = args.collect::<Result<Vec<_>, _>>()?;
-    let variables = build_env_strings(spec)?;
+    let variables = build_env_strings(defaults.iter().chain(&spec.env))?;
     let (argv, env) = (null_terminated_pointers(&args), null_terminated_pointers(&variables));
     let mut start = SpawnContext {
         argv: &argv,
@@ -82,8 +83,8 @@ pub(crate) fn spawn(
 }
 
 /// Returns the environment as `name=value`. The last value of a name counts.
-fn build_env_strings(spec: &ProcessSpec) -> io::Result<Vec<CString>> {
-    let by_name: BTreeMap<_, _> = spec.env.iter().map(|(name, value)| (name, value)).collect();
+fn build_env_strings<'a>(variables: impl Iterator<Item = &'a (OsString, OsString)>) -> io::Result<Vec<CString>> {
+    let by_name: BTreeMap<_, _> = variables.map(|(name, value)| (name, value)).collect();
     let texts = by_name
         .iter()
         .map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));

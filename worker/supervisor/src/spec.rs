@@ -2,8 +2,8 @@
 
 use crate::Lease;
 use crate::cgroup::{CgroupVersion, RunCgroup};
+use crate::pam::Login;
 use crate::pre_exec::{Credentials, Limits};
-use crate::view::MountView;
 use data_encoding::BASE64;
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
@@ -19,41 +19,6 @@ const LENGTH_BYTES: usize = size_of::<u32>();
 /// Longest description. The system accepts less than 8 MiB of arguments and environment.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// What is kept from a process. It never gets more rights than it starts with, has no capabilities and writes no core dumps.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Confinement {
-    /// View of the file system, if it is not the supervisor's.
-    pub view: Option<MountView>,
-    /// A folder to enter before the change of user, who may not be able to reach it by its path.
-    pub entry: Option<PathBuf>,
-    /// Rules of Landlock.
-    pub rules: LandlockMode,
-}
-
-/// Which rules of Landlock apply to a process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum LandlockMode {
-    /// None.
-    #[default]
-    None,
-    /// Those of [`Ruleset::for_process_isolation`](crate::Ruleset::for_process_isolation).
-    Separate,
-    /// Those that the worker sends with the request.
-    Sent,
-}
-
-impl LandlockMode {
-    const ALL: [Self; 3] = [Self::None, Self::Separate, Self::Sent];
-
-    fn name(self) -> &'static str {
-        match self {
-            LandlockMode::None => "none",
-            LandlockMode::Separate => "separate",
-            LandlockMode::Sent => "sent",
-        }
-    }
-}
-
 /// Description of a process and its supervision.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ProcessSpec {
@@ -67,10 +32,10 @@ pub struct ProcessSpec {
     pub user: Option<Credentials>,
     /// File mode creation mask, if it differs from the supervisor's.
     pub umask: Option<u32>,
-    /// What is kept from the process. `None`: nothing but what its user may not do.
-    pub confinement: Option<Confinement>,
-    /// Whether to end instead of starting the program, with the error [`PROBE_SUCCESS_ERRNO`](crate::PROBE_SUCCESS_ERRNO).
-    pub is_trial: bool,
+    /// A folder to enter before the change of user, who may not be able to reach it by its path.
+    pub entry: Option<PathBuf>,
+    /// The session of the user. [`env`](Self::env) takes precedence over its variables.
+    pub login: Option<Login>,
     /// Resource limits.
     pub limits: Limits,
     /// Whether processes may continue after the main process has ended.
@@ -92,11 +57,6 @@ pub struct ProcessSpec {
 }
 
 impl ProcessSpec {
-    /// Returns the process's view of the file system, if it is not the worker's.
-    pub fn mount_view(&self) -> Option<&MountView> {
-        self.confinement.as_ref()?.view.as_ref()
-    }
-
     /// Encodes the description: its length, and texts that end with a zero byte.
     ///
     /// # Errors
@@ -145,7 +105,6 @@ impl ProcessSpec {
                 .for_each(|group| number("group", Some((*group).into())));
         }
         number("umask", self.umask.map(u64::from));
-        number("trial", self.is_trial.then_some(1));
         number("keep_processes", self.keep_processes.then_some(1));
         number("cpu_s", self.limits.cpu_s);
         number("memory_bytes", self.limits.memory_bytes);
@@ -155,8 +114,6 @@ impl ProcessSpec {
         number("starts_by_ms", self.starts_by.map(millis));
         number("lease_since_ms", self.lease.map(|lease| millis(lease.since)));
         number("lease_ms", self.lease.map(|lease| millis(lease.length)));
-        number("shown_device", self.mount_view().map(|view| view.shown_id.0));
-        number("shown_inode", self.mount_view().map(|view| view.shown_id.1));
         let mut path = |name: &str, path: &std::path::Path| {
             let mut arg = OsString::from(name);
             arg.push("=");
@@ -166,20 +123,11 @@ impl ProcessSpec {
         if let Some(leaf) = &self.leaf {
             path(leaf.version().name(), leaf.dir());
         }
-        if let Some(confinement) = &self.confinement {
-            path("rules", confinement.rules.name().as_ref());
-            confinement.entry.iter().for_each(|entry| path("entry", entry));
-            if let Some(view) = &confinement.view {
-                let covered = if view.in_user_namespace {
-                    "covered_as_user"
-                } else {
-                    "covered"
-                };
-                path(covered, &view.covered);
-                path("shown", &view.shown);
-                view.emptied.iter().for_each(|file| path("emptied", file));
-            }
+        if let Some(login) = &self.login {
+            path("pam_service", login.service.as_ref());
+            path("pam_user", login.user.as_ref());
         }
+        self.entry.iter().for_each(|entry| path("entry", entry));
         self.dirs.iter().for_each(|dir| path("dir", dir));
         args.extend(self.env.iter().map(|(name, value)| {
             let mut arg = OsString::from("env=");
@@ -201,7 +149,6 @@ impl ProcessSpec {
         let mut spec = Self::default();
         let (mut uid, mut gid, mut groups) = (None, None, Vec::new());
         let (mut since, mut length) = (None, None);
-        let (mut rules, mut entry, mut covered, mut view) = (None, None, false, MountView::default());
         let mut texts = bytes.strip_suffix(&[0])?.split(|byte| *byte == 0);
         loop {
             let text = texts.next()?;
@@ -217,18 +164,11 @@ impl ProcessSpec {
                 "gid" => gid = Some(u32::try_from(number()?).ok()?),
                 "group" => groups.push(u32::try_from(number()?).ok()?),
                 "umask" => spec.umask = Some(u32::try_from(number()?).ok()?),
-                "trial" => spec.is_trial = number()? == 1,
-                "rules" => rules = Some(LandlockMode::ALL.into_iter().find(|rules| rules.name() == value)?),
-                "entry" => entry = Some(value.into()),
-                "covered" | "covered_as_user" => {
-                    covered = true;
-                    view.covered = value.into();
-                    view.in_user_namespace = name == "covered_as_user";
-                }
-                "shown" => view.shown = value.into(),
-                "shown_device" => view.shown_id.0 = number()?,
-                "shown_inode" => view.shown_id.1 = number()?,
-                "emptied" => view.emptied.push(value.into()),
+                "entry" => spec.entry = Some(value.into()),
+                "pam_service" => value
+                    .to_str()?
+                    .clone_into(&mut spec.login.get_or_insert_default().service),
+                "pam_user" => value.to_str()?.clone_into(&mut spec.login.get_or_insert_default().user),
                 "keep_processes" => spec.keep_processes = number()? == 1,
                 "cpu_s" => spec.limits.cpu_s = Some(number()?),
                 "memory_bytes" => spec.limits.memory_bytes = Some(number()?),
@@ -249,11 +189,6 @@ impl ProcessSpec {
             }
         }
         spec.user = uid.zip(gid).map(|(uid, gid)| Credentials { uid, gid, groups });
-        spec.confinement = rules.map(|rules| Confinement {
-            view: covered.then_some(view),
-            entry,
-            rules,
-        });
         spec.lease = since.zip(length).map(|(since, length)| Lease { since, length });
         spec.argv = texts
             .map(|text| String::from_utf8(text.to_vec()).ok())
@@ -263,7 +198,7 @@ impl ProcessSpec {
 }
 
 /// Splits a text of the form `name=value`.
-fn split_assignment(text: &[u8]) -> Option<(&OsStr, &OsStr)> {
+pub(crate) fn split_assignment(text: &[u8]) -> Option<(&OsStr, &OsStr)> {
     let at = text.iter().position(|byte| *byte == b'=')?;
     Some((OsStr::from_bytes(&text[..at]), OsStr::from_bytes(&text[at + 1..])))
 }
@@ -284,18 +219,11 @@ mod tests {
                 groups: vec![35, 4],
             }),
             umask: Some(0o27),
-            confinement: Some(Confinement {
-                view: Some(MountView {
-                    covered: "/data".into(),
-                    shown: "/data/work".into(),
-                    shown_id: (8, u64::MAX),
-                    emptied: vec!["/etc/key".into(), "/a=b".into()],
-                    in_user_namespace: true,
-                }),
-                entry: Some("/data/work".into()),
-                rules: LandlockMode::Separate,
+            entry: Some("/data/work".into()),
+            login: Some(Login {
+                service: "cron".into(),
+                user: "ann".into(),
             }),
-            is_trial: true,
             keep_processes: true,
             limits: Limits {
                 cpu_s: Some(1),
@@ -317,11 +245,7 @@ mod tests {
             argv: vec!["true".into()],
             ..ProcessSpec::default()
         };
-        let confined = ProcessSpec {
-            confinement: Some(Confinement::default()),
-            ..bare.clone()
-        };
-        for spec in [full, bare, confined] {
+        for spec in [full, bare] {
             let mut sent = spec.encode().unwrap();
             sent.extend_from_slice(b"kill\n");
             let mut from = &sent[..];
@@ -339,7 +263,6 @@ mod tests {
             "dir=x\0",
             "what=1\0--\0x\0",
             "uid=-1\0--\0x\0",
-            "rules=some\0--\0x\0",
             "env=A\0--\0x\0",
             "x\0--\0y\0",
             "--\0y",

@@ -6,20 +6,19 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::{
-    ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Confinement, Files, ForkServer, LandlockMode, Lease, MountView,
-    ProcessEnd, ProcessSpec, Ruleset, SUPERVISOR_ARG, StopReason, SupervisorCommand, probe_confinement, send_request,
-    time_since_boot,
+    ACCOUNT_REFUSED_ERRNO, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Files, ForkServer, Lease, Login, ProcessEnd,
+    ProcessSpec, SESSION_FAILED_ERRNO, SUPERVISOR_ARG, StopReason, SupervisorCommand, send_request, time_since_boot,
 };
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-6");
+const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-7");
 
 #[test]
 fn the_program_has_the_name_that_the_daemon_looks_for() {
@@ -42,22 +41,16 @@ fn server() -> ForkServer {
 }
 
 /// Has a supervisor forked, and returns its socket. The output of the process is lost.
-fn supervise(server: &ForkServer, description: &[u8], rules: Option<&Ruleset>) -> UnixStream {
+fn supervise(server: &ForkServer, description: &[u8]) -> UnixStream {
     let nothing = File::options().write(true).open("/dev/null").unwrap();
-    supervise_with(server, description, rules, (&nothing, nothing.as_fd()))
+    supervise_with(server, description, (&nothing, nothing.as_fd()))
 }
 
-fn supervise_with(
-    server: &ForkServer,
-    description: &[u8],
-    rules: Option<&Ruleset>,
-    (attempt, output): (&File, BorrowedFd<'_>),
-) -> UnixStream {
+fn supervise_with(server: &ForkServer, description: &[u8], (attempt, output): (&File, BorrowedFd<'_>)) -> UnixStream {
     let files = Files {
         attempt: attempt.as_fd(),
         output,
         input: None,
-        rules: rules.map(AsFd::as_fd),
     };
     let (mut socket, taken) = server.supervise(description, &files, Ok).unwrap();
     socket.set_nonblocking(false).unwrap();
@@ -72,7 +65,6 @@ fn placeholder_files(file: BorrowedFd<'_>) -> Files<BorrowedFd<'_>> {
         attempt: file,
         output: file,
         input: None,
-        rules: None,
     }
 }
 
@@ -84,12 +76,7 @@ fn read_messages(supervisor: &UnixStream) -> Vec<String> {
 
 /// Has a process supervised and returns everything that the supervisor sends to the worker.
 fn run_and_read_messages(spec: &ProcessSpec) -> Vec<String> {
-    run_with_rules(None, spec)
-}
-
-/// Like [`run_and_read_messages`], with rules.
-fn run_with_rules(rules: Option<&Ruleset>, spec: &ProcessSpec) -> Vec<String> {
-    read_messages(&supervise(&server(), &spec.encode().unwrap(), rules))
+    read_messages(&supervise(&server(), &spec.encode().unwrap()))
 }
 
 /// Returns the description of a shell script that starts in a folder.
@@ -117,7 +104,7 @@ fn supervisor_reports_start_and_end_and_idles_after_last_process() {
 fn invalid_specs_are_refused_and_start_nothing() {
     for text in ["--\0", "what=1\0--\0/bin/true\0", ""] {
         let length = u32::try_from(text.len()).unwrap().to_le_bytes();
-        let lines = read_messages(&supervise(&server(), &[&length[..], text.as_bytes()].concat(), None));
+        let lines = read_messages(&supervise(&server(), &[&length[..], text.as_bytes()].concat()));
         assert_eq!(
             lines,
             [format!("failed {}", rustix::io::Errno::INVAL.raw_os_error())],
@@ -149,7 +136,7 @@ fn concurrent_starts_get_own_results_and_leak_no_descriptors() {
     };
     let run = |code: i32| {
         let spec = script(&format!("exit {code}"), dir.path());
-        let lines = read_messages(&supervise(&server, &spec.encode().unwrap(), None));
+        let lines = read_messages(&supervise(&server, &spec.encode().unwrap()));
         assert_eq!(lines.last(), Some(&format!("ended {}", code << 8)), "{lines:?}");
     };
     run(0);
@@ -196,7 +183,7 @@ fn dead_fork_server_starts_nothing_and_is_distinguished_from_dead_supervisor() {
     let pid = server.pid().unwrap();
     let process = pidfd_open(pid, PidfdFlags::empty()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
-    let mut lost = supervise(&server, &script(": > started", dir.path()).encode().unwrap(), None);
+    let mut lost = supervise(&server, &script(": > started", dir.path()).encode().unwrap());
     kill_process(pid, Signal::KILL).unwrap();
     await_end(&process);
     let error = lost.read(&mut [0]).unwrap_err();
@@ -227,7 +214,7 @@ fn orders_are_obeyed_and_the_first_reason_is_reported() {
         (&["\ncontact x\norder 9999\norder 514\norder 513\n"][..], "ended 9 2"),
     ];
     for (orders, expected) in table {
-        let mut supervisor = supervise(&server, &spec.encode().unwrap(), None);
+        let mut supervisor = supervise(&server, &spec.encode().unwrap());
         for part in orders {
             supervisor.write_all(part.as_bytes()).unwrap();
         }
@@ -257,7 +244,7 @@ impl Orphan {
         };
         edit(&mut spec);
         let (server, (_unread, output)) = (server(), std::io::pipe().unwrap());
-        let socket = supervise_with(&server, &spec.encode().unwrap(), None, (&locked, output.as_fd()));
+        let socket = supervise_with(&server, &spec.encode().unwrap(), (&locked, output.as_fd()));
         let started = BufReader::new(&socket).lines().next().unwrap().unwrap();
         wait_until("ready", || dir.path().join("ready").exists());
         Self {
@@ -369,7 +356,7 @@ fn a_request_of_a_worker_that_has_died_starts_nothing() {
     let (attempt, nothing) = (tempfile::tempfile().unwrap(), File::open("/dev/null").unwrap());
     kill_process(server.pid().unwrap(), Signal::STOP).unwrap();
     let description = script(": > started", dir.path()).encode().unwrap();
-    let socket = supervise_with(&server, &description, None, (&attempt, nothing.as_fd()));
+    let socket = supervise_with(&server, &description, (&attempt, nothing.as_fd()));
     // Not by closing it: a process that another test starts may hold a copy for a moment.
     socket.shutdown(std::net::Shutdown::Both).unwrap();
     kill_process(server.pid().unwrap(), Signal::CONT).unwrap();
@@ -478,186 +465,88 @@ fn no_process_stays_when_the_run_is_ended() {
     assert_eq!(signalled, Err(rustix::io::Errno::SRCH), "still running");
 }
 
-/// A folder as a worker has it: with a secret, and with one folder for a command.
-struct DataFolder {
-    _dir: tempfile::TempDir,
-    data: PathBuf,
-    work: PathBuf,
-    /// A secret beside the folder.
-    token: PathBuf,
-}
-
-impl DataFolder {
-    fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let top = dir.path().canonicalize().unwrap();
-        let (data, work, token) = (top.join("data"), top.join("data/worker/work"), top.join("token"));
-        std::fs::create_dir_all(&work).unwrap();
-        std::fs::write(data.join("key"), "secret").unwrap();
-        std::fs::write(&token, "secret").unwrap();
-        Self {
-            _dir: dir,
-            data,
-            work,
-            token,
-        }
-    }
-
-    fn view(&self, in_user_namespace: bool) -> Confinement {
-        let work = std::fs::metadata(&self.work).unwrap();
-        Confinement {
-            view: Some(MountView {
-                covered: self.data.clone(),
-                shown: self.work.clone(),
-                shown_id: (work.dev(), work.ino()),
-                emptied: vec![self.token.clone(), "/no/such/file".into()],
-                in_user_namespace,
-            }),
-            ..Confinement::default()
-        }
-    }
-
-    fn spec(&self, text: &str, confinement: Confinement) -> ProcessSpec {
-        ProcessSpec {
-            confinement: Some(confinement),
-            ..script(text, &self.work)
-        }
-    }
-
-    /// Runs a shell script and returns what it has written, including its errors.
-    fn run(&self, script: &str, confinement: Confinement, rules: Option<&Ruleset>) -> String {
-        let script = format!("exec > out 2>&1; {script}");
-        let lines = run_with_rules(rules, &self.spec(&script, confinement));
-        std::fs::read_to_string(self.work.join("out")).unwrap_or_else(|e| panic!("{e}: {lines:?}"))
-    }
-
-    /// Whether this machine can do it. A test that cannot run says so, and fails in CI.
-    fn is_supported(&self, what: &str, confinement: Confinement, rules: Option<&Ruleset>) -> bool {
-        let spec = ProcessSpec {
-            is_trial: true,
-            ..self.spec("", confinement)
-        };
-        let Err(e) = probe_confinement(Path::new(PROGRAM), &spec, rules) else {
-            return true;
-        };
-        let is_ci = std::env::var("CI").is_ok_and(|value| value == "true" || value == "1");
-        assert!(!is_ci, "{what} cannot be tested here: {e}");
-        println!("skipped: {what} cannot be tested here: {e}");
-        false
-    }
-}
-
-#[test]
-fn a_confined_process_has_no_capabilities_and_cannot_get_any() {
-    let data = DataFolder::new();
-    let script = "grep -E '^(CapPrm|CapEff|CapAmb|NoNewPrivs):' /proc/self/status; ulimit -c";
-    let out = data.run(script, Confinement::default(), None);
-    let none = "0000000000000000";
-    assert_eq!(
-        out.replace('\t', " "),
-        format!("CapPrm: {none}\nCapEff: {none}\nCapAmb: {none}\nNoNewPrivs: 1\n0\n")
-    );
-}
-
-#[test]
-fn mount_view_hides_data_folder_except_work_folder() {
-    let data = DataFolder::new();
-    let is_root = rustix::process::geteuid().is_root();
-    for in_user_namespace in [true, false] {
-        if !(in_user_namespace || is_root) || !data.is_supported("a view", data.view(in_user_namespace), None) {
-            continue;
-        }
-        let (folder, token) = (data.data.display(), data.token.display());
-        let script = format!(
-            "ls {folder}; cat {token}; echo x > {folder}/new || echo refused; mkdir -p sub; cd sub; pwd; ls /proc/$PPID/cwd || echo hidden"
-        );
-        let out = data.run(&script, data.view(in_user_namespace), None);
-        assert!(out.starts_with("worker\n"), "{out}");
-        assert!(!out.contains("secret") && !data.data.join("new").exists(), "{out}");
-        for expected in ["refused", "hidden", data.work.join("sub").to_str().unwrap()] {
-            assert!(out.lines().any(|line| line == expected), "{expected}: {out}");
-        }
-    }
-}
-
-#[test]
-fn landlock_rules_hide_file_contents_without_mount_view() {
-    let data = DataFolder::new();
-    let hidden = [data.data.clone(), data.token.clone()];
-    let rules = match Ruleset::with_hidden_paths(&hidden, &data.work) {
-        Ok(rules) => rules,
-        Err(e) => {
-            println!("skipped: the kernel has no Landlock: {e}");
-            return;
-        }
-    };
-    let sent = Confinement {
-        rules: LandlockMode::Sent,
-        ..Confinement::default()
-    };
-    let (folder, token) = (data.data.display(), data.token.display());
-    let script = format!("cat {folder}/key {token}; ls / > /dev/null && echo listed; echo x > new; cat new");
-    // The rules can be used again.
-    for _ in 0..2 {
-        let out = data.run(&script, sent.clone(), Some(&rules));
-        assert!(!out.contains("secret"), "{out}");
-        assert!(out.ends_with("listed\nx\n"), "{out}");
-    }
-}
-
-#[test]
-fn landlock_isolated_process_cannot_trace_others() {
-    let data = DataFolder::new();
-    let separate = Confinement {
-        rules: LandlockMode::Separate,
-        ..Confinement::default()
-    };
-    if !data.is_supported("Landlock", separate.clone(), None) {
-        return;
-    }
-    let mut other = Command::new("/bin/sleep").arg("60").spawn().unwrap();
-    let script = format!(
-        "ls /proc/{}/cwd/ || echo hidden; mkdir a b; : > a/f; mv a/f b/f; ls b",
-        other.id()
-    );
-    let out = data.run(&script, separate, None);
-    other.kill().unwrap();
-    other.wait().unwrap();
-    assert!(out.ends_with("hidden\nf\n"), "{out}");
-}
-
-#[test]
-fn probe_starts_no_program_and_reports_setup_error() {
-    let data = DataFolder::new();
-    let mut spec = ProcessSpec {
-        is_trial: true,
-        ..data.spec("touch started", Confinement::default())
-    };
-    probe_confinement(Path::new(PROGRAM), &spec, None).unwrap();
-    assert!(!data.work.join("started").exists());
-    spec.dirs = vec!["/no/such/folder".into()];
-    let error = probe_confinement(Path::new(PROGRAM), &spec, None).unwrap_err();
-    assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
-}
-
 #[test]
 fn process_starts_in_work_folder_below_inaccessible_parent() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: only root can change the user");
         return;
     }
-    let data = DataFolder::new();
-    std::os::unix::fs::chown(&data.work, Some(65534), Some(65534)).unwrap();
-    let entry = Confinement {
-        entry: Some(data.work.clone()),
-        ..Confinement::default()
+    let dir = tempfile::tempdir().unwrap();
+    let work = dir.path().join("work");
+    std::fs::create_dir(&work).unwrap();
+    std::os::unix::fs::chown(&work, Some(65534), Some(65534)).unwrap();
+    std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o700)).unwrap();
+    let lines = run_and_read_messages(&ProcessSpec {
+        entry: Some(work.clone()),
+        dirs: Vec::new(),
+        user: Some(nobody()),
+        ..script("echo > /dev/stdout && id -u > out", &work)
+    });
+    assert_eq!(
+        std::fs::read_to_string(work.join("out")).unwrap(),
+        "65534\n",
+        "{lines:?}"
+    );
+}
+
+/// Runs a script as `nobody` under the system's PAM library, with this configuration. Returns the messages and the file `out`.
+fn run_in_session(configuration: &str, text: &str) -> (Vec<String>, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = dir.path().display();
+    std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o777)).unwrap();
+    for (name, content) in [
+        ("jobs", configuration.replace("FOLDER", &folder.to_string())),
+        ("variables", "FROM_PAM=yes\nPATH=/nowhere\n".to_owned()),
+        ("limits", "nobody - nofile 77\nnobody - priority 5\n".to_owned()),
+    ] {
+        std::fs::write(dir.path().join(name), content).unwrap();
+    }
+    let program = dir.path().join("program");
+    write_wrapper(
+        &program,
+        &format!("unshare --mount sh -c 'mount --bind {folder} /etc/pam.d && exec $0 $1'"),
+    );
+    let spec = ProcessSpec {
+        user: Some(nobody()),
+        umask: Some(0o22),
+        env: vec![("PATH".into(), "/usr/bin:/bin".into())],
+        login: Some(Login {
+            service: "jobs".into(),
+            user: "nobody".into(),
+        }),
+        ..script(text, dir.path())
     };
-    let mut spec = data.spec("exec > out; id -u; pwd", entry);
-    spec.dirs.clear();
-    spec.user = Some(nobody());
-    let lines = run_and_read_messages(&spec);
-    let out = std::fs::read_to_string(data.work.join("out")).unwrap();
-    assert_eq!(out, format!("65534\n{}\n", data.work.display()), "{lines:?}");
+    let server = ForkServer::start(&program, Path::new("/")).unwrap();
+    // To the end of the socket: a supervisor with a session never becomes idle.
+    let lines = BufReader::new(supervise(&server, &spec.encode().unwrap())).lines();
+    let lines = lines.map(Result::unwrap).collect();
+    (
+        lines,
+        std::fs::read_to_string(dir.path().join("out")).unwrap_or_default(),
+    )
+}
+
+#[test]
+fn pam_session_gives_variables_and_limits_and_can_refuse_the_start() {
+    if !rustix::process::geteuid().is_root() {
+        return println!("skipped: only root can change the user");
+    }
+    let (lines, out) = run_in_session(
+        "account required pam_permit.so\n\
+         session required pam_env.so envfile=FOLDER/variables\n\
+         session required pam_limits.so conf=FOLDER/limits",
+        "echo $FROM_PAM $PATH $(ulimit -n) $(nice) $(umask) > out",
+    );
+    assert_eq!(out, "yes /usr/bin:/bin 77 5 0022\n", "{lines:?}");
+    assert!(lines.last().unwrap().starts_with("ended 0"), "{lines:?}");
+    for (account, session, errno) in [
+        ("deny", "permit", ACCOUNT_REFUSED_ERRNO),
+        ("permit", "deny", SESSION_FAILED_ERRNO),
+    ] {
+        let configuration = format!("account required pam_{account}.so\nsession required pam_{session}.so");
+        let expected = (vec![format!("failed {}", errno.raw_os_error())], String::new());
+        assert_eq!(run_in_session(&configuration, "echo started > out"), expected);
+    }
 }
 
 /// Sends an idle supervisor its next request, and returns its messages.
@@ -673,23 +562,19 @@ fn send_next_request(supervisor: &UnixStream, spec: &ProcessSpec) -> std::io::Re
 
 /// Has a new supervisor serve one run. Returns its socket and its process id.
 fn supervisor_after_one_run(server: &ForkServer, spec: &ProcessSpec) -> (UnixStream, Pid) {
-    let supervisor = supervise(server, &spec.encode().unwrap(), None);
+    let supervisor = supervise(server, &spec.encode().unwrap());
     let lines = read_messages(&supervisor);
     assert_eq!(lines.last().unwrap(), "ended 0", "{lines:?}");
     let pid = lines[0].split(' ').nth(2).unwrap().parse().unwrap();
     (supervisor, Pid::from_raw(pid).unwrap())
 }
 
-fn declined_messages() -> [String; 1] {
-    [format!("failed {}", rustix::io::Errno::CONNRESET.raw_os_error())]
-}
-
 #[test]
 fn reused_supervisor_leaks_no_state_between_runs() {
-    let data = DataFolder::new();
+    let dir = tempfile::tempdir().unwrap();
     let state = "exec > state; echo $PPID; env; umask; ulimit -a; id; ls /proc/self/fd; grep -E '^(Sig[BI]|Cap|NoNew)' /proc/self/status";
-    let state = script(state, &data.work);
-    let read = || std::fs::read_to_string(data.work.join("state")).unwrap();
+    let state = script(state, dir.path());
+    let read = || std::fs::read_to_string(dir.path().join("state")).unwrap();
     let (mut supervisor, _) = supervisor_after_one_run(&server(), &state);
     let first = read();
     let mut other = ProcessSpec {
@@ -697,13 +582,13 @@ fn reused_supervisor_leaks_no_state_between_runs() {
         umask: Some(0o777),
         dirs: vec!["/".into()],
         user: rustix::process::geteuid().is_root().then(nobody),
-        ..data.spec("true", Confinement::default())
+        ..script("true", dir.path())
     };
     other.limits.files = Some(20);
     assert_eq!(send_next_request(&supervisor, &other).unwrap()[1..], ["ended 0"]);
     // Orders that are too late for their run.
     supervisor.write_all(b"contact 1\norder 257\norder 513\n").unwrap();
-    std::fs::remove_file(data.work.join("state")).unwrap();
+    std::fs::remove_file(dir.path().join("state")).unwrap();
     assert_eq!(send_next_request(&supervisor, &state).unwrap()[1..], ["ended 0"]);
     assert_eq!(read(), first);
 }
@@ -812,98 +697,4 @@ fn request_to_killed_idle_supervisor_starts_nothing() {
         ErrorKind::ConnectionReset
     );
     assert!(!dir.path().join("started").exists());
-}
-
-#[test]
-fn mount_view_is_reused_only_while_paths_are_unchanged() {
-    let is_root = rustix::process::geteuid().is_root();
-    let server = server();
-    type Change = fn(&DataFolder, &mut ProcessSpec);
-    fn view(spec: &mut ProcessSpec) -> &mut MountView {
-        spec.confinement.as_mut().unwrap().view.as_mut().unwrap()
-    }
-    let changes: [(&str, Change); 6] = [
-        ("a file to hide appears", |data, _| {
-            std::fs::write(data.token.with_file_name("later"), "secret").unwrap();
-        }),
-        ("a hidden file is replaced", |data, _| {
-            std::fs::write(data.data.join("new"), "secret").unwrap();
-            std::fs::rename(data.data.join("new"), &data.token).unwrap();
-        }),
-        ("the covered folder is replaced", |data, _| {
-            let old = data.data.with_file_name("old");
-            std::fs::rename(&data.data, &old).unwrap();
-            std::fs::create_dir(&data.data).unwrap();
-            std::fs::rename(old.join("worker"), data.data.join("worker")).unwrap();
-        }),
-        ("the work folder is replaced", |data, spec| {
-            std::fs::rename(&data.work, data.data.join("old")).unwrap();
-            std::fs::create_dir(&data.work).unwrap();
-            view(spec).shown_id.1 = std::fs::metadata(&data.work).unwrap().ino();
-        }),
-        ("more is to be hidden", |_, spec| {
-            view(spec).emptied.push("/no/other/file".into())
-        }),
-        ("nothing is to be hidden", |_, spec| spec.confinement = None),
-    ];
-    for in_user_namespace in [true, false] {
-        for (what, change) in changes {
-            let data = DataFolder::new();
-            if !(in_user_namespace || is_root) || !data.is_supported("a view", data.view(in_user_namespace), None) {
-                continue;
-            }
-            let text = format!("! grep -rs secret {}", data.token.parent().unwrap().display());
-            let mut spec = data.spec(&text, data.view(in_user_namespace));
-            view(&mut spec).emptied.push(data.token.with_file_name("later"));
-            let (supervisor, _) = supervisor_after_one_run(&server, &spec);
-            assert_eq!(
-                send_next_request(&supervisor, &spec).unwrap()[1..],
-                ["ended 0"],
-                "{what}"
-            );
-            change(&data, &mut spec);
-            assert_eq!(
-                send_next_request(&supervisor, &spec).unwrap(),
-                declined_messages(),
-                "{what}"
-            );
-        }
-    }
-    let data = DataFolder::new();
-    let (supervisor, _) = supervisor_after_one_run(&server, &script("true", &data.work));
-    assert_eq!(
-        send_next_request(&supervisor, &data.spec("true", data.view(true))).unwrap(),
-        declined_messages()
-    );
-}
-
-#[test]
-fn mount_view_is_not_reused_after_new_mount() {
-    let data = DataFolder::new();
-    if !rustix::process::geteuid().is_root() || !data.is_supported("a view", data.view(false), None) {
-        println!("skipped: only root can mount");
-        return;
-    }
-    // The mount is in a namespace of the server, where it does not disturb other tests.
-    let program = data.token.with_file_name("program");
-    write_wrapper(&program, "/usr/bin/unshare --mount");
-    let server = ForkServer::start(&program, Path::new("/")).unwrap();
-    let spec = data.spec("true", data.view(false));
-    let (supervisor, _) = supervisor_after_one_run(&server, &spec);
-    supervisor_after_one_run(&server, &script("/bin/mount -t tmpfs new .", &data.data));
-    assert_eq!(send_next_request(&supervisor, &spec).unwrap(), declined_messages());
-}
-
-#[test]
-fn process_cannot_reach_hidden_folder_through_proc_cwd() {
-    let data = DataFolder::new();
-    if !data.is_supported("a view", data.view(true), None) {
-        return;
-    }
-    let server = ForkServer::start(Path::new(PROGRAM), &data.data).unwrap();
-    let spec = ProcessSpec {
-        dirs: vec!["/proc/self/cwd".into()],
-        ..data.spec("! grep secret key", data.view(true))
-    };
-    supervisor_after_one_run(&server, &spec);
 }

@@ -1,24 +1,34 @@
 //! The folders in which commands start: one for each namespace.
 
+use parking_lot::Mutex;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::text::hex;
 use sched_supervisor::pre_exec::Credentials;
 use sha2::{Digest, Sha256};
-use std::fs::{self, DirBuilder};
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+use std::ops::RangeInclusive;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+/// Ids for namespaces without an account. Neither Debian's policy nor systemd ("Users, Groups, UIDs and GIDs on systemd Systems") gives them
+/// out, and containers with a user namespace have them.
+pub(super) const RESERVED_IDS: RangeInclusive<u32> = 60_706..=61_183;
 /// Longest name of a namespace that is used for its folder.
 const PLAIN_NAME_BYTES_MAX: usize = 100;
+/// The right of all users to pass through a folder.
+const PASS_BITS: u32 = 0o011;
 
 /// The folders of a worker.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct WorkFolders {
     /// Folder of the default namespace.
     default: PathBuf,
     /// Contains the folders of all others. They are not below the first one, whose owner could move them.
     others: PathBuf,
+    /// Held while an id is chosen.
+    reserving: Mutex<()>,
 }
 
 impl WorkFolders {
@@ -26,10 +36,50 @@ impl WorkFolders {
     pub(crate) fn create(dir: &Path) -> io::Result<Self> {
         let default = dir.join("work");
         create_private_dir(&default)?;
-        // Views and rules of Landlock need paths without symbolic links.
-        let default = default.canonicalize()?;
-        let others = default.with_file_name("namespaces");
-        Ok(Self { default, others })
+        let others = dir.join("namespaces");
+        create_private_dir(&others)?;
+        Ok(Self {
+            default,
+            others,
+            reserving: Mutex::default(),
+        })
+    }
+
+    /// Lets other users pass through the folders from `top` down to the work folders. They can list none of them, and all else in them is
+    /// private. Returns a folder above `top` that is still closed, if there is one.
+    pub(crate) fn open_path(&self, top: &Path) -> io::Result<Option<PathBuf>> {
+        for folder in self.others.ancestors() {
+            let mode = fs::metadata(folder)?.mode();
+            if mode & PASS_BITS == PASS_BITS {
+                continue;
+            } else if !folder.starts_with(top) {
+                return Ok(Some(folder.to_owned()));
+            }
+            fs::set_permissions(folder, Permissions::from_mode(mode | PASS_BITS))?;
+        }
+        Ok(None)
+    }
+
+    /// Returns the reserved id of a namespace. The owner of its folder is the record of it, so the id stays the same after a restart. A new
+    /// one follows from the name where possible, so that it is the same on all workers.
+    pub(super) fn reserve_id(&self, namespace: &str, is_unused: impl Fn(u32) -> bool) -> io::Result<u32> {
+        let _reserving = self.reserving.lock();
+        let path = self.get_or_create(namespace, None)?;
+        let owner = fs::metadata(&path)?.uid();
+        if RESERVED_IDS.contains(&owner) {
+            return Ok(owner);
+        }
+        let mut taken = BTreeSet::from([fs::metadata(&self.default)?.uid()]);
+        for folder in fs::read_dir(&self.others)? {
+            taken.insert(folder?.metadata()?.uid());
+        }
+        let hash = Sha256::digest(namespace.as_bytes());
+        let ids = RESERVED_IDS.cycle().skip(u16::from_le_bytes([hash[0], hash[1]]).into());
+        let free = ids
+            .take(RESERVED_IDS.count())
+            .find(|id| !taken.contains(id) && is_unused(*id));
+        let id = free.ok_or_else(|| io::Error::other("all reserved user ids are in use"))?;
+        chown(&path, Some(id), Some(id)).map(|()| id)
     }
 
     /// Returns folders of which only that of the default namespace is used.
@@ -38,6 +88,7 @@ impl WorkFolders {
         Self {
             default: default.to_owned(),
             others: default.join("namespaces"),
+            reserving: Mutex::default(),
         }
     }
 
@@ -55,13 +106,9 @@ impl WorkFolders {
         }
     }
 
-    /// Returns the folder of a namespace with its device and inode, and creates it if it is missing. It belongs to `owner`, or else to the
+    /// Returns the folder of a namespace and creates it if it is missing. It belongs to `owner`, or else to the
     /// worker's user.
-    pub(crate) fn get_or_create(
-        &self,
-        namespace: &str,
-        owner: Option<&Credentials>,
-    ) -> io::Result<(PathBuf, (u64, u64))> {
+    pub(crate) fn get_or_create(&self, namespace: &str, owner: Option<&Credentials>) -> io::Result<PathBuf> {
         let path = self.path(namespace);
         let meta = match fs::metadata(&path) {
             Ok(meta) if meta.is_dir() => meta,
@@ -72,7 +119,7 @@ impl WorkFolders {
         {
             chown(&path, Some(owner.uid), Some(owner.gid))?;
         }
-        Ok((path, (meta.dev(), meta.ino())))
+        Ok(path)
     }
 }
 
@@ -98,16 +145,16 @@ mod tests {
     fn each_namespace_has_its_own_folder() {
         let dir = tempfile::tempdir().unwrap();
         let folders = WorkFolders::create(dir.path()).unwrap();
-        let worker = dir.path().canonicalize().unwrap();
-        assert_eq!(folders.get_or_create("default", None).unwrap().0, worker.join("work"));
+        let worker = dir.path();
+        assert_eq!(folders.get_or_create("default", None).unwrap(), worker.join("work"));
         assert_eq!(
-            folders.get_or_create("shop-1", None).unwrap().0,
+            folders.get_or_create("shop-1", None).unwrap(),
             worker.join("namespaces/shop-1")
         );
         let long = "x".repeat(200);
         let mut found = std::collections::BTreeSet::new();
         for strange in ["..", "../work", "a/b", "~1", "ä", ".hidden", &long] {
-            let folder = folders.get_or_create(strange, None).unwrap().0;
+            let folder = folders.get_or_create(strange, None).unwrap();
             assert!(
                 folder.is_dir() && folder.parent() == Some(worker.join("namespaces").as_path()),
                 "{strange}"

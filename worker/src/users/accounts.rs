@@ -11,25 +11,28 @@ use std::time::Duration;
 
 /// Of users that no list knows.
 const HOME_DEFAULT: &str = "/";
-/// The user without rights. Small images have no list of users.
-const NOBODY: (&str, &str) = ("nobody", "65534");
 
 /// Time until a user is looked up again. Changes of its groups have no effect before.
 const USER_CACHE_TTL: Duration = Duration::from_secs(10);
 /// Users that are remembered. Their names come from tasks, so there could be any number.
 const CACHED_USERS_MAX: usize = 64;
 
-/// Users that tasks have named lately. Each lookup reads several files, or asks a directory service.
+/// Users that were needed lately. Each lookup reads several files, or asks a directory service.
 #[derive(Debug, Default)]
 pub(crate) struct UserCache(Mutex<BTreeMap<String, (Duration, User)>>);
 
 impl UserCache {
-    /// Like [`find`], but often without a lookup.
-    ///
-    /// # Errors
-    /// See [`find`].
-    pub(crate) fn find(&self, name: &str) -> Result<User, String> {
-        self.find_with(name, time_since_boot(), find)
+    /// Returns the user that is remembered under a name, or looks it up.
+    pub(crate) fn find(&self, name: &str, look_up: impl FnOnce(&str) -> Result<User, String>) -> Result<User, String> {
+        self.find_with(name, time_since_boot(), look_up)
+    }
+
+    /// Whether [`find`](Self::find) needs no lookup.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0
+            .lock()
+            .get(name)
+            .is_some_and(|(until, _)| time_since_boot() < *until)
     }
 
     fn find_with(
@@ -59,54 +62,58 @@ pub(crate) struct User {
     pub(crate) name: String,
     pub(crate) credentials: Credentials,
     pub(crate) home: PathBuf,
+    /// Whether a list of users has it.
+    pub(crate) has_account: bool,
+}
+
+impl User {
+    /// Returns a user that is only a number, with a group of the same number.
+    pub(crate) fn without_account(name: String, id: u32) -> Self {
+        Self {
+            name,
+            credentials: Credentials {
+                uid: id,
+                gid: id,
+                groups: vec![id],
+            },
+            home: HOME_DEFAULT.into(),
+            has_account: false,
+        }
+    }
 }
 
 /// Looks a user up by name or number; a number need not be in any list. May ask a directory service, and wait for it.
 ///
 /// # Errors
-/// Says why the worker cannot run a process as this user.
+/// The user does not exist, or cannot be looked up.
 pub(crate) fn find(name: &str) -> Result<User, String> {
-    let user = look_up(name)?;
-    if user.credentials.uid == 0 {
-        return Err("commands never run as root; name another user, or none".to_owned());
-    }
-    Ok(user)
-}
-
-/// Like [`find`], but `nobody` need not be in any list.
-///
-/// # Errors
-/// See [`find`].
-pub(crate) fn find_or_nobody(name: &str) -> Result<User, String> {
-    find(name).or_else(|problem| if name == NOBODY.0 { find(NOBODY.1) } else { Err(problem) })
-}
-
-fn look_up(name: &str) -> Result<User, String> {
-    if !rustix::process::geteuid().is_root() {
-        return Err(format!(
-            "the task is to run as user {name:?}, for which the worker must run as root; it does not"
-        ));
-    }
-    let failed = |e: nix::Error| format!("user {name:?} cannot be looked up on this worker: {e}");
-    if let Some(user) = unistd::User::from_name(name).map_err(failed)? {
-        return look_up_user_groups(user);
+    if let Some(user) = find_by_name(name)? {
+        return Ok(user);
     }
     // The highest number stands for no user in system calls.
     let Some(uid) = name.parse::<u32>().ok().filter(|uid| *uid != u32::MAX) else {
         return Err(format!("there is no user {name:?} on this worker"));
     };
-    match unistd::User::from_uid(Uid::from_raw(uid)).map_err(failed)? {
+    match unistd::User::from_uid(Uid::from_raw(uid)).map_err(|e| lookup_error(name, e))? {
         Some(user) => look_up_user_groups(user),
-        None => Ok(User {
-            name: name.to_owned(),
-            credentials: Credentials {
-                uid,
-                gid: uid,
-                groups: vec![uid],
-            },
-            home: HOME_DEFAULT.into(),
-        }),
+        None => Ok(User::without_account(name.to_owned(), uid)),
     }
+}
+
+/// Looks an account up by its name.
+pub(crate) fn find_by_name(name: &str) -> Result<Option<User>, String> {
+    let found = unistd::User::from_name(name).map_err(|e| lookup_error(name, e))?;
+    found.map(look_up_user_groups).transpose()
+}
+
+/// Whether it is certain that no user and no group has this id.
+pub(crate) fn is_id_unused(id: u32) -> bool {
+    matches!(unistd::User::from_uid(Uid::from_raw(id)), Ok(None))
+        && matches!(unistd::Group::from_gid(Gid::from_raw(id)), Ok(None))
+}
+
+fn lookup_error(name: &str, error: nix::Error) -> String {
+    format!("user {name:?} cannot be looked up on this worker: {error}")
 }
 
 /// Returns the name of the user that this process runs as, or its number.
@@ -128,6 +135,7 @@ fn look_up_user_groups(user: unistd::User) -> Result<User, String> {
         },
         name: user.name,
         home: user.dir,
+        has_account: true,
     })
 }
 
@@ -138,18 +146,7 @@ mod tests {
     #[test]
     fn a_user_is_looked_up_again_after_some_seconds() {
         let users = UserCache::default();
-        let with_uid = |uid| {
-            move |name: &str| {
-                Ok(User {
-                    name: name.to_owned(),
-                    credentials: Credentials {
-                        uid,
-                        ..Credentials::default()
-                    },
-                    home: HOME_DEFAULT.into(),
-                })
-            }
-        };
+        let with_uid = |uid| move |name: &str| Ok(User::without_account(name.to_owned(), uid));
         let now = Duration::from_secs(100);
         let problem = users.find_with("a", now, |_| Err("unknown".to_owned()));
         assert_eq!(problem, Err("unknown".to_owned()));

@@ -1,0 +1,269 @@
+//! The users that commands run as.
+//!
+//! | the worker | a command that names no user | a command that names one |
+//! |---|---|---|
+//! | runs as root | runs as the user of its namespace, in the namespace's work folder | runs as that user, in a session as under cron |
+//! | runs as another user | runs as the worker's user, in the namespace's work folder | runs only if that is the worker's user |
+//!
+//! User ids are the only boundary. The kernel keeps a process from reading, signalling, tracing and limiting those of other users, so a command
+//! of a root worker cannot touch the worker, its supervisor, a node, or the commands of another namespace.
+
+mod accounts;
+mod folders;
+
+pub(crate) use folders::WorkFolders;
+
+use crate::umask;
+use accounts::{User, UserCache};
+use folders::RESERVED_IDS;
+use rustix::process::geteuid;
+use sched_core::access::AllowList;
+use sched_supervisor::Login;
+use sched_supervisor::pre_exec::Credentials;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+/// The node's account. With a hyphen and the name of a namespace, it is the account of that namespace.
+const SCHED_ACCOUNT: &str = "sched";
+const ROOT_ACCOUNT: &str = "root";
+/// Namespaces share folders such as `/tmp`, so their files are private.
+const NAMESPACE_UMASK: u32 = 0o077;
+/// PAM services, of which the first that the machine has is used: Debian's cron, cronie, and that of the package.
+const PAM_SERVICES: [&str; 3] = ["cron", "crond", "schedworker"];
+const PAM_FOLDERS: [&str; 2] = ["/etc/pam.d", "/usr/lib/pam.d"];
+
+/// Where a command starts, and as whom.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ProcessContext {
+    /// `USER` and `LOGNAME`.
+    pub(crate) name: OsString,
+    /// `HOME`.
+    pub(crate) home: OsString,
+    /// User, if it is not the worker's.
+    pub(crate) credentials: Option<Credentials>,
+    /// A folder to enter before the change of user.
+    pub(crate) entry: Option<PathBuf>,
+    /// Working directory: the last of these that the user may enter.
+    pub(crate) dirs: Vec<PathBuf>,
+    pub(crate) umask: Option<u32>,
+    pub(crate) login: Option<Login>,
+}
+
+/// The users of a worker's commands.
+#[derive(Debug)]
+pub(crate) struct CommandUsers {
+    folders: WorkFolders,
+    /// Users that the worker's owner allows tasks to name.
+    allowed: AllowList,
+    /// Whether each namespace has a user of its own.
+    separates_namespaces: bool,
+    named: UserCache,
+    of_namespaces: UserCache,
+    /// `HOME` and `USER` of the worker itself.
+    home: OsString,
+    name: String,
+}
+
+impl CommandUsers {
+    /// Returns the users of a worker with these work folders.
+    pub(crate) fn new(folders: WorkFolders, allowed: AllowList, separates_namespaces: bool) -> Self {
+        let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
+        Self {
+            home: home.unwrap_or_else(|| folders.default_dir().into()),
+            name: accounts::current_user_name(),
+            named: UserCache::default(),
+            of_namespaces: UserCache::default(),
+            folders,
+            allowed,
+            separates_namespaces,
+        }
+    }
+
+    /// Returns users whose commands run as this process does, in one folder.
+    #[cfg(test)]
+    pub(crate) fn in_folder(folder: &Path, home: &str, name: &str) -> Self {
+        Self {
+            home: home.into(),
+            name: name.into(),
+            ..Self::new(WorkFolders::with_default_dir(folder), AllowList::ANY, false)
+        }
+    }
+
+    /// Whether [`process_context`](Self::process_context) needs only a few cached inodes for a command that names neither user nor folder. That
+    /// takes less time than a change of threads.
+    pub(crate) fn is_context_cached(&self, namespace: &str) -> bool {
+        (!self.separates_namespaces || self.of_namespaces.has(namespace)) && self.folders.path(namespace).is_dir()
+    }
+
+    /// Returns where a command of a namespace starts. Blocks: it uses files, and may ask a directory service for users.
+    pub(crate) fn process_context(
+        &self,
+        namespace: &str,
+        user: Option<&str>,
+        dir: Option<&str>,
+    ) -> Result<ProcessContext, String> {
+        let dirs = Vec::from_iter(dir.map(require_dir).transpose()?);
+        if let Some(name) = user {
+            return self.named_user_context(name, dirs);
+        }
+        let failed = |e| format!("the work folder of namespace {namespace:?} cannot be made: {e}");
+        let context = if self.separates_namespaces {
+            let user = self
+                .of_namespaces
+                .find(namespace, |namespace| self.namespace_user(namespace))?;
+            let work = self.folders.get_or_create(namespace, Some(&user.credentials));
+            let work = work.map_err(failed)?;
+            ProcessContext {
+                name: user.name.into(),
+                home: work.clone().into(),
+                credentials: Some(user.credentials),
+                entry: Some(work),
+                umask: Some(NAMESPACE_UMASK),
+                ..ProcessContext::default()
+            }
+        } else {
+            ProcessContext {
+                entry: Some(self.folders.get_or_create(namespace, None).map_err(failed)?),
+                ..self.own_context()
+            }
+        };
+        Ok(ProcessContext { dirs, ..context })
+    }
+
+    fn own_context(&self) -> ProcessContext {
+        ProcessContext {
+            name: self.name.clone().into(),
+            home: self.home.clone(),
+            umask: umask::task_umask(),
+            ..ProcessContext::default()
+        }
+    }
+
+    /// Returns the account of a namespace, or else a user with a reserved id.
+    fn namespace_user(&self, namespace: &str) -> Result<User, String> {
+        let name = format!("{SCHED_ACCOUNT}-{namespace}");
+        match accounts::find_by_name(&name)? {
+            Some(user) if user.credentials.uid == 0 => Err(format!("the account {name:?} must not have root's id")),
+            Some(user) => Ok(user),
+            None => match self.folders.reserve_id(namespace, accounts::is_id_unused) {
+                Ok(id) => Ok(User::without_account(name, id)),
+                Err(e) => Err(format!(
+                    "namespace {namespace:?} has no user on this worker: {e}; create the account {name:?}"
+                )),
+            },
+        }
+    }
+
+    fn named_user_context(&self, name: &str, mut dirs: Vec<PathBuf>) -> Result<ProcessContext, String> {
+        let context = if geteuid().is_root() {
+            let user = self.named.find(name, accounts::find)?;
+            check_privileged_user(name, &user, &self.allowed)?;
+            let service = pam_service().filter(|_| user.has_account);
+            ProcessContext {
+                login: service.map(|service| Login {
+                    service: service.to_owned(),
+                    user: user.name.clone(),
+                }),
+                name: user.name.into(),
+                home: user.home.into(),
+                credentials: Some(user.credentials),
+                ..self.own_context()
+            }
+        } else if name == self.name {
+            self.own_context()
+        } else {
+            return Err(format!(
+                "the task is to run as user {name:?}, for which the worker must run as root; it does not"
+            ));
+        };
+        if dirs.is_empty() {
+            // Users of services often have no home, or none that they may enter.
+            dirs = vec!["/".into(), context.home.clone().into()];
+        }
+        Ok(ProcessContext { dirs, ..context })
+    }
+}
+
+/// Refuses root, the node's user and the users of namespaces, unless the owner's list has their name. `any` does not include them. The check
+/// uses the account, because a task can also name a number or a second name of root.
+fn check_privileged_user(given: &str, user: &User, allowed: &AllowList) -> Result<(), String> {
+    let is_root = user.credentials.uid == 0;
+    if is_root && given != ROOT_ACCOUNT {
+        return Err(format!("the user {given:?} is root, and must be named so"));
+    }
+    let is_ours = user.name.split('-').next() == Some(SCHED_ACCOUNT) || RESERVED_IDS.contains(&user.credentials.uid);
+    if (is_root || is_ours) && !allowed.names().is_some_and(|names| names.contains(given)) {
+        return Err(format!(
+            "the owner of this worker does not allow the user {given:?}, which must be named in schedworker's --allow-users"
+        ));
+    }
+    Ok(())
+}
+
+fn pam_service() -> Option<&'static str> {
+    let exists = |service: &&str| {
+        PAM_FOLDERS
+            .iter()
+            .any(|folder| Path::new(folder).join(service).exists())
+    };
+    PAM_SERVICES.into_iter().find(exists)
+}
+
+fn require_dir(dir: &str) -> Result<PathBuf, String> {
+    match Path::new(dir).is_dir() {
+        true => Ok(dir.into()),
+        false => Err(format!("the working directory {dir} does not exist on this worker")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn privileged_users_are_allowed_only_by_name() {
+        let reserved = *RESERVED_IDS.start();
+        for (given, name, uid, by_any, by_name) in [
+            ("www", "www", 33, true, true),
+            ("scheduler", "scheduler", 1000, true, true),
+            ("root", "root", 0, false, true),
+            ("0", "root", 0, false, false),
+            ("toor", "toor", 0, false, false),
+            ("sched", "sched", 998, false, true),
+            ("998", "sched", 998, false, true),
+            ("sched-shop", "sched-shop", 997, false, true),
+            ("60706", "60706", reserved, false, true),
+        ] {
+            let user = User::without_account(name.to_owned(), uid);
+            let is_allowed = |list| check_privileged_user(given, &user, &list).is_ok();
+            let found = (is_allowed(AllowList::ANY), is_allowed(AllowList::from_names([given])));
+            assert_eq!(found, (by_any, by_name), "{given}");
+        }
+    }
+
+    #[test]
+    fn namespaces_keep_distinct_ids_across_restarts_until_none_is_free() {
+        if !geteuid().is_root() {
+            return println!("skipped: only root can give away folders");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let start = || CommandUsers::new(WorkFolders::create(dir.path()).unwrap(), AllowList::ANY, true);
+        let ids = |users: CommandUsers| -> Vec<u32> {
+            let contexts = (0..).map(|number| users.process_context(&format!("n{number}"), None, None));
+            contexts
+                .map_while(|context| Some(context.ok()?.credentials?.uid))
+                .collect()
+        };
+        let mut first = ids(start());
+        assert_eq!(ids(start()), first);
+        let problem = start().process_context("one-more", None, None).unwrap_err();
+        assert!(problem.ends_with("create the account \"sched-one-more\""), "{problem}");
+        first.sort_unstable();
+        assert_eq!(
+            first,
+            RESERVED_IDS
+                .filter(|id| accounts::is_id_unused(*id))
+                .collect::<Vec<_>>()
+        );
+    }
+}
