@@ -54,6 +54,7 @@ mod rules;
 mod secrets;
 mod server;
 pub mod services;
+pub mod setup;
 mod shared;
 mod state;
 pub mod stateful_set;

@@ -13,7 +13,7 @@ use schednode::config::{self, Config, ConfigError, Settings};
 use schednode::keys::KeyError;
 use schednode::node::{Listeners, Node, StartError};
 use schednode::restore::restore;
-use schednode::{inspect, open_files, stateful_set};
+use schednode::{inspect, open_files, setup, stateful_set};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -43,7 +43,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs a node of a cluster: voter and worker.
+    /// Runs a node of a cluster.
     #[command(after_help = "Example, each on its own terminal or machine:\n  \
         schednode run --data-dir D --initial-cluster 127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502 \\\n    \
         --listen 127.0.0.1:7400 --peer-listen 127.0.0.1:7500")]
@@ -52,6 +52,12 @@ enum Command {
     #[command(after_help = "Example:\n  schednode dev\n\n\
         Its data is in ./sched-dev unless --data-dir says otherwise; delete the folder to start afresh.")]
     Dev(SettingsArgs),
+    /// Sets up this machine as a member of a new cluster: starts the services of node and worker, and logs root in.
+    #[command(
+        after_help = "Examples:\n  sudo schednode setup\n  sudo schednode setup --members a,b,c --allow-users root,postgres\n\n\
+        The second one prints the command for b and c."
+    )]
+    Setup(setup::SetupArgs),
     /// Prints the configuration from file, environment and flags, with documentation for each setting.
     #[command(after_help = "Example:\n  schednode config --data-dir /var/lib/sched > /etc/sched/node.toml")]
     Config {
@@ -143,6 +149,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
     match command {
         Command::Run(source) => {
             let mut config = Config::resolve(source.settings()?)?;
+            config.restrict_tasks(false)?;
             let listeners = Listeners::bind(&mut config)?;
             serve(config, listeners, false)
         }
@@ -151,12 +158,17 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             serve(config, listeners, true)
         }
         Command::Config { source, json } => {
-            let config = resolve_for_display(source.settings()?)?;
+            let mut config = resolve_for_display(source.settings()?)?;
+            config.restrict_tasks(false)?;
             print(&if json {
                 config::to_json(&config) + "\n"
             } else {
                 config::to_toml(&config)
             })?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Setup(args) => {
+            print(&setup::set_up(&args).map_err(|e| Failure(EXIT_FAILED, e))?)?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Key => {
@@ -260,6 +272,7 @@ fn prepare_dev_cluster(mut settings: Settings) -> Result<(Config, Listeners), Fa
     settings.peer_listen.get_or_insert_with(|| free_address(7500));
     settings.initial_cluster = None;
     let mut config = Config::resolve(settings)?;
+    config.restrict_tasks(true)?;
     let listeners = Listeners::bind(&mut config)?;
     config.initial_cluster = vec![config.peer_advertise.clone()];
     Ok((config, listeners))
@@ -356,6 +369,7 @@ fn print_banner(node: &Node, dev: bool) {
         match node.worker_fault() {
             Some(fault) => format!("none: {fault}"),
             None if config.slots == 0 => "none".to_owned(),
+            None if !config.runs_tasks() => "only for backups; tasks need a schedworker".to_owned(),
             None => format!("{} slots", config.slots),
         }
     );

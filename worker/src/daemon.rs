@@ -68,8 +68,12 @@ pub fn main(
 /// Parses the command line, and ends the process if it is wrong. An empty variable counts as unset, because that is how compose files pass on a
 /// missing one.
 pub fn parse_arguments<T: Parser>() -> T {
-    let matches = without_empty_variables(T::command()).get_matches();
-    T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    T::from_arg_matches(&parse_matches(T::command())).unwrap_or_else(|error| error.exit())
+}
+
+/// Like [`parse_arguments`], but the result also says where each value comes from.
+pub fn parse_matches(command: Command) -> clap::ArgMatches {
+    without_empty_variables(command).get_matches()
 }
 
 fn without_empty_variables(command: Command) -> Command {

@@ -8,7 +8,7 @@ use sched_worker::config::{self, WorkerConfig, WorkerSettings};
 use sched_worker::daemon::{self, EXIT_FAILED, EXIT_USAGE, exit_on_next_signal, init_logging, print, runtime};
 use sched_worker::signals::Signals;
 use sched_worker::standalone::StandaloneWorker;
-use sched_worker::{out, umask};
+use sched_worker::{out, service, umask};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -16,7 +16,7 @@ const NAME: &str = "schedworker";
 
 /// A worker of sched: takes runs from a cluster, but stores none of its state and has no vote.
 #[derive(Parser)]
-#[command(name = NAME, version, about, arg_required_else_help = true, after_help = "Example:\n  \
+#[command(name = NAME, version, about, arg_required_else_help = true, args_conflicts_with_subcommands = true, after_help = "Example:\n  \
     schedworker --data-dir /var/lib/schedworker --join 127.0.0.1:7400,127.0.0.1:7401 --slots 16 --labels gpu=yes")]
 struct Cli {
     /// Settings file in TOML format; see `--show-config`.
@@ -27,6 +27,22 @@ struct Cli {
     /// Prints the configuration from file, environment and flags, and exits: `toml` with documentation for each setting, or `json`.
     #[arg(long, value_name = "FORM", num_args = 0..=1, require_equals = true, default_missing_value = "toml")]
     show_config: Option<ConfigFormat>,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(clap::Subcommand)]
+enum Command {
+    /// Stores these flags as settings of the worker's service, and starts or restarts it.
+    #[command(after_help = "Example:\n  sudo schedworker setup --allow-users root,postgres\n\n\
+        `schedcli token create NAME --role worker` prints the command with which a new server joins.")]
+    Setup {
+        /// Reads the worker's token from standard input.
+        #[arg(long)]
+        read_token: bool,
+        #[command(flatten)]
+        settings: WorkerSettings,
+    },
 }
 
 /// Output formats of a configuration.
@@ -41,6 +57,9 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
+    if let Some(Command::Setup { read_token, settings }) = cli.command {
+        return set_up(settings, read_token).map_err(|e| (EXIT_FAILED, e));
+    }
     let usage = |e: config::ConfigError| (EXIT_USAGE, e.to_string());
     let settings = match &cli.file {
         Some(path) => cli
@@ -55,6 +74,15 @@ fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
         None => return run_worker(config).map_err(|e| (EXIT_FAILED, e)),
     };
     print(&text).map_err(|e| (EXIT_FAILED, format!("standard output: {e}")))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn set_up(settings: WorkerSettings, reads_token: bool) -> Result<ExitCode, String> {
+    let given = daemon::parse_matches(Cli::command());
+    let given = given.subcommand().map_or(&given, |(_, given)| given);
+    let runtime = runtime().map_err(|e| format!("the runtime could not be started: {e}"))?;
+    runtime.block_on(service::set_up_worker(settings, given, reads_token))?;
+    out!("The worker is running. `schedcli workers` shows it when it has connected.");
     Ok(ExitCode::SUCCESS)
 }
 

@@ -187,7 +187,7 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
             let labels = (!labels.is_empty()).then(|| format!(" --labels {}", shell_quote(&labels.join(","))));
             let more = own_name.unwrap_or_default() + &labels.unwrap_or_default();
             Some(format!(
-                "{stored} && schedworker --data-dir {name} --join {clients} --token-file {file}{more}"
+                "echo {token} | sudo schedworker setup --read-token --join {clients}{more}"
             ))
         }
         _ if args.program => None,

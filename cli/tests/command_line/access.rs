@@ -116,10 +116,8 @@ async fn token_create_prints_ready_to_run_command() {
         ("ci --role viewer --program", "sched_", "\n".to_owned()),
         (
             "w1 --role worker --workers w1- --labels gpu=yes,disk",
-            "(umask 077 && echo sched_",
-            format!(
-                " > w1.token) && schedworker --data-dir w1 --join {nodes} --token-file w1.token --name w1-$(hostname) --labels gpu=yes\n"
-            ),
+            "echo sched_",
+            format!(" | sudo schedworker setup --read-token --join {nodes} --name w1-$(hostname) --labels gpu=yes\n"),
         ),
         (
             "img --role worker --queues images",

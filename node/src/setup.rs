@@ -1,0 +1,200 @@
+//! `schednode setup`: makes a machine with the package a member of a new cluster, with a worker beside its node.
+
+use data_encoding::BASE64;
+use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths};
+use sched_worker::config::check_member_addresses;
+use sched_worker::service::{SETTINGS_DIR, Service, read_input, write_private_file};
+use std::net::{ToSocketAddrs as _, UdpSocket};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// The home of the node's user, which the package creates.
+const NODE_HOME: &str = "/var/lib/sched";
+const LOOPBACK: &str = "127.0.0.1";
+const CLIENT_PORT: u16 = crate::config::PORT_DEFAULT;
+const PEER_PORT: u16 = crate::config::PEER_PORT_DEFAULT;
+
+/// Flags of `schednode setup`.
+#[derive(clap::Args, Debug)]
+pub struct SetupArgs {
+    /// Host names or IPv4 addresses of all members, three or five; begin on the first. Default: one node, for this machine only.
+    #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
+    members: Vec<String>,
+    /// Users that commands may name on this machine, for example `root,postgres`. An admin must allow them for a namespace, too.
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = parse_user_name)]
+    allow_users: Vec<String>,
+    /// Reads the cluster key from standard input, as in the command that the first member prints.
+    #[arg(long, requires = "members")]
+    read_key: bool,
+}
+
+fn parse_user_name(name: &str) -> Result<String, &'static str> {
+    let is_valid = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c));
+    is_valid
+        .then(|| name.to_owned())
+        .ok_or("expected the name of an account")
+}
+
+/// Sets up and starts node and worker, and logs root in. Returns what to tell the user.
+///
+/// # Errors
+/// A flag is invalid, the machine has another cluster's node, or a service does not start.
+pub fn set_up(args: &SetupArgs) -> Result<String, String> {
+    let (mut node, mut worker) = (Service::open("schednode")?, Service::open("schedworker")?);
+    let alone = [LOOPBACK.to_owned()];
+    let members = if args.members.is_empty() {
+        &alone[..]
+    } else {
+        &args.members
+    };
+    let addresses = |port| members.iter().map(|host| format!("{host}:{port}")).collect::<Vec<_>>();
+    let peers = check_member_addresses("members", Some(addresses(PEER_PORT)));
+    let peers = peers
+        .map_err(|_| {
+            format!(
+                "--members: expected distinct host names without ports, not {}",
+                members.join(",")
+            )
+        })?
+        .join(",");
+    let own = find_own_member(members)?;
+    if own != 0 && !args.read_key {
+        return Err(format!(
+            "begin on {}, which prints the command for this machine",
+            members[0]
+        ));
+    }
+    let data_dir = PathBuf::from(
+        node.get("SCHED_DATA_DIR")
+            .ok_or("the settings of schednode have no SCHED_DATA_DIR")?,
+    );
+    let (stored_file, key_file) = (
+        paths::cluster_key_path(&data_dir),
+        Path::new(SETTINGS_DIR).join("cluster.key"),
+    );
+    let stored = ClusterKey::read(&stored_file).map_err(|e| e.to_string())?;
+    let given = args.read_key.then(read_key).transpose()?;
+    if let Some(stored) = &stored
+        && (node.get("SCHED_INITIAL_CLUSTER") != Some(&peers)
+            || given
+                .as_ref()
+                .is_some_and(|key| key.fingerprint() != stored.fingerprint()))
+    {
+        return Err(format!(
+            "this machine has a node of another cluster; to lose it and all its tasks, stop schednode and schedworker, and delete {} and the worker's data folder",
+            data_dir.display()
+        ));
+    }
+    let key = stored
+        .or(given)
+        .map_or_else(ClusterKey::generate, Ok)
+        .map_err(|e| e.to_string())?;
+    let contexts = paths::contexts_file_path(&|name| std::env::var_os(name)).ok_or("HOME is not set")?;
+    SavedClusterLogins::read(&contexts).map_err(|e| e.to_string())?;
+    let node_user = std::fs::metadata(NODE_HOME)
+        .map_err(|e| format!("{NODE_HOME}: {e}"))?
+        .uid();
+
+    let (host, listen) = (
+        &members[own],
+        if args.members.is_empty() { LOOPBACK } else { "0.0.0.0" },
+    );
+    node.set("SCHED_LISTEN", &format!("{listen}:{CLIENT_PORT}"));
+    node.set("SCHED_PEER_LISTEN", &format!("{listen}:{PEER_PORT}"));
+    node.set("SCHED_ADVERTISE", &format!("{host}:{CLIENT_PORT}"));
+    node.set("SCHED_PEER_ADVERTISE", &format!("{host}:{PEER_PORT}"));
+    node.set("SCHED_INITIAL_CLUSTER", &peers);
+    node.set("SCHED_CLUSTER_KEY_FILE", &key_file.to_string_lossy());
+    // Its own node first: the others may not exist yet.
+    let mut endpoints = addresses(CLIENT_PORT);
+    endpoints.rotate_left(own);
+    worker.set("SCHED_JOIN", &endpoints.join(","));
+    worker.set("SCHED_CLUSTER_KEY_FILE", &stored_file.to_string_lossy());
+    let users = args.allow_users.join(",");
+    if !users.is_empty() {
+        worker.set("SCHED_ALLOW_USERS", &users);
+    }
+    write_private_file(&key_file, &key.to_pem(), Some(node_user))?;
+    // The node's unit starts the worker, so both settings come first.
+    node.save()?;
+    worker.save()?;
+    node.start()?;
+    worker.start()?;
+    let login = ClusterLogin {
+        endpoints,
+        token: key.admin_token(),
+    };
+    let logged_in = SavedClusterLogins::update(&contexts, |saved| {
+        saved.contexts.insert(host.clone(), login);
+        saved.current = Some(host.clone());
+    });
+    logged_in.map_err(|e| e.to_string())?;
+
+    let mut text = "Node and worker are running, and root is logged in.\n".to_owned();
+    if members.len() > 1 && !args.read_key {
+        let (key, all) = (BASE64.encode(key.to_pem().as_bytes()), members.join(","));
+        let users = if users.is_empty() {
+            users
+        } else {
+            format!(" --allow-users {users}")
+        };
+        text += &format!(
+            "Paste this on {}. It contains the cluster key, and anyone who has that is an admin:\n\n \
+             echo {key} | sudo schednode setup --read-key --members {all}{users}\n",
+            members[1..].join(" and ")
+        );
+    }
+    Ok(text)
+}
+
+fn read_key() -> Result<ClusterKey, String> {
+    let pem = BASE64
+        .decode(read_input()?.as_bytes())
+        .ok()
+        .and_then(|bytes| String::from_utf8(bytes).ok());
+    let key = pem.and_then(|pem| ClusterKey::from_pem(&pem).ok());
+    key.ok_or_else(|| {
+        "standard input has no cluster key; paste the whole command that the first member has printed".to_owned()
+    })
+}
+
+/// Returns the position of this machine among the members.
+fn find_own_member(members: &[String]) -> Result<usize, String> {
+    let mut own = Vec::new();
+    for (index, host) in members.iter().enumerate() {
+        own.extend(is_own_host(host)?.then_some(index));
+    }
+    match own[..] {
+        [index] => Ok(index),
+        _ => Err(format!(
+            "--members: expected this machine once, but {} of {} are its addresses",
+            own.len(),
+            members.join(",")
+        )),
+    }
+}
+
+/// Whether a host has an address of this machine. Nothing is sent.
+fn is_own_host(host: &str) -> Result<bool, String> {
+    let mut addresses = (host, 0)
+        .to_socket_addrs()
+        .map_err(|e| format!("--members: {host}: {e}"))?;
+    Ok(addresses.any(|address| UdpSocket::bind(address).is_ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machine_must_be_exactly_one_of_the_members() {
+        for (members, expected) in [
+            ("192.0.2.200,127.0.0.1,192.0.2.201", Some(1)),
+            ("192.0.2.200,192.0.2.201", None),
+            ("127.0.0.1,127.0.0.2", None),
+        ] {
+            let members: Vec<String> = members.split(',').map(str::to_owned).collect();
+            assert_eq!(find_own_member(&members).ok(), expected, "{members:?}");
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! The services of the package, as `schednode setup` and `schedworker setup` change them.
+//!
+//! Both commands check everything before they write. Each file is replaced in one step, and a second call completes an interrupted one.
+
+use crate::config::{WorkerConfig, WorkerSettings};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args as _};
+use sched_client::{Client, v1};
+use sched_trust::Token;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Folder of settings, keys and tokens.
+pub const SETTINGS_DIR: &str = "/etc/sched";
+/// More than a token or a key with its certificates has.
+const INPUT_BYTES_MAX: u64 = 256 * 1024;
+
+/// A service, with its settings as they will be.
+#[derive(Debug)]
+pub struct Service {
+    name: &'static str,
+    path: PathBuf,
+    lines: Vec<String>,
+}
+
+impl Service {
+    /// Reads the settings of a service that this process may change.
+    ///
+    /// # Errors
+    /// This process is not root, or the service is not installed.
+    pub fn open(name: &'static str) -> Result<Self, String> {
+        if !rustix::process::geteuid().is_root() {
+            return Err("only root can set up a service; use sudo".to_owned());
+        }
+        let installed = |e| format!("{e}; setup needs a running systemd and the package of sched");
+        systemctl(&["show-environment"]).map_err(installed)?;
+        systemctl(&["cat", name]).map_err(installed)?;
+        let path = Path::new(SETTINGS_DIR).join(format!("{name}.env"));
+        let text = fs::read_to_string(&path).map_err(|e| installed(format!("{}: {e}", path.display())))?;
+        let lines = text.lines().map(str::to_owned).collect();
+        Ok(Self { name, path, lines })
+    }
+
+    /// Returns a setting that has no special characters.
+    pub fn get(&self, variable: &str) -> Option<&str> {
+        let mut values = self
+            .lines
+            .iter()
+            .filter_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
+        values.next_back().map(|value| value.trim().trim_matches('"'))
+    }
+
+    /// Changes a setting in its line, or adds one.
+    pub fn set(&mut self, variable: &str, value: &str) {
+        let prefix = format!("{variable}=");
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,[]".contains(c);
+        let line = if value.chars().all(is_plain) {
+            format!("{prefix}{value}")
+        } else {
+            // As `EnvironmentFile=` in systemd.exec(5) reads it.
+            format!("{prefix}\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
+        };
+        match self.lines.iter_mut().rfind(|old| old.starts_with(&prefix)) {
+            Some(old) => *old = line,
+            None => self.lines.push(line),
+        }
+    }
+
+    /// Writes the settings.
+    ///
+    /// # Errors
+    /// The file cannot be replaced. Then the old one is unchanged.
+    pub fn save(&self) -> Result<(), String> {
+        write_private_file(&self.path, &(self.lines.join("\n") + "\n"), None)
+    }
+
+    /// Starts the service with its settings, now and at each boot. Commands that it runs continue.
+    ///
+    /// # Errors
+    /// It does not start.
+    pub fn start(&self) -> Result<(), String> {
+        let started = systemctl(&["enable", self.name]).and_then(|()| systemctl(&["restart", self.name]));
+        started.map_err(|e| format!("{e}; `journalctl --unit {}` has the reason", self.name))
+    }
+}
+
+fn systemctl(args: &[&str]) -> Result<(), String> {
+    let problem = match Command::new("systemctl").args(args).output() {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => String::from_utf8_lossy(&output.stderr)
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .to_owned(),
+        Err(e) => e.to_string(),
+    };
+    Err(format!(
+        "systemctl {}: {}",
+        args.join(" "),
+        problem.trim_end_matches('.')
+    ))
+}
+
+/// Replaces a file by one that only its owner may read: the user with this id, or root.
+///
+/// # Errors
+/// The file cannot be written. Then the old one is unchanged.
+pub fn write_private_file(path: &Path, text: &str, owner: Option<u32>) -> Result<(), String> {
+    let draft = path.with_extension("new");
+    let write = || {
+        let mut file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&draft)?;
+        fchown(&file, owner, None)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&draft, path)?;
+        File::open(path.parent().unwrap_or(path))?.sync_all()
+    };
+    write().map_err(|e| format!("{}: {e}", path.display()))
+}
+
+/// Reads a token or key from standard input, which no list of processes shows.
+///
+/// # Errors
+/// The input is not text.
+pub fn read_input() -> Result<String, String> {
+    let mut text = String::new();
+    let read = io::stdin().take(INPUT_BYTES_MAX).read_to_string(&mut text);
+    read.map_err(|e| format!("standard input: {e}"))?;
+    Ok(text.trim().to_owned())
+}
+
+/// Stores the flags of the command line as settings of the worker's service, and starts it. With a token, first asks the cluster whether it
+/// accepts the token.
+///
+/// # Errors
+/// A flag is invalid, the cluster does not answer or refuses the token, or the service does not start.
+pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, reads_token: bool) -> Result<(), String> {
+    let mut service = Service::open("schedworker")?;
+    for flag in WorkerSettings::augment_args(clap::Command::new("")).get_arguments() {
+        let id = flag.get_id().as_str();
+        if let (Some(variable), Some(ValueSource::CommandLine)) = (flag.get_env(), given.value_source(id)) {
+            let values = given
+                .get_raw(id)
+                .into_iter()
+                .flatten()
+                .map(|value| value.to_string_lossy());
+            let value = values.collect::<Vec<_>>().join(",");
+            if value.contains(char::is_control) {
+                return Err(format!("{id}: {value:?} has a control character"));
+            }
+            service.set(&variable.to_string_lossy(), &value);
+        }
+    }
+    settings.data_dir = service.get("SCHED_DATA_DIR").map(PathBuf::from);
+    settings.join = service
+        .get("SCHED_JOIN")
+        .map(|join| join.split(',').map(str::to_owned).collect());
+    let config = WorkerConfig::resolve(settings).map_err(|e| e.to_string())?;
+    if reads_token {
+        let token = read_input()?.parse::<Token>().map_err(|e| e.to_string())?;
+        let client = Client::builder()
+            .endpoints(&config.join)
+            .credentials(token.clone())
+            .build();
+        match client.map_err(|e| e.to_string())?.status().await {
+            // The token of a worker is valid, but may not ask.
+            Err(e) if e.refusal() != Some(v1::FailureKind::Denied) => return Err(e.to_string()),
+            _ => {}
+        }
+        let file = format!("{SETTINGS_DIR}/worker.token");
+        write_private_file(Path::new(&file), &token.to_text(), None)?;
+        service.set("SCHED_TOKEN_FILE", &file);
+    }
+    service.save()?;
+    service.start()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_change_in_place_and_special_characters_are_quoted() {
+        let mut service = Service {
+            name: "",
+            path: PathBuf::new(),
+            lines: ["#A=0", "A=1", "AB=2", "A=3"].map(str::to_owned).to_vec(),
+        };
+        assert_eq!((service.get("A"), service.get("B")), (Some("3"), None));
+        service.set("A", "a=b,[::1]:1");
+        service.set("B", r#"x "y" \z"#);
+        assert_eq!(
+            service.lines,
+            ["#A=0", "A=1", "AB=2", "A=a=b,[::1]:1", r#"B="x \"y\" \\z""#]
+        );
+    }
+}
