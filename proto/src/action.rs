@@ -124,7 +124,6 @@ fn collect_secret_names<'a>(
 pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
     match action {
         Action::Command(action) => decide(ActionSummary::Command {
-            program: action.argv.first().map_or("", String::as_str),
             user: action.user.as_deref(),
         }),
         Action::Http(action) => {

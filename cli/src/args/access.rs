@@ -171,7 +171,7 @@ pub(crate) enum NamespaceVerb {
 
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("rule").multiple(true).required(true).args(["actions", "users", "programs", "http", "mail_domains", "images", "tasks_max"])),
+    group(clap::ArgGroup::new("rule").multiple(true).required(true).args(["actions", "users", "http", "mail_domains", "images", "tasks_max"])),
     after_help = "Lists also take the words any and none. New tasks must follow the rules, and so must each run of the old ones.\n\n\
                   Example:\n  schedcli namespace set shop --actions http,queue --http public"
 )]
@@ -185,9 +185,6 @@ pub(crate) struct SetNamespace {
     /// Users that commands may name; never root
     #[arg(long, value_name = "USER,…", value_delimiter = ',')]
     pub(crate) users: Vec<String>,
-    /// Programs that commands may start, as tasks name them
-    #[arg(long, value_name = "PATH,…", value_delimiter = ',')]
-    pub(crate) programs: Vec<String>,
     /// Addresses that http tasks and webhooks may reach: public, private, none, and ranges, separated by commas; default for private where
     /// commands are allowed, and public elsewhere
     #[arg(long, value_name = "RANGE,…")]

@@ -72,7 +72,6 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
 struct RulesChange {
     actions: Option<Option<v1::AllowList>>,
     users: Option<Option<v1::AllowList>>,
-    programs: Option<Option<v1::AllowList>>,
     http: Option<Option<String>>,
     mail_domains: Option<Option<v1::AllowList>>,
     tasks_max: Option<Option<u64>>,
@@ -93,7 +92,6 @@ impl RulesChange {
         Ok(Self {
             actions: parse_allow_list("--actions", &actions)?,
             users: parse_allow_list("--users", &args.users)?,
-            programs: parse_allow_list("--programs", &args.programs)?,
             http: match args.http.as_deref() {
                 None => None,
                 Some("default") => Some(None),
@@ -121,7 +119,6 @@ impl RulesChange {
         v1::NamespaceRules {
             actions: self.actions.clone().unwrap_or(old.actions),
             users: self.users.clone().unwrap_or(old.users),
-            programs: self.programs.clone().unwrap_or(old.programs),
             http: self.http.clone().unwrap_or(old.http),
             mail_domains: self.mail_domains.clone().unwrap_or(old.mail_domains),
             tasks_max: self.tasks_max.unwrap_or(old.tasks_max),

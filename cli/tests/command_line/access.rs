@@ -192,7 +192,7 @@ async fn namespace_set_keeps_omitted_rules() {
         (&json!(["http", "worker"]), &json!("public"))
     );
     // As without rules: commands do not choose their user.
-    assert_eq!((&first["users"], &first["programs"]), (&json!([]), &Value::Null));
+    assert_eq!((&first["users"], &first["images"]), (&json!([]), &Value::Null));
     let second = set("shop --tasks-max 100 --http default").await;
     assert_eq!((&second["actions"], &second["http"]), (&first["actions"], &Value::Null));
     assert_eq!(second["tasks_max"], 100);

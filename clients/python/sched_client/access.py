@@ -53,7 +53,6 @@ class Rules:
 
     actions: Names = None
     users: Names = None
-    programs: Names = None
     http: Optional[str] = None
     mail_domains: Names = None
     tasks_max: Optional[int] = None
@@ -175,7 +174,6 @@ class Access:
         wire = pb.NamespaceRules(
             actions=_allowed(rules.actions),
             users=_allowed(rules.users),
-            programs=_allowed(rules.programs),
             http=rules.http,
             mail_domains=_allowed(rules.mail_domains),
             tasks_max=rules.tasks_max,

@@ -18,8 +18,6 @@ pub const ACTION_KINDS: [&str; 7] = ["command", "http", "mail", "sample", "worke
 pub enum ActionSummary<'a> {
     /// Starts a process.
     Command {
-        /// Program.
-        program: &'a str,
         /// User that the task names.
         user: Option<&'a str>,
     },
@@ -70,8 +68,6 @@ pub struct NamespaceRules {
     pub actions: AllowList,
     /// Users that commands may name. Without a name, they run as the user that the node chooses; `root` is never allowed.
     pub users: AllowList,
-    /// Programs that commands may start.
-    pub programs: AllowList,
     /// Addresses that http tasks and webhooks may reach. Without a value, the default depends on whether commands are allowed.
     pub http: Option<EgressRule>,
     /// Domains to which mails may go, of tasks and notifications.
@@ -88,7 +84,6 @@ impl Default for NamespaceRules {
         Self {
             actions: AllowList::ANY,
             users: AllowList::from_names::<String>([]),
-            programs: AllowList::ANY,
             http: None,
             mail_domains: AllowList::ANY,
             tasks_max: None,
@@ -136,16 +131,11 @@ impl NamespaceRules {
             return refuse("action", kind, &self.actions);
         }
         match activity {
-            ActionSummary::Command { program, user } => {
-                if !self.programs.allows(program) {
-                    return refuse("program", program, &self.programs);
-                }
-                match user {
-                    Some("root" | "0") => Err(denied_error("commands never run as root; name another user, or none")),
-                    Some(user) if !self.users.allows(user) => refuse("user", user, &self.users),
-                    _ => Ok(()),
-                }
-            }
+            ActionSummary::Command { user } => match user {
+                Some("root" | "0") => Err(denied_error("commands never run as root; name another user, or none")),
+                Some(user) if !self.users.allows(user) => refuse("user", user, &self.users),
+                _ => Ok(()),
+            },
             ActionSummary::Http { host } => self.check_host(host),
             ActionSummary::Mail { to } => to.iter().try_for_each(|to| self.check_recipient(to)),
             ActionSummary::Sample | ActionSummary::Worker => Ok(()),
@@ -207,7 +197,6 @@ impl NamespaceRules {
         for (field, list) in [
             ("actions", &self.actions),
             ("users", &self.users),
-            ("programs", &self.programs),
             ("mail_domains", &self.mail_domains),
             ("images", &self.images),
         ] {

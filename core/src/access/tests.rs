@@ -6,7 +6,6 @@ use crate::limits;
 fn rules_of_a_namespace_limit_its_tasks() {
     let rules = NamespaceRules {
         users: AllowList::from_names(["www", "root"]),
-        programs: AllowList::from_names(["/usr/bin/backup"]),
         http: Some("public".parse().unwrap()),
         mail_domains: AllowList::from_names(["example.org"]),
         images: AllowList::from_names(["ghcr.io/acme/"]),
@@ -16,33 +15,28 @@ fn rules_of_a_namespace_limit_its_tasks() {
         actions: AllowList::from_names(["http"]),
         ..NamespaceRules::default()
     };
-    let command = |program, user| ActionSummary::Command { program, user };
-    let (backup, default) = ("/usr/bin/backup", NamespaceRules::default());
+    let command = |user| ActionSummary::Command { user };
+    let default = NamespaceRules::default();
     let http = |host| ActionSummary::Http { host };
     let mail = |to| ActionSummary::Mail { to };
     let container = |image| ActionSummary::Container { image };
     let kubernetes = |images| ActionSummary::Kubernetes { images };
     for (rules, activity) in [
-        (&rules, command(backup, None)),
-        (&rules, command(backup, Some("www"))),
+        (&rules, command(None)),
+        (&rules, command(Some("www"))),
         (&rules, http("example.org")),
         (&rules, mail(&["a@example.org", "b@EXAMPLE.org"])),
         (&rules, ActionSummary::Worker),
         (&rules, container("ghcr.io/acme/backup:1.4")),
         (&default, http("127.0.0.1")),
-        (&default, command("/bin/sh", None)),
+        (&default, command(None)),
     ] {
         assert_eq!(rules.check(activity), Ok(()), "{activity:?}");
     }
     for (rules, activity, part) in [
-        (&rules, command(backup, Some("db")), "user \"db\", only root, www"),
-        (&rules, command(backup, Some("root")), "never run as root"),
-        (&rules, command(backup, Some("0")), "never run as root"),
-        (
-            &rules,
-            command("/bin/sh", None),
-            "program \"/bin/sh\", only /usr/bin/backup",
-        ),
+        (&rules, command(Some("db")), "user \"db\", only root, www"),
+        (&rules, command(Some("root")), "never run as root"),
+        (&rules, command(Some("0")), "never run as root"),
         (&rules, http("10.0.0.1"), "rule is http public"),
         (
             &rules,
@@ -55,11 +49,11 @@ fn rules_of_a_namespace_limit_its_tasks() {
             "image \"alpine\", only ghcr.io/acme/",
         ),
         (&only_http, ActionSummary::Worker, "action \"worker\", only http"),
-        (&only_http, command("/bin/sh", None), "action \"command\", only http"),
+        (&only_http, command(None), "action \"command\", only http"),
         // Without commands, private addresses are out of reach by default.
         (&only_http, http("127.0.0.1"), "rule is http public"),
         (&default, http("169.254.169.254"), "link-local"),
-        (&default, command("/bin/sh", Some("www")), "user \"www\", only none"),
+        (&default, command(Some("www")), "user \"www\", only none"),
     ] {
         match rules.check(activity) {
             Err(Rejection::Denied { problem }) if problem.contains(part) => {}

@@ -304,7 +304,6 @@ fn rules() -> NamespaceRules {
     NamespaceRules {
         actions: AllowList::from_names(["http"]),
         users: AllowList::from_names(["www"]),
-        programs: AllowList::ANY,
         http: Some("public, 10.0.0.0/8, fc00::/7".parse().expect("a rule")),
         mail_domains: AllowList::from_names(["example.org"]),
         tasks_max: Some(100),

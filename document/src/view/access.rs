@@ -60,7 +60,6 @@ pub struct NamespaceView {
     /// `null` means all, like in the other lists.
     pub actions: Option<Vec<String>>,
     pub users: Option<Vec<String>>,
-    pub programs: Option<Vec<String>>,
     /// `null` means private where commands are allowed, and public elsewhere.
     pub http: Option<String>,
     pub mail_domains: Option<Vec<String>>,
@@ -76,7 +75,6 @@ impl From<v1::Namespace> for NamespaceView {
             name: namespace.name,
             actions: allowed_names(rules.actions),
             users: allowed_names(rules.users),
-            programs: allowed_names(rules.programs),
             http: rules.http,
             mail_domains: allowed_names(rules.mail_domains),
             tasks_max: rules.tasks_max,

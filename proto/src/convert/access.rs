@@ -38,7 +38,6 @@ pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
     v1::NamespaceRules {
         actions: allow_list_to_wire(&rules.actions),
         users: allow_list_to_wire(&rules.users),
-        programs: allow_list_to_wire(&rules.programs),
         http: rules.http.as_ref().map(ToString::to_string),
         mail_domains: allow_list_to_wire(&rules.mail_domains),
         tasks_max: rules.tasks_max,
@@ -55,7 +54,6 @@ pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Reje
     Ok(NamespaceRules {
         actions: allow_list_from_wire("actions", rules.actions)?,
         users: allow_list_from_wire("users", rules.users)?,
-        programs: allow_list_from_wire("programs", rules.programs)?,
         http: http.map_err(|problem| Rejection::invalid("http", problem))?,
         mail_domains: allow_list_from_wire("mail_domains", rules.mail_domains)?,
         tasks_max: rules.tasks_max,

@@ -26,7 +26,6 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
         expect_enqueue_refused(cluster, &["--user", "mail", "--", "/bin/true"], "user \"mail\"").await?;
         let rules = NamespaceRules {
             actions: allow_list(&["command", "mail"]),
-            programs: allow_list(&["/bin/true"]),
             mail_domains: allow_list(&["example.org"]),
             ..NamespaceRules::default()
         };
@@ -36,7 +35,6 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
             for (task, reason) in [
                 (&["--http", "GET http://192.0.2.1/"][..], "action \"http\""),
                 (&["--sample", "ok"], "action \"sample\""),
-                (&["--", "/bin/sh", "-c", "true"], "program \"/bin/sh\""),
                 (&["--image", "alpine"], "action \"container\""),
                 (&["--kubernetes", JOB], "action \"kubernetes\""),
                 (

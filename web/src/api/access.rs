@@ -135,8 +135,6 @@ struct NamespaceRules {
     actions: Option<Vec<String>>,
     /// Users that commands may name
     users: Option<Vec<String>>,
-    /// Programs that commands may start
-    programs: Option<Vec<String>>,
     /// Addresses for http tasks and webhooks: public, private, or ranges
     http: Option<String>,
     /// Domains to which mails may go
@@ -152,7 +150,6 @@ async fn set_namespace(input: &ParsedRequest, body: NamespaceRules) -> HandlerRe
     let rules = v1::NamespaceRules {
         actions: read_allow_list(body.actions),
         users: read_allow_list(body.users),
-        programs: read_allow_list(body.programs),
         http: body.http,
         mail_domains: read_allow_list(body.mail_domains),
         tasks_max: body.tasks_max,

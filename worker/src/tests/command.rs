@@ -257,12 +257,10 @@ async fn secrets_reach_the_process_and_not_its_output() {
 async fn current_namespace_rules_are_checked_at_start() {
     let bench = RunnerHarness::new();
     for (program, user, expected) in [
-        ("/bin/echo", None, "the program \"/bin/echo\", only /bin/true"),
         ("/bin/true", Some("www"), "the user \"www\", only none"),
         ("/bin/true", Some("root"), "commands never run as root"),
     ] {
         let mut job = command_job_with(&[program], |action| action.user = user.map(str::to_owned));
-        job.rules.programs = AllowList::from_names(["/bin/true"]);
         job.rules.users = AllowList::from_names::<String>([]);
         let reason = expect_failure(bench.run(&job).await.verdict, program);
         assert!(reason.contains(expected), "{reason}");
