@@ -25,7 +25,7 @@ mod trust;
 
 pub use allow_list::AllowList;
 pub use audit::{AuditLine, AuditOutcome, first_line_since, verify_hash_chain};
-pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules};
+pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules, is_root};
 pub use refusals::{Refusal, RefusalCounter};
 pub use rights::{Rights, Role};
 pub use secret::{EncryptedValue, Secret};
@@ -205,14 +205,12 @@ impl Access {
 
     /// Returns the command that creates a token like the principal's, with another role or with access to all namespaces.
     fn token_creation_command(&self, role: Role, everywhere: bool) -> String {
-        // Other names would need quotes, which differ between shells.
-        let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
-        let name = Some(self.name.as_str()).filter(|name| is_plain(name) && !name.starts_with('-'));
+        let name = Some(self.name.as_str()).filter(|name| is_plain_word(name));
         let command = format!("schedcli token create {} --role {role}", name.unwrap_or("NAME"));
         match self.rights.namespaces.names() {
             Some(names) if !everywhere && role != Role::Node => {
                 let names: Vec<&str> = names.iter().map(String::as_str).collect();
-                let is_plain = names.iter().all(|name| is_plain(name));
+                let is_plain = names.iter().all(|name| is_plain_word(name));
                 let names = if is_plain { names.join(",") } else { "NS,…".to_owned() };
                 format!("{command} --namespaces {names}")
             }
@@ -296,6 +294,11 @@ impl Access {
                     .check_worker(&session.worker, &session.labels, &session.queues)
                     .is_ok())
     }
+}
+
+/// Whether a suggested command can contain a name as it is. Others would look like flags, or need quotes, which differ between shells.
+fn is_plain_word(name: &str) -> bool {
+    !name.starts_with('-') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c))
 }
 
 pub(crate) fn denied_error(problem: impl Into<String>) -> Rejection {

@@ -17,7 +17,7 @@ use sched_proto::redact;
 pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Rejection> {
     let action = Action::decode(&spec.action.bytes)?;
     redact::check_not_redacted(&action, &spec.policy)?;
-    with_action_summary(&action, |activity| rules.check(activity))?;
+    with_action_summary(&action, |activity| rules.check(&spec.namespace, activity))?;
     // The recipients of the cluster's default are not the caller's choice.
     let stated = spec.policy.get("notify").and(Some(&policy.notify));
     let mut stated = stated.into_iter().flatten();

@@ -120,7 +120,7 @@ fn collect_secret_names<'a>(
 }
 
 /// Calls `decide` with what an action does, as the rules of a namespace see it:
-/// `activity(&action, |activity| rules.check(activity))`.
+/// `with_action_summary(&action, |activity| rules.check(namespace, activity))`.
 pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
     match action {
         Action::Command(action) => decide(ActionSummary::Command {
@@ -459,7 +459,7 @@ mod tests {
     #[test]
     fn namespace_rules_check_normalized_host_user_and_recipients() {
         let refused = |action: &Action| {
-            with_action_summary(action, |activity| NamespaceRules::default().check(activity)).is_err()
+            with_action_summary(action, |activity| NamespaceRules::default().check("shop", activity)).is_err()
         };
         for (url, expected) in [
             ("http://169.254.169.254/latest", true),
@@ -485,7 +485,7 @@ mod tests {
         };
         let allowed = |cc| {
             with_action_summary(&check_mail(&["a@b"], &[cc], None, "s"), |activity| {
-                rules.check(activity)
+                rules.check("shop", activity)
             })
             .is_ok()
         };

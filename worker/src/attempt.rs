@@ -148,7 +148,8 @@ impl AttemptRunner {
     /// Checks an action again at its start, because the rules may be newer than the task.
     fn check_action_allowed(&self, job: &Job) -> Result<(), String> {
         self.rules.check(&job.action)?;
-        with_action_summary(&job.action, |activity| job.rules.check(activity)).map_err(|e| e.to_string())
+        with_action_summary(&job.action, |activity| job.rules.check(&job.namespace, activity))
+            .map_err(|e| e.to_string())
     }
 
     async fn execute_with_time_limit(

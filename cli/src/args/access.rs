@@ -182,7 +182,7 @@ pub(crate) struct SetNamespace {
     /// Kinds of actions
     #[arg(long, value_name = "KIND,…", value_delimiter = ',', value_parser = action_kind_parser())]
     pub(crate) actions: Vec<String>,
-    /// Users that commands may name; never root
+    /// Users that commands may name; any does not include root
     #[arg(long, value_name = "USER,…", value_delimiter = ',')]
     pub(crate) users: Vec<String>,
     /// Addresses that http tasks and webhooks may reach: public, private, none, and ranges, separated by commas; default for private where

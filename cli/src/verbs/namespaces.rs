@@ -6,12 +6,12 @@ use crate::args::access::{NamespaceVerb, SetNamespace};
 use crate::error::CliError;
 use crate::flags::parse_integer;
 use crate::view::access as view;
-use sched_client::v1;
+use sched_client::{ClientError, v1};
 use sched_core::access::NamespaceRules;
 use sched_core::egress::EgressRule;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_document::view::NamespaceView;
-use sched_proto::convert::access::rules_to_wire;
+use sched_proto::convert::access::{rules_from_wire, rules_to_wire};
 
 /// How often the rules are read again because they changed in between.
 const CONFLICT_RETRIES_MAX: usize = 5;
@@ -46,10 +46,15 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
         let own = named(&args.name);
         let generation = own.map_or(0, |own| own.generation);
         // Until now, a namespace without rules has followed `default`. It begins with these.
-        let old = own
-            .or_else(|| named(DEFAULT_NAMESPACE))
-            .and_then(|old| old.rules.clone());
-        let rules = change.apply(old.unwrap_or_else(|| rules_to_wire(&NamespaceRules::default())));
+        let rules_of = |namespace: &v1::Namespace| namespace.rules.clone().unwrap_or_default();
+        let rules = change.apply(match (own, named(DEFAULT_NAMESPACE)) {
+            (Some(own), _) => rules_of(own),
+            (None, Some(default)) => {
+                let rules = rules_from_wire(rules_of(default)).map_err(ClientError::Invalid)?;
+                rules_to_wire(&rules.into_inherited())
+            }
+            (None, None) => rules_to_wire(&NamespaceRules::default()),
+        });
         let set = cluster
             .client
             .set_namespace(&args.name, rules.clone(), Some(generation));
@@ -82,10 +87,6 @@ impl RulesChange {
     /// Reads the flags, checking all of them before anything is sent.
     fn from_args(args: &SetNamespace) -> Result<Self, CliError> {
         validate_names("name", std::slice::from_ref(&args.name))?;
-        if let Some(root) = args.users.iter().find(|user| ["root", "0"].contains(&user.as_str())) {
-            let problem = format!("--users: {root:?} cannot be allowed: commands never run as root; name other users");
-            return Err(CliError::Usage(problem));
-        }
         // The command line calls it by its flag.
         let kind = |kind: &String| kind.replace("queue", "worker");
         let actions: Vec<String> = args.actions.iter().map(kind).collect();

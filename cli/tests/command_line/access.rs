@@ -197,12 +197,13 @@ async fn namespace_set_keeps_omitted_rules() {
     assert_eq!((&second["actions"], &second["http"]), (&first["actions"], &Value::Null));
     assert_eq!(second["tasks_max"], 100);
     assert!(second["generation"].as_u64() > first["generation"].as_u64());
-    set("default --users www").await;
+    set("default --users www,root").await;
+    assert_eq!(set("default --tasks-max 5").await["users"], json!(["root", "www"]));
     let other = set("web --tasks-max none").await;
     assert_eq!(
         other["users"],
         json!(["www"]),
-        "a new record begins with what applied before"
+        "a new record begins with what applied before, which is without root"
     );
     run_ok(&cluster, "namespace delete web").await;
     assert_fails(&cluster, "namespace delete web", 4, &["does not exist"]).await;

@@ -283,7 +283,6 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("token list", "limit", "", "x", NUMBER),
     invalid_case("namespace set", "actions", "shop", "dance", "http"),
     invalid_name_case("namespace set", "users", "shop"),
-    invalid_case("namespace set", "users", "shop", "root", "never run as root"),
     invalid_name_case("namespace set", "images", "shop"),
     invalid_case("namespace set", "http", "shop", "everywhere", "10.0.0.0/8"),
     invalid_name_case("namespace set", "mail-domains", "shop"),

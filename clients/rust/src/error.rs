@@ -154,13 +154,13 @@ mod tests {
             ),
             (
                 FailureKind::Denied,
-                "the namespace does not allow the user \"www\", only none",
-                "the namespace does not allow the user \"www\", only none; an admin of the cluster can allow it with `schedcli namespace set`",
+                "the namespace does not allow the action \"http\", only mail",
+                "the namespace does not allow the action \"http\", only mail; an admin of the cluster can allow it with `schedcli namespace set`",
             ),
             (
                 FailureKind::Denied,
-                "commands never run as root; name another user, or none",
-                "commands never run as root; name another user, or none",
+                "the queue is for the cluster itself; only admins can submit tasks to it",
+                "the queue is for the cluster itself; only admins can submit tasks to it",
             ),
             (
                 FailureKind::Unauthenticated,

@@ -2,7 +2,7 @@
 //!
 //! The leader checks a task when it is submitted. Leader and worker check it again at each start, because the rules may be newer.
 
-use super::{AllowList, denied_error, image};
+use super::{AllowList, denied_error, image, is_plain_word};
 use crate::codec::Kind;
 use crate::egress::EgressRule;
 use crate::error::{Rejection, StorageFault};
@@ -12,6 +12,11 @@ use serde::{Deserialize, Serialize};
 
 /// Kinds of actions that rules can name.
 pub const ACTION_KINDS: [&str; 7] = ["command", "http", "mail", "sample", "worker", "container", "kubernetes"];
+
+/// Whether a user is root, by name or by a spelling of the number 0. Only a worker knows the other names that its machine has for root.
+pub fn is_root(user: &str) -> bool {
+    user == "root" || user.parse::<i64>() == Ok(0)
+}
 
 /// What a task does, as far as the rules of its namespace concern it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,7 +71,7 @@ impl ActionSummary<'_> {
 pub struct NamespaceRules {
     /// Kinds of actions, see [`ACTION_KINDS`].
     pub actions: AllowList,
-    /// Users that commands may name. Without a name, they run as the user that the node chooses; `root` is never allowed.
+    /// Users that commands may name. Without a name, they run as the user that the worker chooses. `any` does not include root.
     pub users: AllowList,
     /// Addresses that http tasks and webhooks may reach. Without a value, the default depends on whether commands are allowed.
     pub http: Option<EgressRule>,
@@ -102,7 +107,8 @@ pub struct Namespace {
 }
 
 impl NamespaceRules {
-    /// Reads the rules that apply to a namespace: its own, those of `default`, or the built-in ones.
+    /// Reads the rules that apply to a namespace: its own, those that it [inherits](Self::into_inherited) from `default`, or the built-in
+    /// ones.
     ///
     /// # Errors
     /// When the tables cannot be read.
@@ -110,32 +116,41 @@ impl NamespaceRules {
         for name in [namespace, DEFAULT_NAMESPACE] {
             let found: Option<Namespace> = read_record(view, &Key::Namespace(name), Kind::Namespace)?;
             if let Some(found) = found {
-                return Ok(found.rules);
+                let rules = found.rules;
+                return Ok(if name == namespace {
+                    rules
+                } else {
+                    rules.into_inherited()
+                });
             }
         }
         Ok(Self::default())
     }
 
-    /// Checks what a task does.
+    /// Returns the rules of `default` as they apply to another namespace: without root, which an admin allows for each namespace.
+    pub fn into_inherited(mut self) -> Self {
+        if let Some(users) = self.users.names() {
+            self.users = AllowList::from_names(users.iter().filter(|user| !is_root(user)));
+        }
+        self
+    }
+
+    /// Whether commands may run as root: only if the list of users names it.
+    pub fn allows_root(&self) -> bool {
+        self.users.names().into_iter().flatten().any(|user| is_root(user))
+    }
+
+    /// Checks what a task of a namespace does.
     ///
     /// # Errors
     /// Names the rule, and what it allows.
-    pub fn check(&self, activity: ActionSummary<'_>) -> Result<(), Rejection> {
-        let refuse = |rule: &str, given: &str, allowed: &AllowList| {
-            Err(denied_error(format!(
-                "the namespace does not allow the {rule} {given:?}, only {allowed}"
-            )))
-        };
+    pub fn check(&self, namespace: &str, activity: ActionSummary<'_>) -> Result<(), Rejection> {
         let kind = activity.kind();
         if !self.actions.allows(kind) {
-            return refuse("action", kind, &self.actions);
+            return Err(denied_error(format_refusal("the action", kind, &self.actions)));
         }
         match activity {
-            ActionSummary::Command { user } => match user {
-                Some("root" | "0") => Err(denied_error("commands never run as root; name another user, or none")),
-                Some(user) if !self.users.allows(user) => refuse("user", user, &self.users),
-                _ => Ok(()),
-            },
+            ActionSummary::Command { user } => user.map_or(Ok(()), |user| self.check_user(namespace, user)),
             ActionSummary::Http { host } => self.check_host(host),
             ActionSummary::Mail { to } => to.iter().try_for_each(|to| self.check_recipient(to)),
             ActionSummary::Sample | ActionSummary::Worker => Ok(()),
@@ -144,13 +159,39 @@ impl NamespaceRules {
         }
     }
 
+    fn check_user(&self, namespace: &str, user: &str) -> Result<(), Rejection> {
+        let (user, is_allowed) = if is_root(user) {
+            ("root", self.allows_root())
+        } else {
+            (user, self.users.allows(user))
+        };
+        if is_allowed {
+            return Ok(());
+        }
+        // `--users` replaces the list, so the command repeats it.
+        let users = match self.users.names() {
+            Some(names) => {
+                let names: Vec<&str> = names.iter().map(String::as_str).chain([user]).collect();
+                let is_plain = names.iter().all(|name| is_plain_word(name));
+                if is_plain {
+                    names.join(",")
+                } else {
+                    "USER,…".to_owned()
+                }
+            }
+            None => "root,USER,…".to_owned(),
+        };
+        let namespace = if is_plain_word(namespace) { namespace } else { "NS" };
+        let refusal = format_refusal("the user", user, &self.users);
+        Err(denied_error(format!(
+            "{refusal}; an admin can allow it with `schedcli namespace set {namespace} --users {users}`"
+        )))
+    }
+
     fn check_images(&self, images: &[&str]) -> Result<(), Rejection> {
         match images.iter().find(|image| !image::is_allowed(&self.images, image)) {
             None => Ok(()),
-            Some(image) => Err(denied_error(format!(
-                "the namespace does not allow the image {image:?}, only {}",
-                self.images
-            ))),
+            Some(image) => Err(denied_error(format_refusal("the image", image, &self.images))),
         }
     }
 
@@ -173,10 +214,7 @@ impl NamespaceRules {
         if self.mail_domains.allows(&domain.to_ascii_lowercase()) {
             return Ok(());
         }
-        Err(denied_error(format!(
-            "the namespace does not allow mails to {domain:?}, only to {}",
-            self.mail_domains
-        )))
+        Err(denied_error(format_refusal("mails to", domain, &self.mail_domains)))
     }
 
     /// Returns the addresses that http tasks and webhooks may reach. Commands can connect to private addresses anyway, so these are allowed by
@@ -221,4 +259,14 @@ impl NamespaceRules {
         }
         self.http.as_ref().map_or(Ok(()), EgressRule::validate)
     }
+}
+
+/// Says that a rule does not allow a name, and which names it allows.
+fn format_refusal(what: &str, given: &str, allowed: &AllowList) -> String {
+    let others = match allowed.names() {
+        None => ", which `any` does not include".to_owned(),
+        Some(names) if names.is_empty() => " or any other".to_owned(),
+        Some(_) => format!(", only {allowed}"),
+    };
+    format!("the namespace does not allow {what} {given:?}{others}")
 }

@@ -31,17 +31,15 @@ fn rules_of_a_namespace_limit_its_tasks() {
         (&default, http("127.0.0.1")),
         (&default, command(None)),
     ] {
-        assert_eq!(rules.check(activity), Ok(()), "{activity:?}");
+        assert_eq!(rules.check("shop", activity), Ok(()), "{activity:?}");
     }
     for (rules, activity, part) in [
         (&rules, command(Some("db")), "user \"db\", only root, www"),
-        (&rules, command(Some("root")), "never run as root"),
-        (&rules, command(Some("0")), "never run as root"),
         (&rules, http("10.0.0.1"), "rule is http public"),
         (
             &rules,
             mail(&["a@example.org", "b@example.com"]),
-            "\"example.com\", only to example.org",
+            "\"example.com\", only example.org",
         ),
         (
             &rules,
@@ -53,12 +51,63 @@ fn rules_of_a_namespace_limit_its_tasks() {
         // Without commands, private addresses are out of reach by default.
         (&only_http, http("127.0.0.1"), "rule is http public"),
         (&default, http("169.254.169.254"), "link-local"),
-        (&default, command(Some("www")), "user \"www\", only none"),
+        (&default, command(Some("www")), "user \"www\" or any other"),
     ] {
-        match rules.check(activity) {
+        match rules.check("shop", activity) {
             Err(Rejection::Denied { problem }) if problem.contains(part) => {}
             found => panic!("{activity:?}: {found:?}, expected {part:?}"),
         }
+    }
+}
+
+fn rules_with_users(users: AllowList) -> NamespaceRules {
+    NamespaceRules {
+        users,
+        ..NamespaceRules::default()
+    }
+}
+
+#[test]
+fn root_is_allowed_only_by_a_list_that_names_it_and_is_not_inherited() {
+    for (users, expected) in [
+        (AllowList::ANY, false),
+        (AllowList::from_names(["www"]), false),
+        (AllowList::from_names(["www", "root"]), true),
+        (AllowList::from_names(["www", "00"]), true),
+    ] {
+        let own = rules_with_users(users);
+        let inherited = own.clone().into_inherited();
+        let allows = |rules: &NamespaceRules, user: &str| {
+            rules.check("shop", ActionSummary::Command { user: Some(user) }).is_ok()
+        };
+        for root in ["root", "0", "000", "+0", "-0"] {
+            assert_eq!(allows(&own, root), expected, "{root} by {}", own.users);
+            assert!(!allows(&inherited, root), "{root} by {}", inherited.users);
+        }
+        assert!(allows(&own, "www") && allows(&inherited, "www"));
+    }
+}
+
+#[test]
+fn refusal_of_a_user_names_the_command_that_allows_it() {
+    let (none, www) = (AllowList::from_names::<String>([]), AllowList::from_names(["www"]));
+    for (users, namespace, user, refusal, arguments) in [
+        (&none, "shop", "db", "\"db\" or any other", "shop --users db"),
+        (&www, "shop", "0", "\"root\", only www", "shop --users www,root"),
+        (&www, "a;b", "$(id)", "\"$(id)\", only www", "NS --users USER,…"),
+        (
+            &AllowList::ANY,
+            "shop",
+            "root",
+            "\"root\", which `any` does not include",
+            "shop --users root,USER,…",
+        ),
+    ] {
+        let found = rules_with_users(users.clone()).check(namespace, ActionSummary::Command { user: Some(user) });
+        let expected = format!(
+            "the namespace does not allow the user {refusal}; an admin can allow it with `schedcli namespace set {arguments}`"
+        );
+        assert_eq!(found, Err(denied_error(expected)));
     }
 }
 

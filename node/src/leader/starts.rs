@@ -141,7 +141,7 @@ fn check_rules_and_load_secrets(
         // Only a newer release knows it. Its worker checks the rules.
         return Ok(Ok(SecretValues::new()));
     };
-    if let Err(refusal) = with_action_summary(&action, |activity| rules.check(activity)) {
+    if let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity)) {
         return Ok(Err(refusal.to_string()));
     }
     let mut values = SecretValues::new();

@@ -145,7 +145,8 @@ mod tests {
             images: AllowList::from_names(["alpine"]),
             ..NamespaceRules::default()
         };
-        let is_allowed = |action: &Action| with_action_summary(action, |activity| rules.check(activity)).is_ok();
+        let is_allowed =
+            |action: &Action| with_action_summary(action, |activity| rules.check("shop", activity)).is_ok();
         assert!(is_allowed(&job(|_| {})));
         for (list, entry) in [
             ("initContainers", json!({ "image": "evil" })),

@@ -20,7 +20,7 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
         expect_enqueue_refused(
             cluster,
             &["--user", "root", "--", "/bin/true"],
-            "commands never run as root",
+            "`schedcli namespace set default --users root`",
         )
         .await?;
         expect_enqueue_refused(cluster, &["--user", "mail", "--", "/bin/true"], "user \"mail\"").await?;
@@ -67,6 +67,37 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
             ran.code == REFUSED && ran.stderr.contains("action \"command\""),
             "{ran}"
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn root_is_accepted_only_in_a_namespace_whose_own_rules_name_it() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let task = |namespace: &'static str, user: &'static str| {
+            ["--manual", "--namespace", namespace, "--user", user, "--", "/bin/true"]
+        };
+        let allow = |namespace: &'static str, users: &'static str| ["namespace", "set", namespace, "--users", users];
+        cluster.cli_ok(&allow("default", "root,mail")).await?;
+        cluster.cli_ok(&allow("open", "any")).await?;
+        cluster
+            .cli_ok(&["namespace", "set", "copy", "--tasks-max", "9"])
+            .await?;
+        cluster
+            .cli_ok(&[&["enqueue"][..], &task("default", "root")].concat())
+            .await?;
+        for namespace in ["shop", "open", "copy"] {
+            cluster
+                .cli_ok(&[&["enqueue"][..], &task(namespace, "mail")].concat())
+                .await?;
+            for root in ["root", "00"] {
+                expect_enqueue_refused(cluster, &task(namespace, root), "user \"root\"").await?;
+            }
+        }
+        cluster.cli_ok(&allow("shop", "mail,root")).await?;
+        cluster
+            .cli_ok(&[&["enqueue"][..], &task("shop", "root")].concat())
+            .await?;
         Ok(())
     });
 }

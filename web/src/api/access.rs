@@ -133,7 +133,7 @@ async fn list_namespaces(input: &ParsedRequest) -> HandlerResult {
 struct NamespaceRules {
     /// Kinds of actions
     actions: Option<Vec<String>>,
-    /// Users that commands may name
+    /// Users that commands may name; root only if the list has it
     users: Option<Vec<String>>,
     /// Addresses for http tasks and webhooks: public, private, or ranges
     http: Option<String>,

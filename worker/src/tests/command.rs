@@ -257,8 +257,8 @@ async fn secrets_reach_the_process_and_not_its_output() {
 async fn current_namespace_rules_are_checked_at_start() {
     let bench = RunnerHarness::new();
     for (program, user, expected) in [
-        ("/bin/true", Some("www"), "the user \"www\", only none"),
-        ("/bin/true", Some("root"), "commands never run as root"),
+        ("/bin/true", Some("www"), "the user \"www\" or any other"),
+        ("/bin/true", Some("root"), "the user \"root\" or any other"),
     ] {
         let mut job = command_job_with(&[program], |action| action.user = user.map(str::to_owned));
         job.rules.users = AllowList::from_names::<String>([]);
