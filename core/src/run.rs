@@ -139,6 +139,17 @@ pub struct Attempt {
     pub journal_length: u64,
     /// Whether it was assigned to a worker without a free slot, to wait there.
     pub is_prefetched: bool,
+    /// What it has used; absent unless its worker has reported that.
+    pub usage: Option<ResourceUsage>,
+}
+
+/// What the processes of a command have used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ResourceUsage {
+    /// Processor time of all processes, in user and kernel mode.
+    pub cpu_ms: u64,
+    /// Peak resident memory of the largest process.
+    pub memory_peak_bytes: u64,
 }
 
 /// How an attempt ended.
@@ -182,6 +193,8 @@ pub struct RunResult {
     /// [`crate::limits::RESULT_BYTES_MAX`] bytes.
     #[serde(with = "serde_bytes")]
     pub result: Vec<u8>,
+    /// What a command has used; absent for other actions.
+    pub usage: Option<ResourceUsage>,
 }
 
 impl RunResult {
@@ -194,6 +207,7 @@ impl RunResult {
             ended_at,
             output_tail: Vec::new(),
             result: Vec::new(),
+            usage: None,
         }
     }
 

@@ -29,6 +29,7 @@ await test('pages', async open => {
   assert(box.y + box.height < 800, `the cause is at ${box.y}`);
   assert.equal(await page.locator('pre.output .c1').first().textContent(), 'red');
   assert.match(await page.textContent('.summary'), /No other run in the history of this task has failed/);
+  assert.match(await page.textContent('main'), /Processor time\s*\d+ m?s\s*Peak memory\s*[\d.]+ MiB/);
 
   // Numbers equal the rows behind their links.
   await page.goto(`${base}/ui/now`);

@@ -135,6 +135,7 @@ impl AttemptRunner {
             exit_code: outcome.exit_code,
             output_tail: output.finish().await,
             result: outcome.result,
+            usage: outcome.usage,
             ..RunResult::new(
                 verdict,
                 started_at,

@@ -3,7 +3,7 @@
 use super::{format_key_values, or_dash, time};
 use crate::table::Table;
 use sched_client::v1::RunState;
-use sched_document::view::{Instant, ProgressView, RunDetails, RunView};
+use sched_document::view::{Instant, ProgressView, RunDetails, RunView, format_memory};
 
 fn format_run_state(run: &RunView) -> String {
     match (&run.pending, run.cancelling) {
@@ -131,6 +131,8 @@ pub(crate) fn run_details(details: &RunDetails) -> String {
         ),
         ("result", details.result.as_ref().map(serde_json::Value::to_string)),
         ("exit code", run.exit_code.map(|code| code.to_string())),
+        ("processor time", run.cpu_ms.map(time::format_duration)),
+        ("peak memory", run.memory_peak_bytes.map(format_memory)),
         ("reason", Some(time::localize_instants(&run.reason, &run.time_zone))),
         ("parameters", Some(params.join(", "))),
         ("workers lost", (run.losses > 0).then(|| run.losses.to_string())),

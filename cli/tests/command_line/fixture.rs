@@ -214,6 +214,10 @@ pub(crate) fn full_run() -> v1::Run {
         attempts_count: 2,
         attempts: vec![attempt(v1::AttemptEnd::WorkerLost), attempt(v1::AttemptEnd::Failure)],
         exit_code: Some(3),
+        usage: Some(v1::ResourceUsage {
+            cpu_ms: 250,
+            memory_peak_bytes: 3 << 19,
+        }),
         reason: "exit code 3".into(),
         priority: 5,
         params: vec![v1::Param {
@@ -234,6 +238,7 @@ fn attempt(ended: v1::AttemptEnd) -> v1::Attempt {
         worker: "node-1".into(),
         assigned_at_unix_ms: BASE_TIME_MS + 7,
         ended: ended.into(),
+        usage: None,
     }
 }
 

@@ -44,7 +44,7 @@ pub(super) fn complete<V: View>(
         return Ok(Reply::Completed { current: false });
     }
     let mut new = old.clone();
-    record_result(&mut new, result);
+    record_result(&mut new, token, result);
     match &result.verdict {
         Verdict::Success => {
             end_attempt(&mut new, token, AttemptEnd::Success);
@@ -74,7 +74,7 @@ pub(super) fn complete<V: View>(
 }
 
 /// Adds the worker's report of the attempt to the run's record.
-fn record_result(run: &mut Run, result: &RunResult) {
+fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     if matches!(result.verdict, Verdict::Lost { .. } | Verdict::Unknown { .. }) {
         // A restarted worker knows nothing about the attempt.
         return;
@@ -82,6 +82,9 @@ fn record_result(run: &mut Run, result: &RunResult) {
     run.started_at = Some(result.started_at);
     run.ran_ms = u64::try_from(result.ended_at.millis_since(result.started_at)).ok();
     run.exit_code = result.exit_code;
+    if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
+        attempt.usage = result.usage;
+    }
     let tail = &result.output_tail;
     run.output_tail = tail[tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX)..].to_vec();
     // An attempt without a result leaves the earlier one to the next attempt.

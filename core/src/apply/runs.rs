@@ -476,6 +476,7 @@ pub(super) fn begin_attempt(
         journal: session.journal,
         journal_length: 0,
         is_prefetched,
+        usage: None,
     });
 }
 

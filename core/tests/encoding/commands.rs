@@ -30,6 +30,10 @@ pub(super) fn commands() -> Vec<Command> {
         ended_at: t(2),
         output_tail: vec![1],
         result: vec![2],
+        usage: Some(ResourceUsage {
+            cpu_ms: 7,
+            memory_peak_bytes: 4096,
+        }),
     };
     let missed = MissedRange {
         first: t(1),

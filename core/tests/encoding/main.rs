@@ -26,7 +26,7 @@ use sched_core::ids::TaskRef;
 use sched_core::minute::MinuteTotals;
 use sched_core::notice::{Alarm, Event, Notification};
 use sched_core::run::{
-    Attempt, AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunResult, RunState, Verdict,
+    Attempt, AttemptEnd, LedgerLine, LedgerLineContent, ResourceUsage, Run, RunOrigin, RunResult, RunState, Verdict,
 };
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
 use sched_core::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
@@ -215,6 +215,10 @@ fn run() -> Run {
             journal: 5,
             journal_length: 12,
             is_prefetched: true,
+            usage: Some(ResourceUsage {
+                cpu_ms: 7,
+                memory_peak_bytes: 4096,
+            }),
         }],
         assigned_at: Some(t(1001)),
         started_at: Some(t(1002)),

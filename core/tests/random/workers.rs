@@ -56,6 +56,7 @@ impl World {
             ended_at: now,
             output_tail: vec![b'x'; 3],
             result: vec![b'r'; 2],
+            usage: None,
         }
     }
 

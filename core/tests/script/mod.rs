@@ -450,6 +450,7 @@ impl ScriptRunner {
             // Lines are separated by `|`.
             output_tail: text("output").replace('|', "\n").into_bytes(),
             result: text("result").as_bytes().to_vec(),
+            usage: None,
         }
     }
 

@@ -55,6 +55,12 @@ pub struct RunView {
     pub worker: Option<String>,
     pub attempts: u32,
     pub exit_code: Option<i32>,
+    /// Processor time of all processes of the newest attempt of a command; absent when unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_ms: Option<u64>,
+    /// Peak resident memory of the largest of these processes; absent when unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_peak_bytes: Option<u64>,
     pub reason: String,
     pub cancelling: bool,
     pub losses: u32,
@@ -131,6 +137,7 @@ impl RunView {
             ran_ms,
             usual_ms,
             last_line,
+            usage,
         } = run;
         let id = id.unwrap_or_default();
         let is_alive = matches!(state, v1::RunState::Assigned | v1::RunState::Running);
@@ -162,6 +169,8 @@ impl RunView {
             late_ms,
             attempts: attempts_count,
             exit_code: exit_code.filter(|_| !is_alive),
+            cpu_ms: usage.map(|usage| usage.cpu_ms),
+            memory_peak_bytes: usage.map(|usage| usage.memory_peak_bytes),
             cancelling,
             losses,
             stale_reports,
@@ -203,6 +212,12 @@ pub struct AttemptView {
     pub assigned_at: Instant,
     /// Absent while it is in progress.
     pub ended: Option<String>,
+    /// Processor time of all processes of a command; absent when unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_ms: Option<u64>,
+    /// Peak resident memory of the largest of these processes; absent when unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_peak_bytes: Option<u64>,
 }
 
 impl RunDetails {
@@ -216,6 +231,8 @@ impl RunDetails {
                 v1::AttemptEnd::Unspecified => None,
                 ended => Some(strip_enum_prefix(ended.as_str_name(), "ATTEMPT_END_").to_ascii_lowercase()),
             },
+            cpu_ms: attempt.usage.map(|usage| usage.cpu_ms),
+            memory_peak_bytes: attempt.usage.map(|usage| usage.memory_peak_bytes),
         };
         Self {
             attempt_list: run.attempts.iter().map(attempt).collect(),

@@ -63,6 +63,7 @@ fn result(verdict: Verdict) -> Box<RunResult> {
         ended_at: timestamp(NOW + 1),
         output_tail: b"out".to_vec(),
         result: b"42".to_vec(),
+        usage: None,
     })
 }
 

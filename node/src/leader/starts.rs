@@ -114,6 +114,7 @@ impl AssignedAttempt {
                 ended_at: now,
                 output_tail: Vec::new(),
                 result: Vec::new(),
+                usage: None,
             }),
         };
         term.reports.push(Report {

@@ -12,7 +12,7 @@ use sched_core::Timestamp;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::{LostRunOutcome, SpoolOp};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
-use sched_core::run::{Attempt, AttemptEnd, Run, RunOrigin, RunState};
+use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
 };
@@ -364,6 +364,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
             (run.started_at.or(attempt_began), run.ran_ms, run.exit_code)
         }
     };
+    let usage = run.attempts.last().and_then(|attempt| attempt.usage);
     v1::Run {
         id: Some(run_id(run.id)),
         task_name: task.name.clone(),
@@ -382,6 +383,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         attempts_count: run.attempts_count,
         attempts: run.attempts.iter().map(attempt).collect(),
         exit_code,
+        usage: usage.filter(|_| run.state.is_terminal()).map(resource_usage),
         reason: run_state_reason(run),
         priority: i32::from(run.policy.priority),
         params: trigger_params(&run.params),
@@ -429,6 +431,13 @@ fn run_state_reason(run: &Run) -> String {
     }
 }
 
+pub(super) fn resource_usage(usage: ResourceUsage) -> v1::ResourceUsage {
+    v1::ResourceUsage {
+        cpu_ms: usage.cpu_ms,
+        memory_peak_bytes: usage.memory_peak_bytes,
+    }
+}
+
 fn attempt(attempt: &Attempt) -> v1::Attempt {
     let ended = match attempt.ended {
         None => v1::AttemptEnd::Unspecified,
@@ -448,6 +457,7 @@ fn attempt(attempt: &Attempt) -> v1::Attempt {
         worker: attempt.worker.clone(),
         assigned_at_unix_ms: attempt.assigned_at.as_millis(),
         ended: ended.into(),
+        usage: attempt.usage.map(resource_usage),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Between the stream's messages and the types of `sched-core`, in both directions: the leader's end uses it too.
 
 use super::access::{rules_from_wire, rules_to_wire};
-use super::to_wire::{run_id, trigger_params};
+use super::to_wire::{resource_usage, run_id, trigger_params};
 use crate::action::Action;
 use crate::{v1, worker as pb};
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use sched_core::lease;
 use sched_core::limits::{
     SESSION_ATTEMPT_TOKENS_MAX, SESSION_OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX,
 };
-use sched_core::run::{RunResult, Verdict};
+use sched_core::run::{ResourceUsage, RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::trace::TraceContext;
@@ -264,6 +264,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         ended_at_ms: result.ended_at.as_millis(),
         output_tail: Bytes::copy_from_slice(&result.output_tail),
         result: Bytes::copy_from_slice(&result.result),
+        usage: result.usage.map(resource_usage),
     }
 }
 
@@ -299,6 +300,10 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         ended_at: Timestamp::from_millis(result.ended_at_ms),
         output_tail: result.output_tail.into(),
         result: result.result.into(),
+        usage: result.usage.map(|usage| ResourceUsage {
+            cpu_ms: usage.cpu_ms,
+            memory_peak_bytes: usage.memory_peak_bytes,
+        }),
     };
     Ok(result.truncate_to_limits())
 }

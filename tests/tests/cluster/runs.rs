@@ -42,6 +42,35 @@ fn failed_runs_are_shown_and_retried() {
 }
 
 #[test]
+fn commands_record_processor_time_and_peak_memory() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        // The loop ends after a second of processor time.
+        let script = "dd if=/dev/zero of=/dev/null bs=64M count=1; (ulimit -t 1; while :; do :; done); true";
+        let id = cluster.enqueue(&["--", "/bin/sh", "-c", script]).await?;
+        cluster.cli_ok(&["wait", &id.to_string()]).await?;
+        let name = format!("{id}:1");
+        let run = cluster.json(&["get", &name]).await?;
+        for figures in [&run, &run["attempt_list"][0]] {
+            let is_within =
+                |key: &str, least: u64, most: u64| figures[key].as_u64().is_some_and(|n| (least..most).contains(&n));
+            ensure!(is_within("cpu_ms", 500, 10_000), "{run}");
+            ensure!(is_within("memory_peak_bytes", 64 << 20, 128 << 20), "{run}");
+        }
+        let shown = cluster.cli_ok(&["get", &name]).await?;
+        ensure!(shown.contains("processor time") && shown.contains(" MiB"), "{shown}");
+
+        let id = cluster.enqueue(&["--sample", "ok"]).await?;
+        cluster.cli_ok(&["wait", &id.to_string()]).await?;
+        let run = cluster.json(&["get", &format!("{id}:1")]).await?;
+        ensure!(
+            run.get("cpu_ms").is_none() && run.get("memory_peak_bytes").is_none(),
+            "{run}"
+        );
+        Ok(())
+    });
+}
+
+#[test]
 fn retries_snoozes_and_time_limits_apply() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;

@@ -73,6 +73,9 @@ impl Counter {
     async fn check_result_and_output(&self, cluster: &Cluster) -> Result<()> {
         let run = self.wait_for_state(cluster, "FAILED").await?;
         ensure!(run["exit_code"] == 7 && run["attempts"] == 1, "{run}");
+        // Every shell needs more memory than this.
+        let has_usage = run["cpu_ms"].is_u64() && run["memory_peak_bytes"].as_u64() > Some(256 * 1024);
+        ensure!(has_usage, "{run}");
         let starts = self.recorder.starts_by_note();
         ensure!(starts["start"].len() == 1, "{starts:?}");
         let output = cluster.cli_ok(&["logs", &self.run]).await?;

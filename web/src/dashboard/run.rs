@@ -9,7 +9,7 @@ use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::{State, format_run_id};
+use sched_document::view::{State, format_memory, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
 
@@ -301,6 +301,10 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     ];
     let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
     facts.extend(texts.map(|(name, text)| detail_row(name, text)));
+    if let Some(usage) = run.usage {
+        facts.push(detail_row("Processor time", format_duration(usage.cpu_ms)));
+        facts.push(detail_row("Peak memory", format_memory(usage.memory_peak_bytes)));
+    }
     let first = run.attempts_count as usize - run.attempts.len().min(run.attempts_count as usize);
     for (number, attempt) in (first + 1..).zip(&run.attempts) {
         let end = match attempt.ended() {

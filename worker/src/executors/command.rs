@@ -155,7 +155,7 @@ impl CommandExecutor {
         dir: &Path,
     ) -> Outcome {
         let (program, path) = (action.argv.first().map_or("", String::as_str), &self.surroundings.path);
-        match (ended.end, ended.why) {
+        let outcome = match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => Outcome::detached(),
             (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, dir, path, &e),
             (ProcessEnd::Unknown, _) => {
@@ -177,6 +177,10 @@ impl CommandExecutor {
                 }
                 outcome
             }
+        };
+        Outcome {
+            usage: ended.usage,
+            ..outcome
         }
     }
 
@@ -350,7 +354,7 @@ async fn run_unsupervised(
         let _ = timeout(OUTPUT_DRAIN_TIMEOUT, pump).await;
     }
     let end = process.reap().await.map_or(ProcessEnd::Unknown, ProcessEnd::Exited);
-    Ok(ProcessOutcome { end, why })
+    Ok(ProcessOutcome { end, why, usage: None })
 }
 
 fn spawn_process_group(birth: ProcessLaunch) -> io::Result<ProcessGroup> {

@@ -28,7 +28,7 @@ use super::stop::{StopCause, StopSignal};
 use super::wire::Job;
 use futures::future::BoxFuture;
 use sched_core::Timestamp;
-use sched_core::run::Verdict;
+use sched_core::run::{ResourceUsage, Verdict};
 use sched_core::schedule::format_duration;
 use sched_proto::action::Action;
 use std::sync::Arc;
@@ -45,6 +45,8 @@ pub struct Outcome {
     pub verdict: Option<Verdict>,
     /// Exit code of a command, status of an HTTP exchange, answer of a mail relay.
     pub exit_code: Option<i32>,
+    /// What the processes of a command have used.
+    pub usage: Option<ResourceUsage>,
     /// Why it was ended, if not by the worker.
     pub cause: Option<StopCause>,
     /// What the next attempt of the run gets as `last_result`, should there be one.
@@ -60,6 +62,7 @@ impl Outcome {
         Self {
             verdict,
             exit_code: None,
+            usage: None,
             cause: None,
             result: Vec::new(),
             ended_at: None,

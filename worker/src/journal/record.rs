@@ -228,6 +228,10 @@ mod tests {
         let result = Arc::new(RunResult {
             exit_code: Some(0),
             output_tail: b"out".to_vec(),
+            usage: Some(sched_core::run::ResourceUsage {
+                cpu_ms: 5,
+                memory_peak_bytes: 6,
+            }),
             ..RunResult::new(Verdict::Success, at(1000), at(2000))
         });
         let reason = "no".to_owned();
@@ -239,8 +243,8 @@ mod tests {
             Record::Refused { run, token, reason },
             Record::Recorded { token },
         ];
-        let golden = "534a4e3240000000bfffffff30030205010101010101010101010101010101010604010501002a030700012a030700000100fbd007fba0\
-             0f036f757400022a030700026e6f0307003d25d243";
+        let golden = "534a4e3243000000bcffffff30030205010101010101010101010101010101010604010501002a030700012a030700000100fbd007fba0\
+             0f036f757400010506022a030700026e6f0307005e0f8036";
         let block = Block::Records {
             length: 5,
             head: [1; 16],

@@ -5,6 +5,7 @@ use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
 use rustix::process::{Signal, kill_process_group};
+use sched_core::run::ResourceUsage;
 use sched_supervisor::{self as supervisor, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, SupervisorCommand};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -110,6 +111,10 @@ impl SupervisorManager {
             ProcessOutcome {
                 end,
                 why: file.stop_reason(),
+                usage: file.usage().map(|(cpu_ms, memory_peak_bytes)| ResourceUsage {
+                    cpu_ms,
+                    memory_peak_bytes,
+                }),
             },
             at,
         )

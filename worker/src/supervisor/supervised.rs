@@ -3,6 +3,7 @@
 use super::{Lease, StartPermit, Supervisor, SupervisorManager, is_connection_lost};
 use rustix::net::{SendFlags, send};
 use rustix::process::{Pid, Signal, kill_process_group};
+use sched_core::run::ResourceUsage;
 use sched_supervisor::{RunCgroup, StopReason, SupervisorCommand};
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
@@ -37,11 +38,16 @@ pub(crate) struct ProcessOutcome {
     pub(crate) end: ProcessEnd,
     /// Why it was ended, unless it has ended by itself.
     pub(crate) why: Option<StopReason>,
+    pub(crate) usage: Option<ResourceUsage>,
 }
 
 impl From<ProcessEnd> for ProcessOutcome {
     fn from(end: ProcessEnd) -> Self {
-        Self { end, why: None }
+        Self {
+            end,
+            why: None,
+            usage: None,
+        }
     }
 }
 
@@ -68,6 +74,7 @@ pub(crate) struct SupervisedProcess {
     orders: String,
     end: Option<ProcessEnd>,
     why: Option<StopReason>,
+    usage: Option<ResourceUsage>,
     /// Whether the supervisor was told to kill.
     is_killed: bool,
     /// The supervisor has ended, or is idle and may have another run.
@@ -94,6 +101,7 @@ impl SupervisedProcess {
             orders: String::new(),
             end: None,
             why: None,
+            usage: None,
             is_killed: false,
             closed: false,
         }
@@ -208,6 +216,8 @@ impl SupervisedProcess {
                 self.send_orders();
             }
             "ended" => {
+                let (rest, usage) = rest.split_once(" used ").unwrap_or((rest, ""));
+                self.usage = parse_usage(usage);
                 let (status, why) = rest.split_once(' ').unwrap_or((rest, ""));
                 self.end = status
                     .parse()
@@ -241,8 +251,17 @@ impl SupervisedProcess {
         ProcessOutcome {
             end: self.end.unwrap_or(ProcessEnd::Unknown),
             why: self.why,
+            usage: self.usage,
         }
     }
+}
+
+fn parse_usage(text: &str) -> Option<ResourceUsage> {
+    let (cpu_ms, memory_peak_bytes) = text.split_once(' ')?;
+    Some(ResourceUsage {
+        cpu_ms: cpu_ms.parse().ok()?,
+        memory_peak_bytes: memory_peak_bytes.parse().ok()?,
+    })
 }
 
 #[cfg(test)]

@@ -53,6 +53,8 @@ enum HeaderField {
     End = 8,
     /// Id of the process, its group and its session.
     Process = 9,
+    CpuMs = 10,
+    MemoryPeakBytes = 11,
 }
 
 /// How a process has ended.
@@ -189,6 +191,18 @@ impl AttemptFile {
     /// Returns the id of the process, which leads a group. It is valid only while the file is supervised, and a moment longer.
     pub fn process_id(&self) -> Option<Pid> {
         Pid::from_raw(self.read_header_field(HeaderField::Process)?.try_into().ok()?)
+    }
+
+    pub(crate) fn set_usage(&self, cpu_ms: u64, memory_peak_bytes: u64) -> io::Result<()> {
+        let cells = [cpu_ms, memory_peak_bytes].map(encode_header_field);
+        self.0
+            .write_all_at(cells.as_flattened(), header_field_offset(HeaderField::CpuMs))
+    }
+
+    /// Returns the processor time in milliseconds and the peak memory in bytes, once the process has ended.
+    pub fn usage(&self) -> Option<(u64, u64)> {
+        self.read_header_field(HeaderField::CpuMs)
+            .zip(self.read_header_field(HeaderField::MemoryPeakBytes))
     }
 
     /// Records the end, at a time since boot.
@@ -356,14 +370,15 @@ mod tests {
         file.set_process_end(ProcessEnd::NotStarted(8), Duration::from_millis(7))
             .unwrap();
         file.set_process_id(Pid::from_raw(9).unwrap()).unwrap();
+        file.set_usage(10, 11).unwrap();
         let mut bytes = vec![0; (16 << 20) + 4];
         file.0.read_exact_at(&mut bytes, 0).unwrap();
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
         let record = 6 << 32 | u64::from(crc32c::crc32c(b"record"));
         assert_eq!(&bytes[..16], b"sched-attempt-1\n");
         assert_eq!(
-            [16, 32, 40, 48, 64, 80, 96, 112, 128, 144].map(number),
-            [record, 2, !2, 0x202, 4, 0, 4, 7, 1 << 32 | 8, 9]
+            [16, 32, 40, 48, 64, 80, 96, 112, 128, 144, 160, 176].map(number),
+            [record, 2, !2, 0x202, 4, 0, 4, 7, 1 << 32 | 8, 9, 10, 11]
         );
         assert_eq!((&bytes[256..262], &bytes[16 << 20..]), (&b"record"[..], &b"four"[..]));
     }

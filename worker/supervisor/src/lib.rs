@@ -45,6 +45,7 @@ mod spawn;
 mod spec;
 mod supervisor;
 mod tree;
+mod usage;
 
 pub use attempt::{AttemptFile, ProcessEnd};
 pub use cgroup::{CgroupVersion, RunCgroup};

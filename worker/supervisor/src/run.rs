@@ -15,11 +15,12 @@ use crate::request::Files;
 use crate::spawn::spawn;
 use crate::spec::ProcessSpec;
 use crate::tree::ProcessTree;
+use crate::usage::Reaper;
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, Lease, clock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::Mode;
 use rustix::io::Errno;
-use rustix::process::{Pid, WaitOptions, getpid, umask, wait};
+use rustix::process::{Pid, getpid, umask};
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -92,6 +93,7 @@ pub(crate) fn supervise(
         },
         grace: spec.grace,
         inbox: Vec::new(),
+        reaper: Reaper::default(),
         ended: None,
         why: None,
         kill_at: None,
@@ -197,6 +199,7 @@ struct TreeMonitor<'a> {
     grace: Duration,
     /// The beginning of an order.
     inbox: Vec<u8>,
+    reaper: Reaper,
     /// Status of the run's own process, and when it ended.
     ended: Option<(i32, Duration)>,
     /// Why the run's own process was asked to end.
@@ -238,13 +241,13 @@ impl TreeMonitor<'_> {
     /// Collects the status of processes that have ended. Returns whether none is left.
     fn reap_children(&mut self) -> bool {
         for _ in 0..REAP_BATCH_MAX {
-            match wait(WaitOptions::NOHANG) {
+            match self.reaper.reap_child() {
                 Ok(Some((pid, status))) if pid == self.main => {
-                    self.ended.get_or_insert((status.as_raw(), clock::time_since_boot()));
+                    self.ended.get_or_insert((status, clock::time_since_boot()));
                 }
-                Ok(Some(_)) | Err(Errno::INTR) => {}
+                Ok(Some(_)) => {}
                 Ok(None) => break,
-                // No children are left. This is the only other error.
+                // No children are left. This is the only error.
                 Err(_) => return true,
             }
         }
@@ -263,6 +266,8 @@ impl TreeMonitor<'_> {
                 self.left.join(", ")
             ),
         });
+        let (cpu_ms, memory_bytes) = self.reaper.usage();
+        let _ = self.file.set_usage(cpu_ms, memory_bytes);
         // If these fail, a later worker reports an unknown outcome.
         let noted = self.why.map_or(Ok(()), |why| self.file.set_stop_reason(why));
         let _ = noted.and_then(|()| self.file.set_process_end(ProcessEnd::Exited(status), at));
@@ -274,7 +279,10 @@ impl TreeMonitor<'_> {
         let why = self.why.map_or(String::new(), |why| format!(" {}", why as u64));
         // One message wakes the worker only once.
         let idle = if is_empty && !self.has_session { "\nidle" } else { "" };
-        send(self.worker, &format!("ended {status}{why}{idle}"));
+        send(
+            self.worker,
+            &format!("ended {status}{why} used {cpu_ms} {memory_bytes}{idle}"),
+        );
     }
 
     /// Does what is due.

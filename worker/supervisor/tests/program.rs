@@ -71,7 +71,13 @@ fn placeholder_files(file: BorrowedFd<'_>) -> Files<BorrowedFd<'_>> {
 /// Returns everything that a supervisor sends until it is idle or ends.
 fn read_messages(supervisor: &UnixStream) -> Vec<String> {
     let lines = BufReader::new(supervisor).lines().map(Result::unwrap);
-    lines.take_while(|line| line != "idle").collect()
+    lines.take_while(|line| line != "idle").map(without_usage).collect()
+}
+
+/// Removes the figures of a message, which differ between runs.
+fn without_usage(mut line: String) -> String {
+    line.truncate(line.find(" used ").unwrap_or(line.len()));
+    line
 }
 
 /// Has a process supervised and returns everything that the supervisor sends to the worker.
@@ -98,6 +104,32 @@ fn supervisor_reports_start_and_end_and_idles_after_last_process() {
     assert_eq!(lines[1], format!("ended {}", 3 << 8), "{lines:?}");
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(marker.exists(), "it was idle before all processes had ended");
+}
+
+#[test]
+fn usage_includes_orphaned_processes_and_excludes_earlier_runs() {
+    let read_usage = |supervisor: &UnixStream| -> (u64, u64) {
+        let lines = BufReader::new(supervisor).lines().map(Result::unwrap);
+        let lines: Vec<String> = lines.take_while(|line| line != "idle").collect();
+        let figures = lines[1].strip_prefix("ended 0 used ").unwrap();
+        let (cpu_ms, memory_bytes) = figures.split_once(' ').unwrap();
+        (cpu_ms.parse().unwrap(), memory_bytes.parse().unwrap())
+    };
+    // The loop loses its parent, and ends after a second of processor time. `cat` waits for that.
+    let text = "dd if=/dev/zero of=/dev/null bs=64M count=1; ( (ulimit -t 1; while :; do :; done) & ) | cat";
+    let (server, dir) = (server(), Path::new("/"));
+    let supervisor = supervise(&server, &script(text, dir).encode().unwrap(), None);
+    supervisor.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    let (cpu_ms, memory_bytes) = read_usage(&supervisor);
+    assert!((500..10_000).contains(&cpu_ms), "{cpu_ms}");
+    assert!((64 << 20..128 << 20).contains(&memory_bytes), "{memory_bytes}");
+
+    let nothing = File::options().write(true).open("/dev/null").unwrap();
+    let files = placeholder_files(nothing.as_fd());
+    send_request(&supervisor, &script("true", dir).encode().unwrap(), &files).unwrap();
+    let (cpu_ms, memory_bytes) = read_usage(&supervisor);
+    assert!(cpu_ms < 500, "{cpu_ms}");
+    assert!((1..32 << 20).contains(&memory_bytes), "{memory_bytes}");
 }
 
 #[test]
@@ -557,6 +589,7 @@ fn send_next_request(supervisor: &UnixStream, spec: &ProcessSpec) -> std::io::Re
     let lines = BufReader::new(supervisor).lines();
     lines
         .take_while(|line| !line.as_ref().is_ok_and(|line| line == "idle"))
+        .map(|line| line.map(without_usage))
         .collect()
 }
 

@@ -102,6 +102,10 @@ fn results_round_trip_and_long_output_keeps_its_end() {
             ended_at: Timestamp::from_millis(2),
             output_tail: b"hello".to_vec(),
             result: b"42".to_vec(),
+            usage: Some(ResourceUsage {
+                cpu_ms: 7,
+                memory_peak_bytes: 4096,
+            }),
         };
         assert_eq!(result_from_wire(result_to_wire(&result)), Ok(result.clone()));
         result.output_tail = [vec![1], vec![2; OUTPUT_TAIL_BYTES_MAX]].concat();

@@ -1,0 +1,44 @@
+//! Processor time and memory of the processes of one run.
+//!
+//! The kernel's totals for all children cannot be used, because a supervisor serves several runs.
+#![allow(unsafe_code, reason = "rustix has no `wait4`")]
+
+use rustix::process::Pid;
+use std::io;
+use std::mem::MaybeUninit;
+
+/// Reaps the children of a run, and adds up what they have used. The figures of a child include the descendants that it has waited for.
+#[derive(Default)]
+pub(crate) struct Reaper {
+    cpu_us: u64,
+    memory_peak_kib: u64,
+}
+
+impl Reaper {
+    /// Returns a child that has ended, with its status, or `None` if all still run.
+    ///
+    /// # Errors
+    /// No child is left. The call does not block, so no signal interrupts it.
+    pub(crate) fn reap_child(&mut self) -> io::Result<Option<(Pid, i32)>> {
+        let (mut status, mut usage) = (0, MaybeUninit::<libc::rusage>::zeroed());
+        // SAFETY: both pointers are valid for the call. `rusage` consists of integers, so it is also valid if the call leaves the zeros.
+        let (pid, usage) = unsafe {
+            let pid = libc::wait4(-1, &raw mut status, libc::WNOHANG, usage.as_mut_ptr());
+            (pid, usage.assume_init())
+        };
+        if pid < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        for time in [usage.ru_utime, usage.ru_stime] {
+            self.cpu_us +=
+                u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(time.tv_usec).unwrap_or(0);
+        }
+        self.memory_peak_kib = self.memory_peak_kib.max(u64::try_from(usage.ru_maxrss).unwrap_or(0));
+        Ok(Pid::from_raw(pid).map(|pid| (pid, status)))
+    }
+
+    /// Returns the processor time of all reaped processes in milliseconds, and the peak memory of the largest one in bytes.
+    pub(crate) fn usage(&self) -> (u64, u64) {
+        (self.cpu_us / 1000, self.memory_peak_kib * 1024)
+    }
+}
