@@ -47,6 +47,18 @@ pub(crate) struct Cli {
 /// Environment variable for `--endpoint`.
 pub(crate) const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
 
+const NAMESPACE_HELP: &str = "Namespace of names and new tasks [default: default; for lists: all]";
+
+/// Returns `--namespace` without `-n`, for a verb that has its own `-n`. It replaces the global option, because it has the same id.
+fn long_namespace_option() -> clap::Arg {
+    clap::Arg::new("namespace")
+        .long("namespace")
+        .global(true)
+        .value_name("N")
+        .help(NAMESPACE_HELP)
+        .help_heading("Global options")
+}
+
 /// Options of every verb.
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options")]
@@ -76,9 +88,10 @@ pub(crate) struct GlobalOptions {
         default_value = "table"
     )]
     pub(crate) output: Format,
-    /// Namespace of names and new tasks [default: default; for lists: all]
     #[arg(
         long,
+        short,
+        help = NAMESPACE_HELP,
         global = true,
         env = "SCHED_NAMESPACE",
         hide_env_values = true,
@@ -354,6 +367,7 @@ pub(crate) struct Paging {
 #[derive(Args, Debug)]
 #[command(
     group(clap::ArgGroup::new("rule").args([name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE, "from"]).required(true)),
+    arg(long_namespace_option()),
     after_help = "Examples:\n  schedcli next --cron '0 9 * * 1-5' --tz Europe/Zurich\n  schedcli next --rrule 'FREQ=MONTHLY;BYDAY=-1FR' --dtstart 2027-01-01T17:00:00Z -n 12\n  schedcli next --from quartz '0 0 12 ? * 2-6'"
 )]
 pub(crate) struct NextOccurrencesArgs {

@@ -37,9 +37,6 @@ pub(crate) fn usage_hint(words: &[String], unexpected: Option<&str>) -> Option<S
     if verb == "restore" || words.windows(2).any(|pair| pair == ["cluster", "restore"]) {
         return Some("did you mean `schednode restore FILE --data-dir FOLDER`?".to_owned());
     }
-    if unexpected == Some("-n") {
-        return Some("did you mean --namespace?".to_owned());
-    }
     if let Some(at) = words.iter().position(|word| word == "--cron") {
         let fields: Vec<&str> = words[at + 1..]
             .iter()
@@ -78,7 +75,6 @@ mod tests {
                 None,
                 Some("did you mean `schednode restore FILE --data-dir FOLDER`?"),
             ),
-            ("list -n shop", Some("-n"), Some("did you mean --namespace?")),
             ("disable backup", None, Some("did you mean `schedcli pause`?")),
             (
                 "enqueue --cron 0 3 * * * -- /bin/date",

@@ -56,6 +56,9 @@ use std::time::Duration;
 /// Number of entries to request in one page.
 const PAGE_ITEMS: u32 = sched_proto::limits::PAGE_ITEMS_MAX;
 
+/// Namespaces in the hint for an unknown name. With one namespace per machine, hundreds can have the name.
+const SUGGESTED_NAMESPACES_MAX: usize = 3;
+
 /// The variable with the trace of the process that has started this one, as in W3C's Trace Context.
 const TRACE_VARIABLE: &str = "TRACEPARENT";
 
@@ -161,8 +164,9 @@ async fn connect_and_execute(global: GlobalOptions, verb: Verb) -> Result<(), Cl
     };
     match execute_on_cluster(&cluster, verb, options.deadline).await {
         Err(CliError::Client(error)) if matches!(*error, ClientError::Refused(_)) => {
-            Err(suggest_similar_task(&cluster, *error).await)
+            Err(suggest_task(&cluster, *error).await.into())
         }
+        Err(CliError::About(word, error)) => Err(CliError::About(word, Box::new(suggest_task(&cluster, *error).await))),
         // Only a context has addresses. It takes precedence over the cluster key of this user or of a data folder.
         Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
             Err(CliError::Advised(error, OTHER_CLUSTER_ADVICE))
@@ -174,32 +178,65 @@ async fn connect_and_execute(global: GlobalOptions, verb: Verb) -> Result<(), Cl
     }
 }
 
-/// Adds the name of a task that was probably meant.
-async fn suggest_similar_task(cluster: &CommandContext, error: ClientError) -> CliError {
+/// Adds the task that was probably meant to the refusal of an unknown name.
+async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientError {
     let ClientError::Refused(mut failure) = error else {
-        return error.into();
+        return error;
     };
     let name = &failure.unknown_task;
     if !name.is_empty() && name.parse::<u64>().is_err() {
-        let request = v1::ListTasksRequest {
-            namespace: Some(cluster.global.namespace().to_owned()),
-            limit: PAGE_ITEMS,
-            ..Default::default()
-        };
-        let tasks = cluster.client.call(request).await.unwrap_or_default().tasks;
-        // A dequeued task keeps its name only for its history, so it is not suggested.
-        let names: Vec<String> = tasks
-            .into_iter()
-            .filter(|task| task.state() != v1::TaskState::Terminated)
-            .filter_map(|task| task.spec?.name)
-            .filter(|known| known != name)
-            .collect();
-        let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        if let Some(meant) = closest_match(name, &names) {
-            failure.message = format!("{}; did you mean {meant:?}?", failure.message);
+        let mut hint = None;
+        // The other refusal with a name is about `--after`, which accepts no task of another namespace.
+        if failure.kind() == v1::FailureKind::NotFound {
+            hint = suggest_namespace(cluster, name).await;
+        }
+        if hint.is_none() {
+            hint = suggest_similar_name(cluster, name).await;
+        }
+        if let Some(hint) = hint {
+            failure.message = format!("{}; {hint}", failure.message);
         }
     }
-    ClientError::Refused(failure).into()
+    ClientError::Refused(failure)
+}
+
+/// Names other namespaces that have a task of this name. It reads one page, which has only tasks that the caller may see.
+async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<String> {
+    let request = v1::ListTasksRequest {
+        name: name.to_owned(),
+        limit: PAGE_ITEMS,
+        ..Default::default()
+    };
+    let tasks = cluster.client.call(request).await.ok()?.tasks;
+    let mut flags: Vec<String> = tasks
+        .into_iter()
+        .filter_map(|task| task.spec)
+        .filter(|spec| spec.name.as_deref() == Some(name) && spec.namespace != cluster.global.namespace())
+        .map(|spec| format!("-n {}", tokens::shell_quote(&spec.namespace)))
+        .collect();
+    if flags.len() > SUGGESTED_NAMESPACES_MAX {
+        flags.truncate(SUGGESTED_NAMESPACES_MAX);
+        flags.push("…".to_owned());
+    }
+    (!flags.is_empty()).then(|| format!("it exists in another namespace: add {}", flags.join(" or ")))
+}
+
+async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<String> {
+    let request = v1::ListTasksRequest {
+        namespace: Some(cluster.global.namespace().to_owned()),
+        limit: PAGE_ITEMS,
+        ..Default::default()
+    };
+    let tasks = cluster.client.call(request).await.ok()?.tasks;
+    // A dequeued task keeps its name only for its history, so it is not suggested.
+    let names: Vec<String> = tasks
+        .into_iter()
+        .filter(|task| task.state() != v1::TaskState::Terminated)
+        .filter_map(|task| task.spec?.name)
+        .filter(|known| known != name)
+        .collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    closest_match(name, &names).map(|meant| format!("did you mean {meant:?}?"))
 }
 
 async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Duration) -> Result<(), CliError> {

@@ -88,11 +88,16 @@ fn format_state(state: impl Display, paused: bool) -> String {
     format!("{state}{pause}")
 }
 
-/// Lists tasks.
+/// Lists tasks, with their namespaces if these differ.
 pub(crate) fn format_task_table(tasks: &[TaskView], is_wide: bool) -> String {
-    let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN", "SCHEDULE", "ACTION"]);
+    let has_namespaces = tasks.windows(2).any(|pair| pair[0].namespace != pair[1].namespace);
+    let mut header = vec!["ID", "NAME", "STATE", "NEXT RUN", "SCHEDULE", "ACTION"];
+    if has_namespaces {
+        header.insert(1, "NAMESPACE");
+    }
+    let mut table = Table::new(&header);
     for task in tasks {
-        table.add_row([
+        let mut row = vec![
             task.id.to_string(),
             or_dash(task.name.as_deref()),
             format_task_state(task),
@@ -107,7 +112,11 @@ pub(crate) fn format_task_table(tasks: &[TaskView], is_wide: bool) -> String {
                 time::localize_instants(&task.schedule, &task.time_zone)
             },
             task.action.clone(),
-        ]);
+        ];
+        if has_namespaces {
+            row.insert(1, task.namespace.clone());
+        }
+        table.add_row(row);
     }
     table.render()
 }

@@ -79,6 +79,7 @@ pub(crate) enum TokenVerb {
 
 #[derive(Args, Debug)]
 #[command(
+    arg(super::long_namespace_option()),
     after_help = "The token is shown once. The token of a user or a node works once, within an hour.\n\n\
                   Examples:\n  \
                   schedcli token create ann --role submitter -n shop\n  \

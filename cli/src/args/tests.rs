@@ -17,6 +17,23 @@ fn parse(line: &[&str]) -> Result<Cli, clap::Error> {
 }
 
 #[test]
+fn short_flag_sets_the_namespace_unless_the_verb_has_its_own() {
+    for (line, expected) in [
+        ("-n shop list", Some("shop")),
+        ("run backup -n shop", Some("shop")),
+        ("secret set db -n shop", Some("shop")),
+        ("next --cron @daily -n 3 --namespace shop", Some("shop")),
+        ("-n shop next --cron @daily -n 3", Some("shop")),
+        ("token create ann --role viewer --namespace shop", Some("shop")),
+        ("token create ann --role viewer -n shop,web", None),
+    ] {
+        let words: Vec<&str> = line.split(' ').collect();
+        let global = parse(&words).expect(line).global;
+        assert_eq!(global.namespace.as_deref(), expected, "{line}");
+    }
+}
+
+#[test]
 fn valid_command_lines_are_accepted() {
     for line in [
         &["enqueue", "--in", "1s", "--sample", "ok"][..],
@@ -215,6 +232,7 @@ fn collect_flags_with_values(command: &clap::Command, path: &str, found: &mut Ve
     for arg in command.get_arguments() {
         if let Some(long) = arg.get_long()
             && arg.get_action().takes_values()
+            && (path.is_empty() || !arg.is_global_set())
         {
             found.push((path.to_owned(), long.to_owned()));
         }
@@ -267,6 +285,7 @@ fn list_verbs(command: &clap::Command, name: &str, table: &mut String) {
         let of_a_task = ["Schedule", "Action", "Task", "Policies"];
         let flags: Vec<String> = verb
             .get_arguments()
+            .filter(|arg| !arg.is_global_set())
             .filter(|arg| {
                 let heading = arg
                     .get_help_heading()

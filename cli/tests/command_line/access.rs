@@ -183,6 +183,58 @@ async fn the_tasks_of_a_revoked_token_are_paused_when_asked() {
 }
 
 #[tokio::test]
+async fn list_has_a_namespace_column_only_for_several_namespaces() {
+    let cluster = start_node().await;
+    for namespace in ["web1", "web2"] {
+        run_ok(
+            &cluster,
+            &format!("enqueue -n {namespace} --manual --name backup --sample ok"),
+        )
+        .await;
+    }
+    let all = run_ok(&cluster, "list").await;
+    assert!(
+        all.starts_with("ID  NAMESPACE  NAME") && all.contains("web2       backup"),
+        "{all}"
+    );
+    let one = run_ok(&cluster, "list -n web2").await;
+    assert!(one.starts_with("ID  NAME  ") && one.lines().count() == 2, "{one}");
+}
+
+#[tokio::test]
+async fn unknown_name_suggests_only_namespaces_that_the_caller_may_see() {
+    let cluster = start_node().await;
+    for (namespace, name) in [
+        ("a", "backup-db"),
+        ("b", "backup"),
+        ("c", "backup"),
+        ("d", "backup"),
+        ("e", "backup"),
+    ] {
+        run_ok(
+            &cluster,
+            &format!("enqueue -n {namespace} --manual --name {name} --sample ok"),
+        )
+        .await;
+    }
+    for line in ["get backup", "run backup", "pause backup"] {
+        assert_fails(&cluster, line, 4, &["another namespace: add -n b or -n c or -n d or …"]).await;
+    }
+    let follower = run(&cluster, "enqueue --after backup --sample ok").await;
+    assert!(
+        follower.code == 1 && !follower.stderr.contains("add -n"),
+        "{follower:?}"
+    );
+
+    let ann = User::new();
+    let token = create_token(&cluster, "ann --role viewer -n default,c --program").await;
+    ann.log_in(&cluster.endpoint_list(), &token).await;
+    ann.assert_fails("get backup", 4, &["another namespace: add -n c\n"])
+        .await;
+    ann.assert_fails("get backup-db", 4, &["does not exist\n"]).await;
+}
+
+#[tokio::test]
 async fn namespace_set_keeps_omitted_rules() {
     let cluster = start_node().await;
     let set = async |arguments: &str| run_json(&cluster, &format!("-o json namespace set {arguments}")).await;
