@@ -1,4 +1,5 @@
-# A small image with the binaries. They run as a user that owns only the data folder.
+# A small image with the binaries. They run as a user that owns only the data folder. Start `schedworker` as root, with a data folder of its
+# own, so that it runs commands under other users: see compose.yaml.
 #
 #   docker build -f deploy/Dockerfile .                                              compiles inside the image
 #   docker build -f deploy/Dockerfile --build-arg BINARIES=prebuilt FOLDER           takes the programs and ca-certificates.crt from there
@@ -28,9 +29,10 @@ COPY schednode schedworker sched-supervise-7 schedcli ca-certificates.crt /out/
 FROM ${BINARIES} AS binaries
 
 FROM ${BASE}
-# Create the folder before the volume, so that a new volume belongs to this user.
+# Create the folder before the volume, so that a new volume belongs to `sched`. Commands of the namespace `default` run as `sched-default`.
 RUN groupadd --gid 7400 sched \
     && useradd --uid 7400 --gid sched --home-dir /var/lib/sched --no-create-home --shell /usr/sbin/nologin sched 2>/dev/null \
+    && useradd --uid 7401 --user-group --home-dir /nonexistent --no-create-home --shell /usr/sbin/nologin sched-default \
     && install -d -o sched -g sched -m 0750 /var/lib/sched
 COPY --from=binaries /out/sched* /usr/local/bin/
 # Tasks, heartbeats and traces need them for HTTPS.
@@ -41,7 +43,7 @@ WORKDIR /var/lib/sched
 VOLUME /var/lib/sched
 ENV SCHED_DATA_DIR=/var/lib/sched
 EXPOSE 7400 7500
-# Commands end with the container. Give it SCHED_DRAIN_MS plus 20 s to stop: `docker run --stop-timeout 30` with the default of 10 s.
+# Runs end with their container. Give it SCHED_DRAIN_MS plus 20 s to stop: `docker run --stop-timeout 30` with the default of 10 s.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/usr/local/bin/schednode"]
 CMD ["run"]

@@ -1,4 +1,4 @@
-# Three nodes on one machine, for evaluation:
+# Three nodes and a worker on one machine, for evaluation:
 #
 #   docker compose -f deploy/compose.yaml up -d
 #   docker compose -f deploy/compose.yaml exec node1 schedcli status
@@ -12,15 +12,15 @@ x-image: &image
     context: ..
     dockerfile: deploy/Dockerfile
 
-x-node: &node
+x-daemon: &daemon
   depends_on:
     key:
       condition: service_completed_successfully
   restart: unless-stopped
-  # Tasks start processes. An init process collects those that lose their parent.
-  init: true
   # At least SCHED_DRAIN_MS plus 20 s, to end the remaining runs and to transfer leadership.
   stop_grace_period: 60s
+
+x-node: &node
   healthcheck:
     # Checks only that the node is alive, with or without a quorum. A node must not restart because its peers are down.
     test:
@@ -40,8 +40,6 @@ x-environment: &environment
   SCHED_INITIAL_CLUSTER: node1:7500,node2:7500,node3:7500
   # Read only by a node without a key.
   SCHED_CLUSTER_KEY_FILE: /etc/sched/cluster.key
-  # Commands cannot outlive their container, so a node that stops waits this long for them.
-  SCHED_DRAIN_MS: "30000"
 
 services:
   # Creates the cluster key before the first start, and then ends. It exists on its volume under its name only when it is complete.
@@ -54,7 +52,7 @@ services:
     volumes: ["key:/var/lib/sched"]
 
   node1:
-    <<: [*image, *node]
+    <<: [*image, *daemon, *node]
     environment:
       <<: *environment
       SCHED_NAME: node1
@@ -64,7 +62,7 @@ services:
     volumes: ["node1:/var/lib/sched", "key:/etc/sched:ro"]
 
   node2:
-    <<: [*image, *node]
+    <<: [*image, *daemon, *node]
     environment:
       <<: *environment
       SCHED_NAME: node2
@@ -74,7 +72,7 @@ services:
     volumes: ["node2:/var/lib/sched", "key:/etc/sched:ro"]
 
   node3:
-    <<: [*image, *node]
+    <<: [*image, *daemon, *node]
     environment:
       <<: *environment
       SCHED_NAME: node3
@@ -83,8 +81,30 @@ services:
     ports: ["127.0.0.1:${SCHED_PORT_3:-7403}:7400"]
     volumes: ["node3:/var/lib/sched", "key:/etc/sched:ro"]
 
+  # Runs all tasks. As root, it gives the commands of each namespace a user of their own, which cannot read the cluster key.
+  worker:
+    <<: [*image, *daemon]
+    entrypoint: ["/usr/local/bin/schedworker"]
+    user: "0:0"
+    working_dir: /
+    cap_drop: [ALL]
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, KILL, SETGID, SETUID]
+    security_opt: ["no-new-privileges:true"]
+    # An init process collects processes of commands that lose their parent.
+    init: true
+    environment:
+      SCHED_NAME: worker
+      SCHED_DATA_DIR: /var/lib/schedworker
+      SCHED_JOIN: node1:7400,node2:7400,node3:7400
+      # Read at each start. After `schedcli trust rotate --now`, replace it with /var/lib/sched/keys/cluster.key of a node.
+      SCHED_CLUSTER_KEY_FILE: /etc/sched/cluster.key
+      # Commands cannot outlive their container, so a worker that stops waits this long for them.
+      SCHED_DRAIN_MS: "30000"
+    volumes: ["worker:/var/lib/schedworker", "key:/etc/sched:ro"]
+
 volumes:
   key:
   node1:
   node2:
   node3:
+  worker:

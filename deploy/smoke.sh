@@ -30,6 +30,9 @@ trap 'exit 143' TERM
 # Enqueues a task that is due after a second, and waits until it has run. The arguments are the command that runs schedcli.
 task() { eventually "a task runs" "$@" enqueue --in 1s --sample ok --wait; }
 
+# The same for a command, which must run as the user of its namespace.
+command_task() { eventually "a command runs" "$@" enqueue --in 1s --wait -- sh -c '[ "$(id -un)" = sched-default ]'; }
+
 dev() {
     client[1]=127.0.0.1:$(free_port)
     peer[1]=127.0.0.1:$(free_port)
@@ -66,18 +69,20 @@ in_compose() {
     export SCHED_PORT_1 SCHED_PORT_2 SCHED_PORT_3
     TARGET_DIR=$BIN deploy/image.sh
     compose up -d --no-build
-    task compose exec -T node1 schedcli
+    command_task compose exec -T node1 schedcli
     compose down --volumes --timeout 30
     COMPOSE=
 }
 
 in_kubernetes() {
     kubectl --namespace sched rollout status statefulset/sched --timeout "${TIMEOUT_S}s"
-    task kubectl --namespace sched exec sched-0 -- schedcli
+    kubectl --namespace sched rollout status deployment/sched-worker --timeout "${TIMEOUT_S}s"
+    command_task kubectl --namespace sched exec sched-0 -- schedcli
 }
 
 in_systemd() {
     systemctl is-active --quiet schednode || die "schednode.service is not active"
+    systemctl is-active --quiet schedworker || die "schedworker.service is not active"
     # Root can read the cluster key in the node's data folder.
     local -x SCHED_DATA_DIR=/var/lib/sched/data
     task schedcli

@@ -7,13 +7,10 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
+# They keep the state, and run no tasks except backups.
 nodes:
   # 1, 3 or 5. The members of the cluster follow a change.
   replicas: 3
-  # Maximum number of concurrent runs on each node's worker; 0 if only other workers execute tasks.
-  slots: 64
-  # Time for runs to end when a node stops, in seconds. Commands cannot outlive their pod.
-  drainSeconds: 30
   # Other settings, by the names that `schednode config` prints. For example:
   #   smtp_relay: mail.example.org:587
   #   heartbeat_url: https://hc-ping.com/…
@@ -55,17 +52,23 @@ networkPolicy:
   clients:
     sched-client: "true"
 
-# Workers in addition to those of the nodes. They need a token in a Secret; the notes after an installation show how to create it.
+# They run the tasks.
 workers:
-  enabled: false
+  enabled: true
   replicas: 2
-  tokenSecret: sched-worker
+  # As root, a worker gives the commands of each namespace a user of their own. That needs the Pod Security level `baseline`. With `false`,
+  # all pods meet the level `restricted`; commands then share the worker's user, and are refused without `tokenSecret`.
+  runAsRoot: true
+  # Secret with a `token` of the role `worker`. Default: the workers use the cluster key.
+  tokenSecret: ""
+  # Maximum number of concurrent runs on each worker.
   slots: 16
-  # Time for runs to end when a worker is removed, in seconds.
+  # Time for runs to end when a worker stops, in seconds. Commands cannot outlive their pod.
   drainSeconds: 30
   # Labels for tasks to select by, for example `gpu: "yes"`.
   labels: {}
-  # Other settings, by the names that `schedworker --show-config` prints.
+  # Other settings, by the names that `schedworker --show-config` prints. Mail tasks need `smtp_relay` here, and notifications need it
+  # in `nodes.settings`.
   settings: {}
   env: []
   resources:

@@ -15,6 +15,6 @@ render() {
     } >"$file"
 }
 
-render nodes.yaml
-render workers/deployment.yaml --set workers.enabled=true --show-only templates/workers.yaml
-render workers/autoscaling/autoscaler.yaml --set workers.enabled=true,workers.autoscaling.enabled=true --show-only templates/autoscaler.yaml
+render nodes.yaml --set workers.enabled=false
+render workers/deployment.yaml --show-only templates/workers.yaml
+render workers/autoscaling/autoscaler.yaml --set workers.autoscaling.enabled=true --show-only templates/autoscaler.yaml

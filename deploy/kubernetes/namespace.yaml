@@ -4,4 +4,5 @@ metadata:
   name: sched
   labels:
     app.kubernetes.io/name: sched
-    pod-security.kubernetes.io/enforce: restricted
+    # The workers run as root, to start commands as other users. The nodes also meet the level `restricted`.
+    pod-security.kubernetes.io/enforce: baseline

@@ -268,13 +268,10 @@ spec:
         app.kubernetes.io/name: sched
         app.kubernetes.io/instance: sched
     spec:
-      # SCHED_DRAIN_MS, 20 s to leave a set that has shrunk, and 20 s to end the remaining runs and to transfer leadership.
-      terminationGracePeriodSeconds: 70
-      # The pod's first process collects processes that lose their parent.
-      shareProcessNamespace: true
+      # 20 s to leave a set that has shrunk, 10 s for a backup, and 20 s to transfer leadership.
+      terminationGracePeriodSeconds: 50
       enableServiceLinks: false
       serviceAccountName: sched
-      # The node hides the token from its commands.
       automountServiceAccountToken: true
       securityContext:
         runAsNonRoot: true
@@ -328,10 +325,6 @@ spec:
               value: $(POD_NAME).$(POD_NAMESPACE).svc:7400
             - name: SCHED_PEER_ADVERTISE
               value: $(POD_NAME).$(POD_NAMESPACE).svc:7500
-            - name: SCHED_DRAIN_MS
-              value: "30000"
-            - name: SCHED_SLOTS
-              value: "64"
             - name: SCHED_WEB_NAMES
               value: "sched,sched.$(POD_NAMESPACE),sched.$(POD_NAMESPACE).svc,sched.$(POD_NAMESPACE).svc.cluster.local"
           terminationMessagePolicy: FallbackToLogsOnError

@@ -32,12 +32,6 @@ install_and_tick() {
     within 30 awk 'END { exit NR < 30 }' starts
 }
 
-commands_cannot_read_the_token() {
-    local token=/var/run/secrets/kubernetes.io/serviceaccount/token
-    kubectl -n sched exec sched-0 -- test -s $token
-    sc enqueue --wait -- sh -c "! head -c 1 $token"
-}
-
 evict_the_leader() {
     local pod id
     pod=$(leader)
@@ -142,17 +136,39 @@ restore_with_the_key() {
     helm upgrade keyed deploy/helm --namespace restored --reuse-values --set nodes.replicas=3,nodes.restoreFrom= --wait
     within 180 settled 3 restored keyed
     prints 'every 100ms' kubectl -n restored exec keyed-0 -- schedcli get tick
+    # Two cores are not enough for the requests of a third release.
+    helm uninstall keyed --namespace restored --wait
 }
 
 own_key() {
     kubectl -n restored create secret generic mine --from-file cluster.key
     helm install own deploy/helm --namespace restored --set nodes.replicas=1,keySecret=mine --wait
     [ "$(kubectl -n restored exec own-0 -- schedcli -o json trust show)" = "$(kubectl -n restored exec cron-0 -- schedcli -o json trust show)" ]
+    timeout 120 kubectl -n restored exec own-0 -- schedcli enqueue --wait -- true
+}
+
+# Workers that are not root run commands only once they have a token in place of the cluster key.
+restricted_namespace() {
+    local schedcli=(timeout 120 kubectl -n strict exec sched-0 -- schedcli)
+    printed Workers 2
+    "${schedcli[@]}" enqueue --wait --sample ok
+    "${schedcli[@]}" enqueue --name refused --keep-failed 1 -- true
+    within 60 prints FAILED "${schedcli[@]}" runs refused
+    "${schedcli[@]}" -o json token create workers --role worker | jq -r .token >token
+    kubectl -n strict create secret generic sched-worker --from-file=token
+    helm upgrade sched deploy/helm --namespace strict --reuse-values --set workers.tokenSecret=sched-worker --wait
+    within 120 "${schedcli[@]}" enqueue --wait -- sh -c '[ "$(id -un)" = sched ] && [ ! -e /run/secrets/sched/cluster.key ]'
+}
+
+# An old pod, which has no such file, may still take a run.
+workers_with_a_token() {
+    printed Workers 1
+    within 120 sc enqueue --wait -- sh -c 'head -c 1 /run/secrets/sched/token 2>&1 | grep "Permission denied"'
 }
 
 check install install_and_tick
-check token commands_cannot_read_the_token
-check other_namespace printed 'Applications and workers'
+check separation commands_are_separate
+check other_namespace printed Applications
 kubectl delete namespace shop --now --ignore-not-found >/dev/null
 check numbers large_numbers_stay_whole
 check restart undisturbed 3 printed Restart
@@ -169,9 +185,12 @@ check helm_1_to_3 undisturbed 3 printed Scale 2
 check kept_volume undisturbed 5 kept_volume_of_a_removed_node
 check refusal undisturbed 3 fewer_nodes_are_refused_while_a_pod_is_broken
 check no_api undisturbed 3 a_node_restarts_without_the_api
+check worker_token undisturbed 3 workers_with_a_token
 check backup undisturbed 3 printed Backup
 check backup_with_key back_up_with_the_key
 check restore restore
 check restore_with_key restore_with_the_key
 check own_key own_key
 kubectl delete namespace sched restored --now --ignore-not-found >/dev/null
+check restricted restricted_namespace
+kubectl delete namespace strict --now --ignore-not-found >/dev/null

@@ -3,8 +3,7 @@
 install_manifests() {
     kubectl apply -k deploy/kubernetes
     kubectl -n sched rollout status statefulset/sched --timeout 5m
-    sc -o json token create workers --role worker | jq -r .token >token
-    kubectl -n sched create secret generic sched-worker --from-file=token
+    kubectl -n sched rollout status deployment/sched-worker --timeout 5m
     kubectl apply -k deploy/kubernetes/jobs
     kubectl apply --dry-run=server -k deploy/kubernetes/workers/autoscaling
     kubectl -n sched rollout status deployment/sched-job-worker --timeout 5m
@@ -151,9 +150,38 @@ imported_cron_jobs_behave_like_the_originals() {
     for name in "${!CRON_JOBS[@]}"; do sc dequeue --namespace sched-jobs "cron-$name"; done
 }
 
+# A node or a worker for Jobs that takes commands would get this one.
+a_command_waits_for_the_workers() {
+    kubectl -n sched scale deployment/sched-worker --replicas 0
+    within 90 prints 'No resources found' kubectl -n sched get pods -l app.kubernetes.io/name=sched-worker
+    sc enqueue --name waiting -- sh -c 'hostname | grep ^sched-worker-'
+    kubectl -n sched scale deployment/sched-worker --replicas 2
+    ends waiting FINISHED
+}
+
+# Whether new pods of the workers connect and run a command.
+new_workers_run_a_command() {
+    kubectl -n sched delete pods -l app.kubernetes.io/name=sched-worker
+    timeout 120 kubectl -n sched exec sched-0 -- schedcli enqueue --wait -- true
+}
+
+workers_follow_a_new_key() {
+    sc trust rotate
+    within 60 eval "sc -o json trust show | jq -e '.waiting_for == []'"
+    new_workers_run_a_command
+    sc trust rotate --now --yes
+    within 60 eval "sc -o json trust show | jq -e '.waiting_for == []'"
+    printed 'A new key'
+    new_workers_run_a_command
+    job rotated true
+    ends rotated FINISHED
+}
+
 helper python3 "$top/tests/kubernetes/receiver.py" serve 8001 events
 
 check manifests install_manifests
+check separation commands_are_separate
+check no_workers a_command_waits_for_the_workers
 check stuck_jobs stuck_jobs_say_why
 check results results
 check deleted_pod a_deleted_pod_is_not_replaced
@@ -162,4 +190,5 @@ check cron_jobs_start start_cron_jobs
 check cron_jobs imported_cron_jobs_behave_like_the_originals
 check stuck_jobs_fail stuck_jobs_fail_and_are_deleted
 check lost_workers a_job_outlives_its_workers
+check new_key workers_follow_a_new_key
 kubectl delete namespace sched sched-jobs --now --ignore-not-found >/dev/null

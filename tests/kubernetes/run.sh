@@ -60,6 +60,12 @@ printed() {
 
 sc() { kubectl -n sched exec sched-0 -- schedcli "$@"; }
 
+commands_are_separate() {
+    local key
+    key=$(kubectl -n sched exec deployment/sched-worker -- sh -c 'test -s "$SCHED_CLUSTER_KEY_FILE" && echo "$SCHED_CLUSTER_KEY_FILE"')
+    timeout 120 kubectl -n sched exec sched-0 -- schedcli enqueue --wait -- sh -c "$(cat "$top/tests/separation.sh")" sh "$key"
+}
+
 # Starts a program in the network of the lab, until the tests end.
 helper() {
     "$lab" run "$@" >>"$work/helpers.log" 2>&1 </dev/null &
@@ -73,7 +79,7 @@ import_image() {
     mkdir "$root"
     tar -C "$root" -xf "$top/.tools/kubernetes/base.tar"
     chroot "$root" sh -c 'groupadd -g 7400 sched && useradd -u 7400 -g sched -d /var/lib/sched -M sched &&
-        install -d -o sched -g sched -m 0750 /var/lib/sched' 2>/dev/null
+        useradd -u 7401 -U -d /nonexistent -M sched-default && install -d -o sched -g sched -m 0750 /var/lib/sched' 2>/dev/null
     for program in "$programs"/{schednode,schedworker,schedcli,sched-supervise-?}; do
         strip -o "$root/usr/local/bin/${program##*/}" "$program"
     done

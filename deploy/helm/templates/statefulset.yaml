@@ -40,13 +40,10 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      # SCHED_DRAIN_MS, 20 s to leave a set that has shrunk, and 20 s to end the remaining runs and to transfer leadership.
-      terminationGracePeriodSeconds: {{ add .Values.nodes.drainSeconds 40 }}
-      # The pod's first process collects processes that lose their parent.
-      shareProcessNamespace: true
+      # 20 s to leave a set that has shrunk, 10 s for a backup, and 20 s to transfer leadership.
+      terminationGracePeriodSeconds: 50
       enableServiceLinks: false
       serviceAccountName: {{ .Release.Name }}
-      # The node hides the token from its commands.
       automountServiceAccountToken: true
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
@@ -120,7 +117,7 @@ spec:
               value: $(POD_NAME).$(POD_NAMESPACE).svc:7500
             {{- $service := printf "%s.$(POD_NAMESPACE)" $name }}
             {{- $names := list $name $service (print $service ".svc") (print $service ".svc.cluster.local") }}
-            {{- $settings := dict "web_names" $names "slots" .Values.nodes.slots "drain_ms" (mul .Values.nodes.drainSeconds 1000) }}
+            {{- $settings := dict "web_names" $names }}
             {{- if .Values.keySecret }}
             {{- $_ := set $settings "cluster_key_file" "/run/sched/cluster.key" }}
             {{- end }}

@@ -1,4 +1,4 @@
-# Workers that run Kubernetes Jobs, and nothing else. They use the token of workers/, which says how to create it.
+# Workers that run Kubernetes Jobs, and nothing else. They need the nodes of the folder above.
 #
 #   kubectl apply -k deploy/kubernetes/jobs
 #   schedcli enqueue --kubernetes @job.yaml

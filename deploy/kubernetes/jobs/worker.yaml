@@ -15,11 +15,23 @@ spec:
         app.kubernetes.io/name: sched-job-worker
     spec:
       serviceAccountName: sched-job-worker
-      # Nothing else runs in these pods, so no task can read the token.
+      # Nothing else runs in these pods, so no task can read the token or the cluster key.
       automountServiceAccountToken: true
+      # Only commands need root.
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7400
+        runAsGroup: 7400
+        fsGroup: 7400
       containers:
         - name: worker
+          command: ["/usr/local/bin/schedworker"]
+          securityContext:
+            capabilities:
+              add: []
           env:
+            - name: SCHED_DATA_DIR
+              value: /var/lib/sched/data
             - name: SCHED_ALLOW_ACTIONS
               value: kubernetes
             - name: SCHED_KUBERNETES

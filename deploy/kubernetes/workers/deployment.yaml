@@ -15,6 +15,8 @@ spec:
     matchLabels:
       app.kubernetes.io/name: sched-worker
       app.kubernetes.io/instance: sched
+  # A worker opens no port for a probe. This is its time to connect, or to fail, before a rollout stops an old one.
+  minReadySeconds: 5
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -29,24 +31,22 @@ spec:
     spec:
       # The drain, the grace period of the remaining runs, and the time to sign off from the cluster.
       terminationGracePeriodSeconds: 60
-      # The pod's first process collects processes that lose their parent.
+      # The pod's first process collects processes that lose their parent. Commands see the worker either way; their user keeps them out of it.
       shareProcessNamespace: true
       enableServiceLinks: false
       automountServiceAccountToken: false
+      # Without fsGroup, which would open the Secret to a group.
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 7400
-        runAsGroup: 7400
-        fsGroup: 7400
-        fsGroupChangePolicy: OnRootMismatch
+        runAsUser: 0
+        runAsGroup: 0
         seccompProfile:
           type: RuntimeDefault
       containers:
         - name: worker
           image: sched
           imagePullPolicy: IfNotPresent
-          # It opens no port. `schedcli workers` shows its health.
-          command: ["/usr/local/bin/schedworker"]
+          # An emptyDir lacks the sticky bit, so users could replace each other's files.
+          command: ["/bin/sh", "-c", "chmod +t /tmp && exec /usr/local/bin/schedworker"]
           env:
             - name: POD_NAME
               valueFrom:
@@ -58,17 +58,19 @@ spec:
                   fieldPath: metadata.namespace
             - name: SCHED_NAME
               value: $(POD_NAME)
+            - name: SCHED_CLUSTER_KEY_FILE
+              value: "/run/secrets/sched/cluster.key"
             - name: SCHED_DATA_DIR
-              value: /var/lib/sched/data
-            - name: SCHED_JOIN
-              value: sched.$(POD_NAMESPACE).svc:7400
-            - name: SCHED_SLOTS
-              value: "16"
+              value: "/var/lib/sched"
             - name: SCHED_DRAIN_MS
               value: "30000"
-            # Read again for each connection, so that the token can be replaced.
-            - name: SCHED_TOKEN_FILE
-              value: /run/secrets/sched/token
+            - name: SCHED_JOIN
+              value: "sched.$(POD_NAMESPACE).svc:7400"
+            - name: SCHED_SLOTS
+              value: "16"
+            - name: SCHED_TEMPORARY
+              value: "true"
+          terminationMessagePolicy: FallbackToLogsOnError
           resources:
             limits:
               memory: 1Gi
@@ -80,19 +82,21 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: ["ALL"]
+              add: ["CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "SETGID", "SETUID"]
           volumeMounts:
             - name: data
               mountPath: /var/lib/sched
             - name: tmp
               mountPath: /tmp
-            - name: token
+            - name: credentials
               mountPath: /run/secrets/sched
               readOnly: true
       volumes:
-        - name: token
+        # The pod waits until the Secret exists. The first node creates that of the cluster key.
+        - name: credentials
           secret:
-            secretName: sched-worker
-            defaultMode: 288 # 0440, which not every tool reads as octal
+            secretName: sched-key
+            defaultMode: 256 # 0400, which not every tool reads as octal
         - name: data
           emptyDir: {}
         - name: tmp

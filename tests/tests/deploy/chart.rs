@@ -30,7 +30,8 @@ nodes:
 keySecret: own-key
 service: {type: LoadBalancer, annotations: {example.org/internal: "yes"}}
 workers:
-  enabled: true
+  runAsRoot: false
+  tokenSecret: own-token
   labels: {gpu: "yes"}
   settings: {log_format: json}
   priorityClassName: high
@@ -85,11 +86,45 @@ async fn kubernetes_and_the_programs_accept_every_option() -> Result<()> {
         }
         let nodes = environment(&objects["StatefulSet/sched"])?;
         check_settings_accepted("chart, nodes", nodes, "schednode", &["config", "--json"]).await?;
-        if let Some(workers) = objects.get("Deployment/sched-worker") {
-            let workers = environment(workers)?;
-            check_settings_accepted("chart, workers", workers, "schedworker", &["--show-config=json"]).await?;
-        }
+        let workers = environment(&objects["Deployment/sched-worker"])?;
+        check_settings_accepted("chart, workers", workers, "schedworker", &["--show-config=json"]).await?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn workers_that_are_not_root_never_have_both_commands_and_the_cluster_key() -> Result<()> {
+    if find_tool("helm").await.is_none() {
+        return skip_test(HELM_MISSING_MESSAGE);
+    }
+    for (values, secret, actions) in [
+        ("workers: {runAsRoot: false}", "sched-key", Some("http,mail,sample")),
+        (
+            "{keySecret: key, workers: {runAsRoot: false}}",
+            "key",
+            Some("http,mail,sample"),
+        ),
+        (
+            "{keySecret: key, workers: {runAsRoot: false, tokenSecret: token}}",
+            "token",
+            None,
+        ),
+    ] {
+        let objects = render_chart(values).await?;
+        let workers = &objects["Deployment/sched-worker"];
+        assert_eq!(
+            text_at(workers, "/spec/template/spec/volumes/0/secret/secretName")?,
+            secret
+        );
+        let variables = environment(workers)?;
+        assert_eq!(
+            variables.get("SCHED_ALLOW_ACTIONS").map(String::as_str),
+            actions,
+            "{values}"
+        );
+    }
+    let refusal = render_chart("workers: {runAsRoot: false, settings: {allow_actions: [http, command]}}").await;
+    assert!(refusal.is_err_and(|error| format!("{error:#}").contains("could read the cluster key")));
     Ok(())
 }
 

@@ -18,7 +18,7 @@ use engine::Engine;
 
 /// Longest time for three containers to form a cluster, or for one to rejoin it.
 const CLUSTER_LIMIT: Duration = Duration::from_secs(90);
-/// Longest time for a due task to finish, despite the loss of the leader and of the task's worker.
+/// Longest time for a due task to finish, despite the loss of the leader.
 const TASK_LIMIT: Duration = Duration::from_secs(60);
 /// One-shots that are due while there is no leader.
 const DUE_WITHOUT_LEADER: usize = 8;
@@ -60,6 +60,7 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
 
     // A task before the failure, a periodic task that must continue, and tasks that are due without a leader.
     wait_until_finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await?;
+    check_commands_are_separate(compose).await?;
     let beat = enqueue(compose, &["--every", "1s", "--name", "beat", "--sample", "ok"]).await?;
     let mut due = Vec::new();
     for _ in 0..DUE_WITHOUT_LEADER {
@@ -88,7 +89,7 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
     compose.docker(&["start", &compose.container(&leader).await?]).await?;
     reachable(all.len()).await?;
 
-    // On SIGTERM, which arrives through the container's init, the leader exits successfully.
+    // On SIGTERM, the leader exits successfully.
     let container = compose.container(&new_leader).await?;
     compose.docker(&["stop", "--time", "30", &container]).await?;
     let exit = compose
@@ -96,6 +97,23 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
         .await?;
     assert_eq!(exit.trim(), "0", "the leader did not end cleanly on SIGTERM");
     wait_until_finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await
+}
+
+/// Checks that a command runs in the worker's container, and cannot reach the cluster key or the worker.
+async fn check_commands_are_separate(compose: &Compose<'_>) -> Result<()> {
+    let (script, key) = (include_str!("../../separation.sh"), "/etc/sched/cluster.key");
+    let worker = compose.container("worker").await?;
+    compose.docker(&["exec", &worker, "test", "-s", key]).await?;
+    // A node that takes commands would get this one.
+    compose.docker(&["stop", &worker]).await?;
+    let id = enqueue(compose, &["--", "/bin/sh", "-c", script, "sh", key]).await?;
+    compose.docker(&["start", &worker]).await?;
+    if let Err(error) = wait_until_finished(compose, &id).await {
+        let node = compose.container("node1").await?;
+        let output = compose.docker(&["exec", &node, "schedcli", "logs", &id]).await;
+        bail!("{error:#}\n{output:?}");
+    }
+    Ok(())
 }
 
 /// Enqueues a task and returns its id.

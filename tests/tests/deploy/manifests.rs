@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use sched_tests::binaries;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::support::{is_installed, list_at, map_at, number_at, run, run_json, skip_test, text_at, value_at};
@@ -14,7 +14,7 @@ use crate::support::{is_installed, list_at, map_at, number_at, run, run_json, sk
 /// Oldest and newest supported release of Kubernetes.
 pub(crate) const KUBERNETES_RELEASES: [&str; 2] = ["1.29", "1.37"];
 
-/// Folders that users apply.
+/// Folders with a kustomization.
 const KUSTOMIZATIONS: [&str; 4] = [
     "deploy/kubernetes",
     "deploy/kubernetes/workers",
@@ -51,10 +51,8 @@ async fn kubernetes_accepts_the_manifests() -> Result<()> {
 #[tokio::test]
 async fn node_accepts_every_setting() -> Result<()> {
     let mut environments = vec![("nodes.yaml", environment(&objects().await?["StatefulSet/sched"])?)];
-    for service in compose_services()?.values() {
-        let variables = map_at(service, "/environment")?.iter();
-        let texts = variables.map(|(name, value)| (name.clone(), value.as_str().unwrap_or_default().to_owned()));
-        environments.push(("compose.yaml", texts.collect()));
+    for service in compose_nodes()?.values() {
+        environments.push(("compose.yaml", compose_environment(service)?));
     }
     let file = read("deploy/systemd/schednode.env")?;
     environments.push(("schednode.env", assignments(file.lines()).collect()));
@@ -83,13 +81,44 @@ async fn worker_accepts_every_setting() -> Result<()> {
     let file = read("deploy/systemd/schedworker.env")?;
     let (program, show) = ("schedworker", ["--show-config=json"]);
     check_settings_accepted("workers.yaml", environment(workers)?, program, &show).await?;
+    check_settings_accepted("compose.yaml", compose_environment(&compose_worker()?)?, program, &show).await?;
     let mut of_jobs = environment(workers)?;
     of_jobs.extend(environment(&job_workers()?)?);
     check_settings_accepted("jobs/worker.yaml", of_jobs, program, &show).await?;
     check_settings_accepted("schedworker.env", assignments(file.lines()).collect(), program, &show).await?;
     assert!(read("deploy/systemd/schedworker.service")?.contains("\nExecStart=schedworker\n"));
-    let command = text_at(workers, "/spec/template/spec/containers/0/command/0")?;
-    assert_eq!(command, "/usr/local/bin/schedworker");
+    let script = text_at(workers, "/spec/template/spec/containers/0/command/2")?;
+    assert!(script.ends_with("exec /usr/local/bin/schedworker"), "{script}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_workers_are_root_and_their_key_is_private() -> Result<()> {
+    let objects = objects().await?;
+    let nodes = value_at(&objects["StatefulSet/sched"], "/spec/template/spec")?;
+    assert_eq!(value_at(nodes, "/securityContext/runAsNonRoot")?, &json!(true));
+    let of_nodes = value_at(nodes, "/containers/0/securityContext/capabilities")?;
+    assert_eq!(of_nodes, &json!({"drop": ["ALL"]}));
+
+    let needed = json!(["CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "SETGID", "SETUID"]);
+    let workers = value_at(&objects["Deployment/sched-worker"], "/spec/template/spec")?;
+    assert_eq!(number_at(workers, "/securityContext/runAsUser")?, 0);
+    let of_workers = value_at(workers, "/containers/0/securityContext/capabilities")?;
+    assert_eq!(of_workers, &json!({"drop": ["ALL"], "add": needed}));
+    assert_eq!(number_at(workers, "/volumes/0/secret/defaultMode")?, 0o400);
+    assert!(workers.pointer("/securityContext/fsGroup").is_none());
+    // Commands could replace a data folder inside the volume.
+    let volume = text_at(workers, "/containers/0/volumeMounts/0/mountPath")?;
+    assert_eq!(
+        environment(&objects["Deployment/sched-worker"])?["SCHED_DATA_DIR"],
+        volume
+    );
+
+    assert!(compose_nodes()?.values().all(|node| node.get("user").is_none()));
+    let worker = compose_worker()?;
+    assert_eq!(text_at(&worker, "/user")?, "0:0");
+    assert_eq!(value_at(&worker, "/cap_drop")?, &json!(["ALL"]));
+    assert_eq!(value_at(&worker, "/cap_add")?, &needed);
     Ok(())
 }
 
@@ -105,14 +134,6 @@ async fn worker_pods_do_not_match_node_selectors_and_have_time_to_drain() -> Res
     // These workers are not nodes: no service or budget selects them.
     let nodes = map_at(set, "/spec/selector/matchLabels")?;
     assert!(nodes.iter().any(|(key, value)| labels.get(key) != Some(value)));
-    for pointer in ["runAsUser", "fsGroup"] {
-        let pointer = format!("/spec/template/spec/securityContext/{pointer}");
-        assert_eq!(
-            value_at(workers, &pointer)?,
-            value_at(set, &pointer)?,
-            "one image, one user"
-        );
-    }
     // Time for the drain, five seconds of grace, and signing off.
     let drain_s = variables["SCHED_DRAIN_MS"].parse::<u64>()? / 1000;
     let patience = number_at(workers, "/spec/template/spec/terminationGracePeriodSeconds")?;
@@ -140,7 +161,7 @@ async fn image_compose_file_and_manifests_match() -> Result<()> {
     assert!(dockerfile.contains(&format!("USER {user}:{user}")) && dockerfile.contains(&format!("--uid {user} ")));
     assert!(dockerfile.contains("install -d -o sched -g sched -m 0750 /var/lib/sched"));
 
-    let services = compose_services()?;
+    let services = compose_nodes()?;
     let members: Vec<_> = services
         .keys()
         .map(|name| format!("{name}:{}", ports["peer"]))
@@ -324,17 +345,28 @@ pub(crate) fn environment(set: &Value) -> Result<BTreeMap<String, String>> {
         .collect()
 }
 
-/// Returns the nodes of the compose file, with anchors merged.
+/// Returns the services of the compose file, with anchors merged.
 fn compose_services() -> Result<BTreeMap<String, Value>> {
     let file: Value = serde_saphyr::from_str(&read("deploy/compose.yaml")?)?;
+    Ok(map_at(&file, "/services")?.clone().into_iter().collect())
+}
 
-    let services = map_at(&file, "/services")?;
-    // The other service creates the cluster key, and ends.
-    Ok(services
-        .iter()
-        .filter(|(name, _)| *name != "key")
-        .map(|(name, service)| (name.clone(), service.clone()))
-        .collect())
+fn compose_nodes() -> Result<BTreeMap<String, Value>> {
+    let mut services = compose_services()?;
+    services.retain(|name, _| name.starts_with("node"));
+    Ok(services)
+}
+
+fn compose_worker() -> Result<Value> {
+    compose_services()?
+        .remove("worker")
+        .context("compose.yaml has no worker")
+}
+
+fn compose_environment(service: &Value) -> Result<BTreeMap<String, String>> {
+    let variables = map_at(service, "/environment")?.iter();
+    let texts = variables.map(|(name, value)| (name.clone(), value.as_str().unwrap_or_default().to_owned()));
+    Ok(texts.collect())
 }
 
 /// Installs the validator into `.tools`, if needed, and returns its path.

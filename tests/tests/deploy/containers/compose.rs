@@ -42,7 +42,7 @@ impl<'a> Compose<'a> {
         Ok(compose)
     }
 
-    /// Returns the names of the services.
+    /// Returns the names of the nodes' services.
     pub(crate) fn services(&self) -> &'static [&'static str] {
         &SERVICES
     }
