@@ -9,6 +9,7 @@ use crate::{
 use sched_client::{Client, ClientError, Credentials, v1};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,8 @@ const CLUSTER_FILE: &str = "CLUSTER";
 const NODE_FILE: &str = "IDENTITY";
 /// Largest of these files.
 const FILE_BYTES_MAX: u64 = 1024;
+/// The mode bit that lets every user read a file.
+const READABLE_BY_ALL: u32 = 0o004;
 /// Pause before asking the cluster for its id again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -220,6 +223,11 @@ impl StandaloneWorker {
     pub fn open(mut config: WorkerConfig) -> Result<Self, StandaloneError> {
         let folder = Folder::open(&config.data_dir, &config.name)?;
         config.name.clone_from(&folder.name);
+        for file in config.token_file.iter().chain([&config.mail.password_file]) {
+            if fs::metadata(file).is_ok_and(|meta| meta.mode() & READABLE_BY_ALL != 0) {
+                tracing::warn!(file = %file.display(), "commands can read this file; run `chmod 600` on it");
+            }
+        }
         let credentials = credentials(config.token_file.as_deref(), config.cluster_key_file.as_deref())?;
         let client = Client::builder()
             .endpoints(&config.join)

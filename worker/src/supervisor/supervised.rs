@@ -344,7 +344,7 @@ mod tests {
             .write_all(format!("{started}ended 0\nidle\n").as_bytes())
             .unwrap();
         process.wait_for_exit().await;
-        let next = supervision.0.lock_idle_supervisors().take(None).expect("idle");
+        let next = supervision.0.idle.lock().pop_back().expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();
         next.socket.readable().await.unwrap();
         process.give_order(SupervisorCommand::Terminate(StopReason::Cancelled));
@@ -364,7 +364,7 @@ mod tests {
         supervisor.write_all(b"ended 0\n").unwrap();
         process.wait_for_exit().await;
         drop(process);
-        assert!(supervision.0.lock_idle_supervisors().take(None).is_none());
+        assert!(supervision.0.idle.lock().pop_back().is_none());
     }
 
     #[tokio::test]

@@ -522,7 +522,7 @@ async fn broken_program_fails_with_specific_hint() {
 fn missing_program_is_reported_despite_inaccessible_path_entries() {
     let error = std::io::Error::from(rustix::io::Errno::ACCESS);
     let (dir, path) = (Path::new("/"), OsStr::new("/usr/bin"));
-    let outcome = super::not_started::outcome_from_start_error("no-such-program", dir, path, None, &error);
+    let outcome = super::not_started::outcome_from_start_error("no-such-program", dir, path, &error);
     let expected = failure("there is no program \"no-such-program\" on this worker");
     assert_eq!(outcome.verdict, Some(expected));
 }

@@ -118,7 +118,7 @@ fn usage_includes_orphaned_processes_and_excludes_earlier_runs() {
     // The loop loses its parent, and ends after a second of processor time. `cat` waits for that.
     let text = "dd if=/dev/zero of=/dev/null bs=64M count=1; ( (ulimit -t 1; while :; do :; done) & ) | cat";
     let (server, dir) = (server(), Path::new("/"));
-    let supervisor = supervise(&server, &script(text, dir).encode().unwrap(), None);
+    let supervisor = supervise(&server, &script(text, dir).encode().unwrap());
     supervisor.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
     let (cpu_ms, memory_bytes) = read_usage(&supervisor);
     assert!((500..10_000).contains(&cpu_ms), "{cpu_ms}");
