@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # A machine with this host's release of Debian or Ubuntu and systemd as its first process. Needs root, but no systemd on the host.
-# The machine has no network except loopback. FOLDER contains its files in `root`, and the output of its console in `console`.
+# The machine reaches no other by itself. FOLDER contains its files in `root`, and the output of its console in `console`.
 #
 #   lab.sh missing [emulate]            prints what this host lacks
-#   lab.sh create FOLDER                unpacks a new system; the first call builds it in .tools/, which takes minutes
+#   lab.sh create FOLDER [HOST_NAME]    unpacks a new system; the first call builds it in .tools/, which takes minutes
 #   lab.sh boot FOLDER                  starts it as a container
+#   lab.sh connect FOLDER FOLDER…       joins running containers in a network of their own, under their host names
 #   lab.sh exec FOLDER COMMAND…         runs a command in the container, as root
 #   lab.sh halt FOLDER                  shuts the container down, and keeps its files
 #   lab.sh emulate FOLDER COMMAND…      boots a copy of the files in QEMU, runs the command, and prints its output
@@ -13,7 +14,7 @@
 set -euo pipefail
 top=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../..")
 
-PACKAGES=systemd,systemd-sysv,dbus,procps,iproute2,needrestart,ca-certificates
+PACKAGES=systemd,systemd-sysv,dbus,procps,iproute2,needrestart,ca-certificates,libpam-systemd,cron,sudo,logrotate,exim4-daemon-light,bsd-mailx,postgresql
 # It has the driver for NVMe built in, so it needs no initrd.
 KERNEL_PACKAGE=linux-image-cloud-amd64
 EMULATED_MEMORY=640M
@@ -26,13 +27,15 @@ EMULATE_LIMIT_S=1200
 
 # shellcheck disable=SC1091
 release=$(. /etc/os-release && echo "${VERSION_CODENAME:-unknown}")-$(uname -m)
-image=$top/.tools/systemd-$release.tar
+image=$top/.tools/systemd-$release-$(cksum <<<$PACKAGES | cut -d" " -f1).tar
 kernel=$top/.tools/kernel-$release
 PATH=$PATH:$top/.tools/qemu
 
 die() { echo "lab: $*" >&2; exit 1; }
 
 cgroup_mount() { findmnt --noheadings --first-only --types cgroup2 --output TARGET; }
+
+cgroup_of() { echo "$(cgroup_mount)/sched-lab-$(stat --format %d-%i "$1")"; }
 
 missing() {
     local program programs=(systemd-nspawn unshare nsenter)
@@ -52,8 +55,11 @@ create() {
     "$top/scripts/base-image.sh" "$image" $PACKAGES
     mkdir "$folder/root"
     tar -C "$folder/root" -xf "$image"
-    echo lab >"$folder/root/etc/hostname"
-    echo '127.0.0.1 localhost lab' >"$folder/root/etc/hosts"
+    echo "${1:-lab}" >"$folder/root/etc/hostname"
+    printf '127.0.0.1 localhost\n127.0.1.1 %s\n' "${1:-lab}" >"$folder/root/etc/hosts"
+    # The tests that need them start them.
+    rm "$folder"/root/etc/systemd/system/multi-user.target.wants/postgresql.service
+    rm -f "$folder"/root/etc/rc?.d/S*exim4
     tr -d - </proc/sys/kernel/random/uuid >"$folder/root/etc/machine-id"
 }
 
@@ -86,6 +92,22 @@ run() {
     local pid
     pid=$(init_pid) || die "$folder is not running"
     env -i PATH=/usr/sbin:/usr/bin HOME=~root USER=root LANG=C.UTF-8 SYSTEMD_PAGER= nsenter --target "$pid" --all --root --wd "$@"
+}
+
+# The first machine has the bridge, so nothing is left when they halt.
+connect() {
+    local hub pid other number=0 hosts=
+    hub=$(init_pid)
+    run sh -ec 'ip link add lab up type bridge'
+    for other in "$folder" "$@"; do
+        pid=$(cgroup=$(cgroup_of "$other") init_pid)
+        ip link add "port$((++number))" netns "$hub" type veth peer name host0 netns "$pid"
+        run ip link set "port$number" up master lab
+        cgroup=$(cgroup_of "$other") run sh -ec "ip address add 192.0.2.$number/24 dev host0; ip link set host0 up"
+        hosts+="192.0.2.$number $(cat "$other/root/etc/hostname")"$'\n'
+    done
+    # As on Debian, the own name stays an address of loopback, which is listed first.
+    for other in "$folder" "$@"; do printf %s "$hosts" >>"$other/root/etc/hosts"; done
 }
 
 halt() {
@@ -122,9 +144,9 @@ emulate() {
 
 case ${1:-} in
     missing) missing "${2:-}"; exit ;;
-    create | boot | exec | halt | emulate) [ -d "${2:-}" ] || die "expected a folder after $1" ;;
-    *) die "expected missing, create, boot, exec, halt or emulate" ;;
+    create | boot | connect | exec | halt | emulate) [ -d "${2:-}" ] || die "expected a folder after $1" ;;
+    *) die "expected missing, create, boot, connect, exec, halt or emulate" ;;
 esac
 folder=$(realpath "$2")
-cgroup=$(cgroup_mount)/sched-lab-$(stat --format %d-%i "$folder")
+cgroup=$(cgroup_of "$folder")
 if [ "$1" = exec ]; then run "${@:3}"; else "$1" "${@:3}"; fi

@@ -25,8 +25,8 @@ finish() {
 }
 
 clean_up() {
-    local status=$?
-    $lab halt "$work" || status=1
+    local status=$? machine
+    for machine in "$work" "$work"/servers/*/; do [ ! -d "$machine" ] || $lab halt "$machine" || status=1; done
     rm -rf "$work"
     exit $status
 }
@@ -72,7 +72,7 @@ new_machine() {
     rm -rf "$work/root"
     $lab create "$work"
     mkdir -p "$files/next"
-    cp tests/systemd/{tests,job}.sh README.md "$packages/sched_${VERSIONS[0]}"_*.deb "$files"
+    cp tests/systemd/{tests,job,hosts,probe,take_over}.sh README.md "$packages/sched_${VERSIONS[0]}"_*.deb "$files"
     cp "$packages/sched_${VERSIONS[1]}"_*.deb "$files/next"
     $lab boot "$work"
 }
@@ -103,15 +103,18 @@ build_packages
 check archive archive_has_the_files
 
 for daemon in schednode schedworker; do
+    tests=(restart sigkill upgrade invalid_setting repeated_failures)
+    if [ $daemon = schednode ]; then tests+=(readme no_quorum bad_setup)
+    else tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups separation root_needs_both join like_cron); fi
     new_machine
-    tests=(restart sigkill confined end_while_stopped needrestart upgrade removal systemctl_kill priorities journal invalid_setting
-        repeated_failures)
-    if [ $daemon = schednode ]; then tests=(readme no_quorum "${tests[@]}"); else tests+=(cgroups); fi
     for name in "${tests[@]}"; do check "$daemon/$name" inside "test_$name"; done
-    check $daemon/shutdown across_shutdown
-    is_wanted $daemon/out_of_memory || continue
+done
+check $daemon/shutdown across_shutdown
+if is_wanted $daemon/out_of_memory; then
     reason=$($lab missing emulate)
     if [ -n "$reason" ]; then cannot_run "$daemon/out_of_memory: $reason"
     else check $daemon/out_of_memory emulated test_out_of_memory; fi
-done
+fi
+$lab halt "$work"
+check moving_in tests/systemd/moving_in.sh "$work/servers" "$packages/sched_${VERSIONS[0]}"_*.deb
 finish

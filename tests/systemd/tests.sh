@@ -32,9 +32,9 @@ property() { systemctl show --value --property "$1" "$daemon"; }
 field() { schedcli --output json get "$1" | sed -n "0,/^ *\"$2\": \"\?\([^\",]*\).*/s//\1/p"; }
 is() { [ "$("${@:2}")" = "$1" ]; }
 setting() { echo "$2" >>"/etc/sched/$1.env"; }
-processes() { pgrep --list-full --uid "$(property User)"; }
-has_no_processes() { ! processes; }
-has_no_service_processes() { ! pgrep --list-full --uid sched,schedworker; }
+processes() { grep -rhs . --include cgroup.procs "/sys/fs/cgroup/system.slice/$1.service"; }
+has_no_processes() { ! processes "$daemon"; }
+has_no_service_processes() { ! processes schednode && ! processes schedworker; }
 has_other_pid() { [[ $(property ActiveState) = active && $(property MainPID) != "$1" ]]; }
 
 # Removes all that an earlier test has left.
@@ -51,16 +51,13 @@ reset() {
     journalctl --quiet --rotate --vacuum-time 1us
 }
 
-# Installs the first package, with its own settings. Commands may also write to `jobs`.
+# Installs the first package, with its own settings. 
 install_package() {
     reset
     is 0.1.0-1/installed dpkg-query --show --showformat '${Version}/${db:Status-Status}' sched 2>/dev/null || dpkg -i sched_*.deb >/dev/null
     [ -d settings ] || cp -a /etc/sched settings
     rm -r /etc/sched
     cp -a settings /etc/sched
-    mkdir -p "/etc/systemd/system/$daemon.service.d"
-    printf '[Service]\nReadWritePaths=/srv/lab/jobs\n' >"/etc/systemd/system/$daemon.service.d/lab.conf"
-    systemctl daemon-reload
 }
 
 install_key() {
@@ -68,17 +65,9 @@ install_key() {
     setting schednode SCHED_CLUSTER_KEY_FILE=/etc/sched/cluster.key
 }
 
-# Starts a cluster in which only the daemon under test executes runs. A worker joins it at the given address.
 start_cluster() {
-    [ "$daemon" = schednode ] || setting schednode SCHED_SLOTS=0
-    systemctl enable --quiet --now schednode
-    eventually "root logs in" schedcli login --data-dir /var/lib/sched/data
-    eventually "the node leads" schedcli status
-    [ "$daemon" = schedworker ] || return 0
-    schedcli token create lab --role worker 2>&1 | grep -o 'sched_[[:alnum:]_.-]*' | sed -n 1p >token
-    install -m 0600 -o schedworker token /etc/sched/worker.token
-    setting schedworker "SCHED_JOIN=${1:-127.0.0.1}:7400"
-    systemctl enable --quiet --now schedworker
+    schednode setup >/dev/null
+    commands_start
 }
 
 start_jobs() {
@@ -136,7 +125,7 @@ test_readme() {
     sed -n '/^## Install/,/^```$/s/^sudo //p' README.md >install.sh
     grep -q -- --wait install.sh || die "README's Install runs no task: $(cat install.sh)"
     for round in {1..10}; do
-        reset
+        install_package
         timeout $((2 * LIMIT_S)) sh -ex install.sh >/run/last 2>&1 || die "round $round: $(tail /run/last)"
     done
     for file in man/man1/schednode-run.1.gz bash-completion/completions/schedcli.bash sched/{observability/rules.yaml,tasks.schema.json}; do
@@ -186,19 +175,6 @@ survive_restart_and_sigkill() {
     results_arrive
 }
 
-# In a cluster that other machines can reach, commands cannot read the files of their daemon.
-test_confined() {
-    install_package
-    install_key
-    setting schednode SCHED_LISTEN=0.0.0.0:7400
-    setting schednode SCHED_ADVERTISE=192.0.2.2:7400
-    ip address replace 192.0.2.2/32 dev lo
-    start_cluster 192.0.2.2
-    start_jobs
-    same "umask of a confined command" 0077 "$(cat jobs/one-try/umask)"
-    survive_restart_and_sigkill
-}
-
 test_cgroups() {
     install_package
     setting schedworker SCHED_CONTAINMENT=cgroup2
@@ -232,7 +208,7 @@ test_needrestart() {
 
 test_upgrade() {
     set_up
-    setting "$daemon" SCHED_SLOTS=7
+    setting schedworker SCHED_SLOTS=7
     # Until its restart, the daemon has the old program and starts commands beside the new files.
     dpkg --unpack next/sched_*.deb
     commands_start
@@ -250,7 +226,7 @@ test_removal() {
     end_jobs
     eventually "jobs and supervisors end" has_no_service_processes
     dpkg -i sched_*.deb
-    systemctl start schednode "$daemon"
+    systemctl start schednode schedworker
     results_arrive
 }
 
@@ -285,7 +261,7 @@ test_invalid_setting() {
     set_up
     cp "/etc/sched/$daemon.env" valid.env
     # The first is refused with the arguments, and the second only when the folder is opened.
-    for line in SCHED_SLOTS=many SCHED_DATA_DIR=/usr/share/sched; do
+    for line in SCHED_SLOTS=many SCHED_DATA_DIR=/etc/passwd; do
         setting "$daemon" $line
         ! systemctl restart "$daemon" || die "the restart succeeded with $line"
         cp valid.env "/etc/sched/$daemon.env"
@@ -299,15 +275,15 @@ has_restarted() { [ "$(property NRestarts)" -ge "$1" ]; }
 
 # By default, systemd gives up after five starts within 10 s.
 test_repeated_failures() {
-    local file=/etc/sched/worker.token
+    local file=/var/lib/sched/data/keys/cluster.key
     install_package
     start_cluster
     systemctl stop "$daemon"
-    [ "$daemon" = schedworker ] || file=/var/lib/sched/data/IDENTITY
-    chmod u-r $file
+    # The worker finds no key, and the node may not read its identity.
+    if [ "$daemon" = schedworker ]; then mv $file $file.away; else chmod u-r /var/lib/sched/data/IDENTITY; fi
     systemctl start --no-block "$daemon"
     eventually "systemd starts $daemon eight times" has_restarted 8
-    chmod u+r $file
+    if [ "$daemon" = schedworker ]; then mv $file.away $file; else chmod u+r /var/lib/sched/data/IDENTITY; fi
     commands_start
 }
 
@@ -372,5 +348,8 @@ test_out_of_memory() {
     end_jobs
     results_arrive
 }
+
+. ./hosts.sh
+. ./take_over.sh
 
 "$2"
