@@ -8,6 +8,7 @@ target=${1:-} seconds=${2:-60}
 case $target in
     document) where=(-p sched-document) ;;
     calendar | expression | jobs) where=(-p sched-import --test fuzz) ;;
+    log) where=(-p sched-import --test compare) ;;
     backup) where=(-p schednode --lib) ;;
     manifest) where=(-p sched-storage --lib) ;;
     journal) where=(-p sched-worker --lib) ;;

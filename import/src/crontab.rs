@@ -118,6 +118,12 @@ impl<'a> Crontab<'a> {
             true => split_words(rest, 1),
             false => (self.owner().unwrap_or_default(), rest),
         };
+        draft.origin = Some(crate::Origin::CronLine {
+            path: self.file.path.clone(),
+            number,
+            user: user.to_owned(),
+            command: command.to_owned(),
+        });
         draft.schedule = schedule.split_whitespace().collect::<Vec<_>>().join(" ");
         // A line has no name, so what it does is its identity. Its schedule may change.
         let identity: Vec<&str> = std::iter::once(user).chain(command.split_whitespace()).collect();

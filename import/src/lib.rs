@@ -10,21 +10,28 @@
 
 pub mod calendar;
 mod clock;
+mod compare;
 mod crontab;
 mod dialects;
 mod dkron;
 mod expression;
 mod fields;
 mod kubernetes;
+mod log;
+mod origin;
 mod plan;
 mod quartz;
 mod systemd;
 
+pub use compare::{Comparison, JobComparison, LogComparer};
 pub use crontab::import_crontabs;
 pub use dialects::Dialect;
 pub use dkron::import_dkron;
 pub use expression::{Context, Expression, TranslationError};
 pub use kubernetes::{CronJobAction, import_kubernetes};
+pub use origin::{
+    Origin, TAKE_OVER_DROP_IN, is_active_line, mark_line, skip_taken_over_timers, take_over_marker, unmark_line,
+};
 pub use plan::{File, IMPORT_LABEL, Job};
 pub use quartz::import_quartz;
 pub use systemd::import_systemd;

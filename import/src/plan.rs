@@ -1,6 +1,7 @@
 //! The jobs of an import: their tasks, and the differences.
 
 use crate::expression::{Context, Expression, TranslationError, collect_runs};
+use crate::origin::Origin;
 use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Jitter, Recurrence, Schedule, explain};
 use sched_core::task::{PolicySpec, TaskSpec};
@@ -40,6 +41,8 @@ impl File {
 pub struct Job {
     /// Its location, such as `/etc/crontab:12`.
     pub source: String,
+    /// Its line or timer, if it is a job of cron or systemd.
+    pub origin: Option<Origin>,
     /// The name of the task.
     pub name: String,
     /// The namespace of the task.
@@ -66,6 +69,7 @@ pub struct Job {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobDraft {
     pub(crate) source: String,
+    pub(crate) origin: Option<Origin>,
     pub(crate) name: String,
     pub(crate) namespace: Option<String>,
     pub(crate) description: String,
@@ -118,6 +122,7 @@ impl JobDraft {
             namespace: self.namespace(),
             is_invalid: false,
             source: self.source,
+            origin: self.origin,
             name: self.name,
             schedule: self.schedule,
             words: String::new(),
@@ -184,6 +189,7 @@ impl JobDraft {
             namespace: task.namespace.clone(),
             is_invalid: false,
             source: self.source,
+            origin: self.origin,
             name: self.name,
             schedule: self.schedule,
             words: expression.words,

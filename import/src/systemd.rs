@@ -165,8 +165,21 @@ const KNOWN_TIMER_SETTINGS: [&str; 16] = [
 fn convert_timer(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'_>, context: &Context<'_>) -> Job {
     let stem = name.trim_end_matches(".timer");
     let calendars = timer.all_values("Timer", "OnCalendar");
+    let default = format!("{stem}.service");
+    let service = timer.last_value("Timer", "Unit").unwrap_or(&default);
+    let accuracy = timer.last_value("Timer", "AccuracySec");
     let mut draft = JobDraft {
         source: timer.path.to_owned(),
+        origin: Some(crate::Origin::Timer {
+            path: timer.path.to_owned(),
+            unit: name.to_owned(),
+            service: service.to_owned(),
+            description: units
+                .get(service)
+                .map(|unit| description(service, unit))
+                .unwrap_or_default(),
+            accuracy_ms: accuracy.and_then(parse_time_span).unwrap_or(60_000),
+        }),
         name: stem.to_owned(),
         schedule: calendars.join("; "),
         description: description(name, timer),
@@ -221,8 +234,6 @@ fn convert_timer(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'
         Ok(expression) => expression,
         Err(problem) => return draft.into_skipped_job(problem.to_string()),
     };
-    let default = format!("{stem}.service");
-    let service = timer.last_value("Timer", "Unit").unwrap_or(&default);
     let Some(unit) = units.get(service) else {
         return draft.into_skipped_job(format!("starts {service}, which is not among the files"));
     };

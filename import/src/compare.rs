@@ -1,0 +1,316 @@
+//! Pairs the occurrences of imported jobs with the starts that cron or systemd has logged.
+//!
+//! The log is read line by line, and only the times of starts are kept. So rotated files may come in any order. A start belongs to the
+//! latest occurrence before it, if it is no later than the job's delays allow.
+
+use crate::expression::Context;
+use crate::log::{Event, LineParser, logged_command};
+use crate::origin::Origin;
+use crate::plan::Job;
+use sched_core::Timestamp;
+use sched_core::schedule::{Recurrence, Schedule};
+use sched_core::task::TaskSpec;
+use sched_core::text::shortened_to;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Starts and boots that are kept, and occurrences that are examined: a month of a hundred jobs that run every minute.
+const EVENTS_MAX: usize = 5_000_000;
+/// Different commands or units that are counted although they are not imported.
+const OTHER_JOBS_MAX: usize = 1000;
+/// Characters of each of them.
+const OTHER_JOB_CHARS_MAX: usize = 200;
+/// Time that a busy machine may take to start a job.
+const START_DELAY_MS_MAX: i64 = 60_000;
+/// Time that a machine may log without starting jobs, while it shuts down or boots.
+const BOOT_MS_MAX: i64 = 120_000;
+/// The longest delay of a start for an occurrence before the log.
+const LOOK_BACK_MS_MAX: i64 = 366 * 86_400_000;
+
+/// The result of a comparison. Instants are RFC 3339.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Comparison {
+    /// Time of the oldest line.
+    pub from: String,
+    /// Time of the newest line.
+    pub until: String,
+    /// Reboots during which occurrences were missed.
+    pub reboots: usize,
+    /// The imported jobs.
+    pub jobs: Vec<JobComparison>,
+    /// The number of starts of each logged job that has no task.
+    pub not_imported: BTreeMap<String, usize>,
+    /// Lines in no known format.
+    pub lines_not_understood: usize,
+}
+
+/// The result for one job.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct JobComparison {
+    /// The name of its task.
+    pub name: String,
+    /// Occurrences with a logged start.
+    pub same: usize,
+    /// Occurrences without one.
+    pub missed: usize,
+    /// Those of them at which the machine was down.
+    pub missed_during_reboots: usize,
+    /// The first missed occurrence.
+    pub first_missed_at: Option<String>,
+    /// Logged starts without an occurrence.
+    pub extra: usize,
+    /// The first of them.
+    pub first_extra_at: Option<String>,
+}
+
+/// The logged starts of one command or service. Several jobs may share them.
+#[derive(Default)]
+struct Starts {
+    times: Vec<Timestamp>,
+    /// Times of `Started`. They count for a service that never logs `Starting`.
+    completed: Vec<Timestamp>,
+}
+
+/// A comparison while its log is read.
+pub struct LogComparer<'a> {
+    jobs: &'a [Job],
+    context: &'a Context<'a>,
+    parser: LineParser,
+    /// By the key of their jobs.
+    starts: BTreeMap<String, Starts>,
+    /// Keys of services by their descriptions; empty for the jobs of cron.
+    aliases: BTreeMap<String, String>,
+    /// Commands and units that belong to no job, with the number of their starts.
+    others: BTreeMap<String, usize>,
+    /// Times of the oldest and the newest line.
+    period: Option<(Timestamp, Timestamp)>,
+    previous: Option<Timestamp>,
+    /// The longest recent gap between lines. The line that shows a boot is not always the first one after it.
+    silence: (Timestamp, Timestamp),
+    is_booting: bool,
+    downtimes: Vec<(Timestamp, Timestamp)>,
+    events: usize,
+    lines_not_understood: usize,
+}
+
+/// Returns the text by which the log names a job.
+fn log_key(job: &Job) -> Option<String> {
+    Some(match job.origin.as_ref()? {
+        Origin::CronLine { user, command, .. } => format!("({user}) {}", logged_command(command)),
+        Origin::Timer { service, .. } => service.clone(),
+    })
+}
+
+impl<'a> LogComparer<'a> {
+    /// Begins a comparison. Times without an offset are in the zone of the context.
+    pub fn new(jobs: &'a [Job], context: &'a Context<'a>) -> Self {
+        let zone = context.zones.zone(context.zone).unwrap_or(jiff::tz::TimeZone::UTC);
+        let alias = |job: &Job| match &job.origin {
+            Some(Origin::Timer {
+                service, description, ..
+            }) => Some((description.trim_end_matches('.').to_owned(), service.clone())),
+            _ => None,
+        };
+        let keys = jobs.iter().filter_map(log_key);
+        Self {
+            jobs,
+            context,
+            parser: LineParser::new(zone, context.now),
+            starts: keys.map(|key| (key, Starts::default())).collect(),
+            aliases: jobs.iter().filter_map(alias).collect(),
+            others: BTreeMap::new(),
+            period: None,
+            previous: None,
+            silence: (Timestamp::MIN, Timestamp::MIN),
+            is_booting: false,
+            downtimes: Vec::new(),
+            events: 0,
+            lines_not_understood: 0,
+        }
+    }
+
+    /// Reads the next line of the log.
+    pub fn read_line(&mut self, line: &str) {
+        let Some((at, event)) = self.parser.parse(line.trim_end()) else {
+            self.lines_not_understood += 1;
+            return;
+        };
+        self.is_booting |= event == Event::Boot;
+        let Some(at) = at.filter(|_| self.events <= EVENTS_MAX) else {
+            return;
+        };
+        self.advance_to(at);
+        let is_cron = self.aliases.is_empty();
+        match event {
+            Event::Command { user, command } if is_cron => self.add_start(format!("({user}) {command}"), at, false),
+            Event::Starting(unit) if !is_cron => self.add_start(unit, at, false),
+            Event::Started(unit) if !is_cron => self.add_start(unit, at, true),
+            _ => {}
+        }
+    }
+
+    /// Extends the period, and records the downtime before a boot.
+    fn advance_to(&mut self, at: Timestamp) {
+        let (from, until) = self.period.unwrap_or((at, at));
+        self.period = Some((from.min(at), until.max(at)));
+        let previous = self.previous.replace(at).unwrap_or(at).min(at);
+        let (began, ended) = self.silence;
+        let is_recent = (0..=BOOT_MS_MAX).contains(&at.millis_since(ended));
+        if !is_recent || at.millis_since(previous) > ended.millis_since(began) {
+            self.silence = (previous, at);
+        }
+        if std::mem::take(&mut self.is_booting) {
+            self.events += 1;
+            let downtime = (self.silence.0.plus_millis(-BOOT_MS_MAX), at.plus_millis(BOOT_MS_MAX));
+            match self.downtimes.last_mut() {
+                // Several lines show the same boot.
+                Some(last) if last.0 == downtime.0 => last.1 = downtime.1,
+                _ => self.downtimes.push(downtime),
+            }
+        }
+    }
+
+    fn add_start(&mut self, key: String, at: Timestamp, is_completed: bool) {
+        let key = self.aliases.get(&key).unwrap_or(&key);
+        if let Some(starts) = self.starts.get_mut(key) {
+            self.events += 1;
+            match is_completed {
+                true => starts.completed.push(at),
+                false => starts.times.push(at),
+            }
+        } else if key.starts_with('(') || key.ends_with(".timer") || key.ends_with(".service") && !is_completed {
+            let key = shortened_to(key, OTHER_JOB_CHARS_MAX);
+            if self.others.len() < OTHER_JOBS_MAX || self.others.contains_key(&key) {
+                *self.others.entry(key).or_default() += 1;
+            }
+        }
+    }
+
+    /// Pairs the starts with the occurrences between the oldest and the newest line.
+    ///
+    /// # Errors
+    ///
+    /// No line has a time, or the log has too many starts or occurrences.
+    pub fn finish(mut self) -> Result<Comparison, String> {
+        let expected = "has no line of syslog, or of journalctl with --output short, short-iso or json";
+        let (from, until) = self.period.ok_or(expected)?;
+        self.downtimes.sort_unstable();
+        let take_times = |(key, starts): (String, Starts)| {
+            let mut times = match starts.times.is_empty() {
+                true => starts.completed,
+                false => starts.times,
+            };
+            times.sort_unstable();
+            (key, times)
+        };
+        let mut unpaired: BTreeMap<String, Vec<Timestamp>> = self.starts.into_iter().map(take_times).collect();
+        let mut pairing = Pairing {
+            from,
+            until,
+            has_missed: vec![false; self.downtimes.len()],
+            downtimes: self.downtimes,
+            occurrences: 0,
+        };
+        let mut results = Vec::new();
+        for job in self.jobs {
+            let (Some(task), Some(key)) = (&job.task, log_key(job)) else {
+                continue;
+            };
+            let recurrence = Recurrence::compile(&task.schedule, &job.name, self.context.zones);
+            let recurrence = recurrence.map_err(|error| error.to_string())?;
+            let starts = unpaired.entry(key.clone()).or_default();
+            results.push((key, pairing.pair_job(job, task, &recurrence, starts)));
+        }
+        if self.events.max(pairing.occurrences) > EVENTS_MAX {
+            return Err(format!("covers more than {EVENTS_MAX} starts; give a shorter log"));
+        }
+        let mut jobs = Vec::new();
+        for (key, mut result) in results {
+            let extra = unpaired.remove(&key).unwrap_or_default();
+            (result.extra, result.first_extra_at) = (extra.len(), extra.first().map(Timestamp::to_string));
+            jobs.push(result);
+        }
+        // Most services have no timer.
+        let is_job = |key: &str| match key.strip_suffix(".service").filter(|_| !key.starts_with('(')) {
+            Some(stem) => self.others.contains_key(&format!("{stem}.timer")),
+            None => key.starts_with('('),
+        };
+        let others = self.others.iter().filter(|(key, _)| is_job(key));
+        let others = others.map(|(key, count)| (key.clone(), *count));
+        let skipped = unpaired.into_iter().map(|(key, times)| (key, times.len()));
+        Ok(Comparison {
+            from: from.to_string(),
+            until: until.to_string(),
+            reboots: pairing.has_missed.iter().filter(|has_missed| **has_missed).count(),
+            jobs,
+            not_imported: others.chain(skipped).filter(|(_, count)| *count > 0).collect(),
+            lines_not_understood: self.lines_not_understood,
+        })
+    }
+}
+
+/// The period of a log, while the jobs are paired.
+struct Pairing {
+    from: Timestamp,
+    until: Timestamp,
+    /// In ascending order.
+    downtimes: Vec<(Timestamp, Timestamp)>,
+    /// For each downtime, whether an occurrence was missed in it.
+    has_missed: Vec<bool>,
+    occurrences: usize,
+}
+
+impl Pairing {
+    /// Counts the occurrences of a job, and removes their starts from `starts`.
+    fn pair_job(
+        &mut self,
+        job: &Job,
+        task: &TaskSpec,
+        recurrence: &Recurrence,
+        starts: &mut Vec<Timestamp>,
+    ) -> JobComparison {
+        let mut result = JobComparison {
+            name: job.name.clone(),
+            ..JobComparison::default()
+        };
+        let delay_ms = delay_ms_max(job, task);
+        // A persistent timer makes up for an occurrence at the next boot.
+        let is_persistent = task.policy.get("missed") == Some("latest");
+        let mut logged = std::mem::take(starts).into_iter().peekable();
+        let before = recurrence.latest_in(self.from.plus_millis(-LOOK_BACK_MS_MAX), self.from);
+        let mut next = before.or_else(|| recurrence.next_after(self.from.plus_millis(-1)).at());
+        while let Some(at) = next.filter(|at| *at <= self.until && self.occurrences <= EVENTS_MAX) {
+            self.occurrences += 1;
+            next = recurrence.next_after(at).at();
+            let following = next.unwrap_or(Timestamp::MAX);
+            let deadline = at.plus_millis(delay_ms).min(following);
+            let end = if is_persistent { following } else { deadline };
+            starts.extend(std::iter::from_fn(|| logged.next_if(|start| *start < at)));
+            if logged.next_if(|start| *start < end).is_some() {
+                result.same += 1;
+            } else if at >= self.from && deadline <= self.until {
+                result.missed += 1;
+                result.first_missed_at.get_or_insert_with(|| at.to_string());
+                let begun = self.downtimes.partition_point(|(began, _)| *began < deadline);
+                if let Some(last) = begun.checked_sub(1).filter(|last| self.downtimes[*last].1 >= at) {
+                    result.missed_during_reboots += 1;
+                    self.has_missed[last] = true;
+                }
+            }
+        }
+        starts.extend(logged);
+        result
+    }
+}
+
+/// Returns how long after an occurrence the original may start.
+fn delay_ms_max(job: &Job, task: &TaskSpec) -> i64 {
+    let accuracy_ms = match (&job.origin, &task.schedule) {
+        // The original counts from its last run, so any time of the interval will do.
+        (_, Schedule::Every { every_ms, .. }) => *every_ms,
+        (Some(Origin::Timer { accuracy_ms, .. }), _) => *accuracy_ms,
+        _ => 0,
+    };
+    let delay_ms = accuracy_ms.saturating_add(task.bounds.jitter.map_or(0, |jitter| jitter.ms));
+    START_DELAY_MS_MAX.saturating_add_unsigned(delay_ms)
+}

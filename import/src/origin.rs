@@ -1,0 +1,110 @@
+//! The originals of jobs on a machine, and the marks that a take-over leaves in their files.
+
+use crate::plan::{File, Job};
+use serde::{Deserialize, Serialize};
+
+/// The drop-in that keeps a timer from starting. It sorts last, so that no other one resets its condition.
+pub const TAKE_OVER_DROP_IN: &str = "zz-sched-take-over.conf";
+
+/// The line of a crontab, or the timer, that a job comes from.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// A line of a crontab.
+    CronLine {
+        /// The crontab.
+        path: String,
+        /// The number of the line, from 1.
+        number: usize,
+        /// The user that runs the command; empty if unknown.
+        user: String,
+        /// The command as it is written, with `%` and its input.
+        command: String,
+    },
+    /// A timer of systemd.
+    Timer {
+        /// Its unit file, or that of its template.
+        path: String,
+        /// Its name, such as `logrotate.timer`.
+        unit: String,
+        /// The unit that it starts.
+        service: String,
+        /// The description of that unit. Some versions of systemd log it in place of the name.
+        description: String,
+        /// `AccuracySec`.
+        accuracy_ms: u64,
+    },
+}
+
+impl Job {
+    /// Removes the task, with the reason.
+    pub fn skip(&mut self, why: &str) {
+        self.task = None;
+        (self.there, self.here) = (Vec::new(), Vec::new());
+        (self.differences, self.left_out) = (Vec::new(), vec![why.to_owned()]);
+    }
+}
+
+/// Skips the timers that are taken over. They stay enabled, and a second task would double their starts.
+pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
+    let drop_ins = files.iter().filter(|file| file.name() == TAKE_OVER_DROP_IN);
+    let units: Vec<&str> = drop_ins.filter_map(|file| file.folder().strip_suffix(".d")).collect();
+    for job in jobs {
+        if matches!(&job.origin, Some(Origin::Timer { unit, .. }) if units.contains(&unit.as_str())) {
+            job.skip("is taken over already");
+        }
+    }
+}
+
+/// Returns the text that turns the line of a task into a comment.
+pub fn take_over_marker(task: &str) -> String {
+    format!("# taken over by sched as {task}: ")
+}
+
+/// Whether a line of a crontab runs this command.
+pub fn is_active_line(line: &str, command: &str) -> bool {
+    !line.trim_start().starts_with('#') && line.contains(command)
+}
+
+/// Returns a crontab with a marker before one line, or `None` if that line does not run the command.
+pub fn mark_line(crontab: &str, number: usize, command: &str, marker: &str) -> Option<String> {
+    let mut lines: Vec<&str> = crontab.split_inclusive('\n').collect();
+    let place = number.checked_sub(1)?;
+    lines.get(place).filter(|line| is_active_line(line, command))?;
+    lines.insert(place, marker);
+    Some(lines.concat())
+}
+
+/// Returns a crontab without a marker, wherever its line is by now.
+pub fn unmark_line(crontab: &str, marker: &str) -> String {
+    let lines = crontab.split_inclusive('\n');
+    lines.map(|line| line.strip_prefix(marker).unwrap_or(line)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_of_two_equal_lines_is_marked_and_restored_after_other_edits() {
+        let crontab = "A=1\r\n  @daily backup\n  @daily backup";
+        let marker = take_over_marker("web1.backup");
+        let marked = mark_line(crontab, 3, "backup", &marker).expect("the line");
+        assert_eq!(marked, format!("A=1\r\n  @daily backup\n{marker}  @daily backup"));
+        assert_eq!(unmark_line(&marked, &take_over_marker("web1.back")), marked);
+        assert_eq!(
+            unmark_line(&format!("B=2\n{marked}"), &marker),
+            format!("B=2\n{crontab}")
+        );
+    }
+
+    #[test]
+    fn line_that_has_changed_is_not_marked() {
+        for number in 0..4 {
+            assert_eq!(
+                mark_line("# @daily backup\n@daily other\n", number, "backup", "#"),
+                None
+            );
+        }
+    }
+}
