@@ -9,7 +9,7 @@ mod members;
 mod runs;
 
 pub(crate) use definitions::{Config, ConfigVerb, DeleteHistory, UpdateTaskArgs};
-pub(crate) use import::{Import, KubernetesJobRunMode, SourceSystem};
+pub(crate) use import::{Import, ImportArgs, ImportVerb, KubernetesJobRunMode, SourceSystem};
 pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb, ReplaceNodeArgs};
 pub(crate) use runs::{
@@ -176,7 +176,7 @@ pub(crate) enum Verb {
     /// Print tasks as documents, which `enqueue -f` accepts
     Export(Export),
     /// Import the jobs of cron, systemd, Kubernetes and other schedulers; shows a plan first
-    Import(Import),
+    Import(ImportArgs),
     /// Show the status of the cluster
     Status(NoArgs),
     /// Show parts of the scheduler

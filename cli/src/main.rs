@@ -9,6 +9,7 @@ mod error;
 mod flags;
 mod hints;
 mod input;
+mod machine;
 mod output;
 mod sources;
 mod table;

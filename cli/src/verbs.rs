@@ -5,6 +5,7 @@ mod audit;
 mod backup;
 mod calendar;
 mod cluster;
+mod compare;
 mod config;
 mod contexts;
 mod enqueue;
@@ -18,6 +19,7 @@ mod next;
 mod order;
 mod runs;
 mod secrets;
+mod take_over;
 mod tasks;
 mod tokens;
 mod top;
@@ -27,7 +29,7 @@ mod update;
 mod warnings;
 mod workers;
 
-use crate::args::{Cli, ENDPOINT_VARIABLE, GlobalOptions, Paging, Verb};
+use crate::args::{Cli, ENDPOINT_VARIABLE, GlobalOptions, ImportArgs, ImportVerb, Paging, Verb};
 use crate::error::{CliError, NOT_FOUND};
 use crate::flags::replace_fields_with_flags;
 use crate::output;
@@ -84,7 +86,12 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
         Verb::Next(next) if !next.schedule.0.has(name::SCHEDULE_CALENDARS) => {
             next::print_next_occurrences(global.output, &next, &Calendars::default())
         }
-        Verb::Import(import) if !import.apply && !import.prune => import::show_plan(&global, &import),
+        Verb::Import(ImportArgs { import: Some(args), .. }) if !args.apply && !args.prune && !args.take_over => {
+            match &args.compare {
+                Some(log) => compare::compare_with_log(&global, &args, log),
+                None => import::show_plan(&global, &args),
+            }
+        }
         Verb::Completions(completions) => self::print_completions(completions.shell),
         Verb::Schema => output::write(format!("{:#}\n", sched_document::file_schema()).as_bytes()),
         Verb::Context(args) => contexts::run_context_command(&global, &args.verb),
@@ -274,7 +281,12 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Workers(workers) => workers::run_workers_command(cluster, &workers).await,
         Verb::Next(next) => next::next_with_cluster_calendars(cluster, &next).await,
         Verb::Export(export) => export::export(cluster, &export).await,
-        Verb::Import(import) => import::apply(cluster, &import).await,
+        Verb::Import(args) => match (args.verb, args.import) {
+            (None, Some(args)) if args.take_over => take_over::take_over(cluster, &args).await,
+            (None, Some(args)) => import::apply(cluster, &args).await,
+            (Some(ImportVerb::Undo), _) => take_over::undo(cluster).await,
+            (None, None) => Err(CliError::usage("SYSTEM: is missing")),
+        },
         Verb::Token(args) => tokens::run_token_command(cluster, &args.verb).await,
         Verb::Namespace(args) => namespaces::run_namespace_command(cluster, &args.verb).await,
         Verb::Secret(args) => secrets::run_secret_command(cluster, &args.verb).await,

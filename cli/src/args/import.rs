@@ -1,15 +1,32 @@
 //! `import`: the jobs of other schedulers.
 
 use crate::flags::parse_key_value;
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
+
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(crate) struct ImportArgs {
+    #[command(subcommand)]
+    pub(crate) verb: Option<ImportVerb>,
+    #[command(flatten)]
+    pub(crate) import: Option<Import>,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum ImportVerb {
+    /// Give the jobs that were taken over on this machine back to cron and systemd, and dequeue their tasks
+    #[command(after_help = "Example:\n  schedcli import undo")]
+    Undo,
+}
 
 #[derive(Args, Debug)]
 #[command(
     after_help = "Shows a plan: each job, its schedule in words, the next starts there and here, and what differs. `-o yaml` writes the \
                   tasks instead, for `enqueue -f`. A second import updates the tasks of the first one.\n\n\
                   Examples:\n  \
-                  schedcli import crontab /etc/crontab /etc/cron.d /var/spool/cron/crontabs\n  \
+                  schedcli import crontab --compare /var/log/syslog\n  \
+                  schedcli import crontab --take-over\n  \
                   schedcli import systemd /etc/systemd/system /lib/systemd/system -o yaml > tasks.yaml\n  \
                   kubectl get cronjobs -A -o yaml | schedcli import kubernetes - --apply\n  \
                   schedcli import kubernetes cronjobs/ --as container"
@@ -18,8 +35,8 @@ pub(crate) struct Import {
     /// The system that the files come from
     #[arg(value_enum, value_name = "SYSTEM")]
     pub(crate) system: SourceSystem,
-    /// Files and folders of that system; - for standard input
-    #[arg(value_name = "PATH", required = true)]
+    /// Files and folders of that system; - for standard input [default for crontab and systemd: this machine's]
+    #[arg(value_name = "PATH")]
     pub(crate) paths: Vec<PathBuf>,
     /// The cron implementation that reads the crontabs [default: this machine's]
     #[arg(long, value_name = "CRON", value_parser = ["debian", "cronie", "busybox"])]
@@ -39,6 +56,12 @@ pub(crate) struct Import {
     /// Dequeue the tasks of earlier imports from this system that are no longer in the files; without --apply, list them
     #[arg(long)]
     pub(crate) prune: bool,
+    /// Compare the schedules with the starts in this syslog or output of journalctl; - for standard input
+    #[arg(long, value_name = "LOG", conflicts_with_all = ["apply", "prune", "take_over"])]
+    pub(crate) compare: Option<PathBuf>,
+    /// Create the tasks for this machine and switch their originals off, so that no start is lost or doubled
+    #[arg(long, conflicts_with = "prune")]
+    pub(crate) take_over: bool,
 }
 
 /// See [`Import::system`].

@@ -102,7 +102,7 @@ fn system_name(system: SourceSystem) -> &'static str {
     }
 }
 
-fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
+pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     let dialect = match &args.from {
         Some(_) if args.system != SourceSystem::Crontab => {
             return Err(CliError::Usage("--from: means something only for crontabs".to_owned()));
@@ -118,7 +118,7 @@ fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         Some(KubernetesJobRunMode::Container) => CronJobAction::Container,
         Some(KubernetesJobRunMode::Job) | None => CronJobAction::Job,
     };
-    let files = sources::read(args.system, &args.paths)?;
+    let files = sources::read(args.system, &crate::machine::source_paths(args)?)?;
     let zones = SystemZones::open();
     let zone = match &args.tz {
         Some(zone) => find_zone(&zones, zone).map(|_| zone.clone())?,
@@ -139,7 +139,8 @@ fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         SourceSystem::Dkron => sched_import::import_dkron(&files, &context).map_err(CliError::Usage)?,
         SourceSystem::Quartz => sched_import::import_quartz(&files, &context).map_err(CliError::Usage)?,
     };
-    if jobs.is_empty() {
+    sched_import::skip_taken_over_timers(&mut jobs, &files);
+    if jobs.is_empty() && !args.take_over {
         let what = format!("no job of {} in {} files", system_name(args.system), files.len());
         return Err(CliError::Usage(what));
     }
@@ -191,7 +192,7 @@ fn detect_cron_dialect() -> Result<Dialect, CliError> {
     Err(CliError::Usage(what.to_owned()))
 }
 
-fn system_zone_name() -> Result<String, CliError> {
+pub(super) fn system_zone_name() -> Result<String, CliError> {
     let zone = jiff::tz::TimeZone::system();
     match zone.iana_name() {
         // Without a setting, the machine has UTC.
@@ -205,7 +206,7 @@ fn system_zone_name() -> Result<String, CliError> {
 }
 
 /// Writes the plan for people.
-fn format_plan(jobs: &[Job]) -> String {
+pub(super) fn format_plan(jobs: &[Job]) -> String {
     let mut table = Table::new(&["TASK", "SCHEDULE", "NEXT THERE", "NEXT HERE"]);
     let mut details = String::new();
     for job in jobs {

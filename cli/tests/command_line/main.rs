@@ -5,6 +5,7 @@
 mod access;
 mod answers;
 mod calendars;
+mod compare;
 mod definitions;
 mod docs;
 mod dry_run;
@@ -16,5 +17,6 @@ mod import;
 mod messages;
 mod next;
 mod support;
+mod take_over;
 mod verbs;
 mod wrong_values;

@@ -1,0 +1,305 @@
+//! The crontabs and timers of this machine: where they are, and how they are switched off and on.
+//!
+//! A line of a crontab becomes a comment. A timer is stopped, and gets a drop-in with a condition that is never met. Unlike `disable` and
+//! `mask`, that works for every timer, survives upgrades of its package, and leaves no former state to remember. Each step can be repeated.
+
+use crate::args::{Import, SourceSystem};
+use crate::error::CliError;
+use crate::view::time::now;
+use sched_core::Timestamp;
+use sched_import::{Origin, TAKE_OVER_DROP_IN, is_active_line, mark_line, take_over_marker, unmark_line};
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
+use tempfile::NamedTempFile;
+
+/// The variable with a folder that stands for `/`.
+const ROOT_VARIABLE: &str = "SCHED_IMPORT_ROOT";
+const CRONTAB_PATHS: [&str; 5] = [
+    "etc/crontab",
+    "etc/cron.d",
+    "var/spool/cron",
+    "var/spool/cron/crontabs",
+    "var/spool/cron/tabs",
+];
+const UNIT_PATHS: [&str; 5] = [
+    "etc/systemd/system",
+    "run/systemd/system",
+    "usr/lib/systemd/system",
+    "lib/systemd/system",
+    "usr/local/lib/systemd/system",
+];
+const DROP_IN_TEXT: &str =
+    "# This timer is taken over by sched. `schedcli import undo` gives it back.\n[Unit]\nConditionPathExists=!/\n";
+/// The part of a minute in which its jobs have started, and a change is complete before cron reads its files for the next one.
+const QUIET_MS: std::ops::Range<i64> = 5000..50_000;
+
+/// Returns a path of this machine, given without its first `/`.
+pub(crate) fn resolve(relative: &str) -> PathBuf {
+    let root = std::env::var_os(ROOT_VARIABLE).filter(|root| !root.is_empty());
+    root.map_or_else(|| PathBuf::from("/"), PathBuf::from).join(relative)
+}
+
+/// Returns the paths that an import reads. A take-over reads all of the machine's, so that it sees each job as the machine does.
+pub(crate) fn source_paths(args: &Import) -> Result<Vec<PathBuf>, CliError> {
+    if !args.paths.is_empty() && !args.take_over {
+        return Ok(args.paths.clone());
+    }
+    let mut own = match args.system {
+        SourceSystem::Crontab => CRONTAB_PATHS.map(resolve).to_vec(),
+        SourceSystem::Systemd => UNIT_PATHS.map(resolve).to_vec(),
+        _ if args.take_over => return Err(CliError::usage("--take-over: works only for crontab and systemd")),
+        _ => return Err(CliError::usage("PATH: is missing; expected files, folders or -")),
+    };
+    own.retain(|path| path.exists());
+    for path in &args.paths {
+        let is_own = std::path::absolute(path).is_ok_and(|path| own.iter().any(|own| path.starts_with(own)));
+        if !is_own || !path.exists() {
+            let own: Vec<String> = own.iter().map(|path| path.display().to_string()).collect();
+            return Err(CliError::Usage(format!(
+                "--take-over: {} is not a file that this machine runs; expected one in {}",
+                path.display(),
+                own.join(", ")
+            )));
+        }
+    }
+    // `/lib` is often a link to `/usr/lib`.
+    own.dedup_by_key(|path| fs::canonicalize(path.as_path()).ok());
+    Ok(own)
+}
+
+/// Whether a job comes from one of these files and folders.
+pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
+    let (Origin::CronLine { path, .. } | Origin::Timer { path, .. }) = origin;
+    let is_below = |given: &PathBuf| match (fs::canonicalize(path), fs::canonicalize(given)) {
+        (Ok(file), Ok(folder)) => file.starts_with(folder) || Path::new(path).starts_with(given),
+        _ => false,
+    };
+    paths.is_empty() || paths.iter().any(is_below)
+}
+
+/// Returns the name that the packaged worker has in its label `host`.
+pub(crate) fn host_name() -> Result<String, CliError> {
+    let path = Path::new("/proc/sys/kernel/hostname");
+    let name = fs::read_to_string(path).map_err(file_error(path))?;
+    Ok(name.trim().split('.').next().unwrap_or_default().to_owned())
+}
+
+/// Returns a conversion that adds the path to an error.
+pub(crate) fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
+    let path = path.display().to_string();
+    move |error| CliError::File(format!("{path}: {error}"))
+}
+
+/// Writes a hidden file beside `path`, with the owner and mode of `path` if that exists.
+fn write_draft(path: &Path, text: &str, mut mode: u32) -> io::Result<NamedTempFile> {
+    let mut draft = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+    draft.write_all(text.as_bytes())?;
+    if let Ok(old) = fs::metadata(path) {
+        fchown(draft.as_file(), Some(old.uid()), Some(old.gid()))?;
+        mode = old.mode() & 0o7777;
+    }
+    draft.as_file().set_permissions(Permissions::from_mode(mode))?;
+    draft.as_file().sync_all()?;
+    Ok(draft)
+}
+
+/// Replaces a file in one step, or creates it with `mode`. The time of its folder changes, by which cron notices the crontabs of users.
+pub(crate) fn replace_file(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
+    let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let replace = || -> io::Result<()> {
+        write_draft(&target, text, mode)?.persist(&target)?;
+        File::open(target.parent().unwrap_or(&target))?.sync_all()
+    };
+    replace().map_err(file_error(path))
+}
+
+fn drop_in_folder(unit: &str) -> PathBuf {
+    resolve(&format!("etc/systemd/system/{unit}.d"))
+}
+
+/// Reads a crontab. One that was deleted is empty.
+fn read_crontab(path: &str) -> Result<String, CliError> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.map_err(file_error(Path::new(path))),
+    }
+}
+
+fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
+    let failed = |why: &str| CliError::File(format!("systemctl {}: {}", arguments.join(" "), why.trim()));
+    let output = Command::new("systemctl").args(arguments).env("TZ", "UTC").output();
+    let output = output.map_err(|error| failed(&error.to_string()))?;
+    if !output.status.success() {
+        return Err(failed(&String::from_utf8_lossy(&output.stderr)));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// The state of a timer. Its times have whole seconds.
+pub(crate) struct TimerState {
+    is_loaded: bool,
+    is_persistent: bool,
+    pub(crate) is_active: bool,
+    /// The time of its last start, or else of its activation. Later occurrences have not started: they may wait for a random delay.
+    pub(crate) handled_until: Option<Timestamp>,
+}
+
+impl TimerState {
+    pub(crate) fn read(unit: &str) -> Result<Self, CliError> {
+        let properties = "--property=LoadState,ActiveState,Persistent,LastTriggerUSec,InactiveExitTimestamp";
+        Ok(Self::parse(&systemctl(&["show", properties, "--", unit])?))
+    }
+
+    fn parse(text: &str) -> Self {
+        let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+        let instant = |name: &str| -> Option<Timestamp> {
+            let (_weekday, time) = value(name)?.strip_suffix(" UTC")?.split_once(' ')?;
+            format!("{}Z", time.replace(' ', "T")).parse().ok()
+        };
+        Self {
+            is_loaded: value("LoadState") == Some("loaded"),
+            is_persistent: value("Persistent") == Some("yes"),
+            is_active: value("ActiveState") == Some("active"),
+            handled_until: instant("LastTriggerUSec").or_else(|| instant("InactiveExitTimestamp")),
+        }
+    }
+}
+
+/// Checks that this user can switch an original off and on.
+pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
+    let path = match origin {
+        Origin::CronLine { path, .. } => PathBuf::from(path),
+        Origin::Timer { unit, .. } => resolve("etc/systemd/system").join(format!("{unit}.new")),
+    };
+    let check = || -> io::Result<()> {
+        if path.exists() {
+            File::options().append(true).open(&path)?;
+        }
+        write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), "", 0o600).map(drop)
+    };
+    check().map_err(|error| CliError::File(format!("{}: {error}; run this as root", path.display())))
+}
+
+/// Waits until cron is between two minutes. Timers can be switched at any time.
+pub(crate) async fn wait_for_quiet_time(origin: &Origin) {
+    while matches!(origin, Origin::CronLine { .. }) && !QUIET_MS.contains(&now().as_millis().rem_euclid(60_000)) {
+        let left_ms = (QUIET_MS.start - now().as_millis()).rem_euclid(60_000);
+        // In steps, because the clock may be set meanwhile.
+        tokio::time::sleep(Duration::from_millis(left_ms.unsigned_abs().min(1000))).await;
+    }
+}
+
+/// Whether the original of a task still exists, switched off or not.
+pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
+    Ok(match origin {
+        Origin::CronLine { path, command, .. } => {
+            let crontab = read_crontab(path)?;
+            is_switched_off(origin, task)? || crontab.lines().any(|line| is_active_line(line, command))
+        }
+        Origin::Timer { unit, .. } => TimerState::read(unit)?.is_loaded,
+    })
+}
+
+/// Whether the original of a task has its marker or its drop-in.
+pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliError> {
+    Ok(match origin {
+        Origin::CronLine { path, .. } => read_crontab(path)?.contains(&take_over_marker(task)),
+        Origin::Timer { unit, .. } => drop_in_folder(unit).join(TAKE_OVER_DROP_IN).exists(),
+    })
+}
+
+/// Switches the original of a task off. A job that runs continues.
+pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
+    match origin {
+        Origin::CronLine { .. } if is_switched_off(origin, task)? => Ok(()),
+        Origin::CronLine {
+            path, number, command, ..
+        } => match mark_line(&read_crontab(path)?, *number, command, &take_over_marker(task)) {
+            Some(marked) => replace_file(Path::new(path), &marked, 0o600),
+            None => Err(CliError::File(format!("{path}:{number}: has changed meanwhile"))),
+        },
+        Origin::Timer { unit, .. } => {
+            write_drop_in(unit, DROP_IN_TEXT)?;
+            // A service that requires its timer would otherwise be stopped with it.
+            systemctl(&["stop", "--job-mode=ignore-dependencies", "--", unit]).map(drop)
+        }
+    }
+}
+
+/// Switches the original of a task on. A timer continues with the first occurrence after `handled_until`, also if that has passed.
+pub(crate) fn switch_on(origin: &Origin, task: &str, handled_until: Timestamp) -> Result<(), CliError> {
+    match origin {
+        Origin::CronLine { .. } if !is_switched_off(origin, task)? => Ok(()),
+        Origin::CronLine { path, .. } => {
+            let restored = unmark_line(&read_crontab(path)?, &take_over_marker(task));
+            replace_file(Path::new(path), &restored, 0o600)
+        }
+        Origin::Timer { unit, .. } => resume_timer(unit, handled_until),
+    }
+}
+
+/// Starts a timer as a persistent one, whose stamp says where it continues. Left to itself, systemd 252 counts from before the take-over,
+/// also without `Persistent`, and starts the service at once.
+fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
+    let stamp = resolve(&format!("var/lib/systemd/timers/stamp-{unit}"));
+    if !TimerState::read(unit)?.is_active {
+        // systemd ignores a stamp in the future.
+        let time = UNIX_EPOCH + Duration::from_millis(handled_until.min(now()).as_millis().unsigned_abs());
+        let file = fs::create_dir_all(stamp.parent().unwrap_or(&stamp)).and_then(|()| File::create(&stamp));
+        file.and_then(|file| file.set_modified(time))
+            .map_err(file_error(&stamp))?;
+        write_drop_in(unit, "[Timer]\nPersistent=true\n")?;
+        systemctl(&["start", "--", unit])?;
+    }
+    let drop_in = drop_in_folder(unit).join(TAKE_OVER_DROP_IN);
+    if drop_in.exists() {
+        fs::remove_file(&drop_in).map_err(file_error(&drop_in))?;
+    }
+    // A folder with other drop-ins stays.
+    let _ = fs::remove_dir(drop_in_folder(unit));
+    systemctl(&["daemon-reload"])?;
+    if !TimerState::read(unit)?.is_persistent && stamp.exists() {
+        fs::remove_file(&stamp).map_err(file_error(&stamp))?;
+    }
+    Ok(())
+}
+
+fn write_drop_in(unit: &str, text: &str) -> Result<(), CliError> {
+    let folder = drop_in_folder(unit);
+    fs::create_dir_all(&folder).map_err(file_error(&folder))?;
+    replace_file(&folder.join(TAKE_OVER_DROP_IN), text, 0o644)?;
+    systemctl(&["daemon-reload"]).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timer_counts_from_its_last_start_or_else_from_its_activation() {
+        for (last, expected) in [
+            ("Sun 2026-12-20 06:00:07 UTC", "2026-12-20T06:00:07Z"),
+            ("n/a", "2026-12-18T10:00:00Z"),
+            ("", "2026-12-18T10:00:00Z"),
+        ] {
+            let text = format!("LastTriggerUSec={last}\nInactiveExitTimestamp=Fri 2026-12-18 10:00:00 UTC\n");
+            assert_eq!(TimerState::parse(&text).handled_until, expected.parse().ok(), "{last}");
+        }
+    }
+
+    #[test]
+    fn replaced_file_keeps_its_mode_and_the_link_to_it() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (file, link) = (folder.path().join("file"), folder.path().join("link"));
+        replace_file(&file, "old", 0o640).expect("created");
+        std::os::unix::fs::symlink(&file, &link).expect("a link");
+        replace_file(&link, "new", 0o600).expect("replaced");
+        assert!(link.is_symlink());
+        assert_eq!(fs::read_to_string(&file).expect("readable"), "new");
+        assert_eq!(fs::metadata(&file).expect("a file").mode() & 0o777, 0o640);
+    }
+}

@@ -1,0 +1,116 @@
+//! `import --compare`: the imported schedules against the starts in a log.
+
+use super::import;
+use crate::args::{GlobalOptions, Import, SourceSystem};
+use crate::error::CliError;
+use crate::output;
+use crate::table::Table;
+use crate::view::time::{localize_instants, now};
+use sched_client::zones::SystemZones;
+use sched_import::{Comparison, Context, JobComparison, LogComparer};
+use std::io::{self, BufRead, BufReader, Read as _};
+use std::path::Path;
+
+/// Longest line that is read. An entry of the journal has about a kilobyte.
+const LINE_BYTES_MAX: u64 = 64 * 1024;
+
+/// Prints how the starts in a log differ from those that the tasks would have made.
+pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path) -> Result<(), CliError> {
+    let failed = |problem: String| CliError::Usage(format!("--compare: {}: {problem}", log.display()));
+    let system = match args.system {
+        SourceSystem::Crontab => "cron",
+        SourceSystem::Systemd => "systemd",
+        _ => return Err(CliError::usage("--compare: works only for crontab and systemd")),
+    };
+    let file = match log.as_os_str() == "-" {
+        true if args.paths.iter().any(|path| path == log) => {
+            return Err(failed(
+                "standard input cannot have both the jobs and the log".to_owned(),
+            ));
+        }
+        true => None,
+        false => Some(std::fs::File::open(log).map_err(|error| failed(error.to_string()))?),
+    };
+    let jobs = import::read_jobs(args)?;
+    let zone = args.tz.clone().map_or_else(import::system_zone_name, Ok)?;
+    let zones = SystemZones::open();
+    let context = Context {
+        zones: &zones,
+        zone: &zone,
+        now: now(),
+    };
+    let mut comparer = LogComparer::new(&jobs, &context);
+    let read = match file {
+        Some(file) => read_log(BufReader::new(file), &mut comparer),
+        None => read_log(io::stdin().lock(), &mut comparer),
+    };
+    read.map_err(|error| failed(error.to_string()))?;
+    let comparison = comparer.finish().map_err(failed)?;
+    output::print_data(global.output, &comparison, |comparison| {
+        format_comparison(comparison, system, &zone)
+    })
+}
+
+/// Passes the lines of a log on, each up to the limit.
+fn read_log(mut log: impl BufRead, comparer: &mut LogComparer<'_>) -> io::Result<()> {
+    let mut line = Vec::new();
+    while log.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? > 0 {
+        if line.last() != Some(&b'\n') {
+            log.skip_until(b'\n')?;
+        }
+        comparer.read_line(&String::from_utf8_lossy(&line));
+        line.clear();
+    }
+    Ok(())
+}
+
+fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> String {
+    let sum = |count: fn(&JobComparison) -> usize| comparison.jobs.iter().map(count).sum::<usize>();
+    let mut text = localize_instants(&format!("From {} to {}:\n", comparison.from, comparison.until), zone);
+    text += &format!("the same {}", count_of(sum(|job| job.same), "start"));
+    text += &format!("; {system} missed {}", group_digits(sum(|job| job.missed)));
+    if comparison.reboots > 0 {
+        let missed = group_digits(sum(|job| job.missed_during_reboots));
+        text += &format!(", {missed} of them during {}", count_of(comparison.reboots, "reboot"));
+    }
+    text += &match sum(|job| job.extra) {
+        0 => "\n".to_owned(),
+        extra => format!("; {system} made {} that sched would not\n", count_of(extra, "start")),
+    };
+    let differs = |job: &&JobComparison| job.missed + job.extra > 0;
+    if comparison.jobs.iter().any(|job| differs(&job)) {
+        let mut table = Table::new(&["TASK", "SAME", "MISSED", "IN REBOOTS", "ONLY THERE", "FIRST DIFFERENCE"]);
+        for job in comparison.jobs.iter().filter(differs) {
+            let counts = [job.same, job.missed, job.missed_during_reboots, job.extra].map(group_digits);
+            let first = job.first_missed_at.iter().chain(&job.first_extra_at).min();
+            let first = first.map(|at| localize_instants(at, zone));
+            table.add_row(std::iter::once(job.name.clone()).chain(counts).chain(first));
+        }
+        text += &format!("\n{}", table.render());
+    }
+    if !comparison.not_imported.is_empty() {
+        text += "\nLogged, but not imported:\n";
+    }
+    for (job, starts) in &comparison.not_imported {
+        text += &format!("  {job}: {}\n", count_of(*starts, "start"));
+    }
+    if comparison.lines_not_understood > 0 {
+        text += &format!(
+            "\nNot understood: {}\n",
+            count_of(comparison.lines_not_understood, "line")
+        );
+    }
+    text
+}
+
+/// Writes `1 start` and `2,866 starts`.
+fn count_of(count: usize, noun: &str) -> String {
+    format!("{} {noun}{}", group_digits(count), if count == 1 { "" } else { "s" })
+}
+
+fn group_digits(number: usize) -> String {
+    match number / 1000 {
+        0 => number.to_string(),
+        thousands => format!("{},{:03}", group_digits(thousands), number % 1000),
+    }
+}

@@ -1,0 +1,467 @@
+//! `import --take-over` and `import undo`: move the jobs of this machine to the cluster and back, so that each occurrence starts once.
+//!
+//! All checks come first. Then the jobs move one by one, so that an interruption leaves at most one of them stopped:
+//!
+//! 1. The job is written to the record on this machine.
+//! 2. Its original is switched off. That fixes the instant up to which the original has handled the occurrences.
+//! 3. Its task is created, with the next occurrence as `not_before`. That is the time before any jitter, which differs here and there.
+//! 4. Occurrences that have passed since that instant are backfilled.
+//!
+//! Each step can be repeated, so the next take-over or undo continues from the record. A complete job is never applied again: from then
+//! on its task is the definition.
+
+use super::{CommandContext, document_context, import, newest_runs, to_submission};
+use crate::args::Import;
+use crate::error::{CliError, REFUSED};
+use crate::machine::{self, TimerState, file_error};
+use crate::view::time::now;
+use crate::{output, view};
+use sched_client::zones::SystemZones;
+use sched_client::{Submission, v1};
+use sched_core::ids::TaskRef;
+use sched_core::schedule::Recurrence;
+use sched_core::session::serves_queue;
+use sched_core::task::TaskSpec;
+use sched_core::{TaskId, Timestamp};
+use sched_document::Document;
+use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
+use sched_import::{IMPORT_LABEL, Job, Origin};
+use sched_proto::convert::to_wire;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::path::Path;
+
+/// The label of the tasks; its value is the machine. It replaces the label of imports, so that no `--prune` dequeues them.
+const TAKE_OVER_LABEL: &str = "taken-over";
+const RECORD_FOLDER: &str = "var/lib/sched-import";
+const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
+/// Age up to which all occurrences of an interrupted take-over are backfilled. Of older ones, only the latest is.
+const BACKFILL_AGE_MS_MAX: i64 = 300_000;
+
+/// The jobs that this machine has handed over.
+#[derive(Serialize, Deserialize, Default)]
+struct Record {
+    /// The id of the cluster that has their tasks.
+    cluster: String,
+    /// Whether an undo has begun.
+    is_undoing: bool,
+    jobs: Vec<Handover>,
+}
+
+/// One job of the record.
+#[derive(Serialize, Deserialize, Clone)]
+struct Handover {
+    namespace: String,
+    name: String,
+    origin: Origin,
+    task: Document,
+    /// The occurrences up to this instant have started.
+    handled_until: Timestamp,
+    /// The id of the task, once the take-over is complete or the undo has found the task.
+    id: Option<u64>,
+}
+
+impl Record {
+    /// Reads the record. No other command can, until the returned lock is dropped.
+    fn open(cluster: String) -> Result<(Self, File), CliError> {
+        let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
+        let lock = std::fs::create_dir_all(&folder).and_then(|()| File::open(&folder));
+        let lock = lock.map_err(file_error(&folder))?;
+        if lock.try_lock().is_err() {
+            return Err(refuse("another take-over or undo runs on this machine"));
+        }
+        if !path.exists() {
+            let record = Self {
+                cluster,
+                ..Self::default()
+            };
+            return Ok((record, lock));
+        }
+        let read = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Self>(&bytes)?));
+        let record = read.map_err(file_error(&path))?;
+        if record.cluster != cluster {
+            let (path, other) = (path.display(), &record.cluster);
+            return Err(refuse(&format!(
+                "{path}: the jobs of this machine are in cluster {other}, not in {cluster}; log in to that one"
+            )));
+        }
+        Ok((record, lock))
+    }
+
+    fn save(&self) -> Result<(), CliError> {
+        let path = machine::resolve(RECORD_FILE);
+        if self.jobs.is_empty() {
+            return std::fs::remove_file(&path).map_err(file_error(&path));
+        }
+        let text = serde_json::to_string_pretty(self).map_err(CliError::usage)?;
+        machine::replace_file(&path, &text, 0o600)
+    }
+
+    fn put(&mut self, job: &Handover) -> Result<(), CliError> {
+        self.jobs.retain(|other| other.by_name() != job.by_name());
+        self.jobs.push(job.clone());
+        self.save()
+    }
+
+    fn remove(&mut self, job: &Handover) -> Result<(), CliError> {
+        self.jobs.retain(|other| other.by_name() != job.by_name());
+        self.save()
+    }
+}
+
+impl Handover {
+    fn by_name(&self) -> TaskRef {
+        TaskRef::Name {
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+        }
+    }
+
+    fn task_ref(&self) -> TaskRef {
+        self.id.map_or_else(|| self.by_name(), |id| TaskRef::Id(TaskId(id)))
+    }
+
+    /// Returns the task, which begins with the first occurrence that has not started, and its occurrences before any jitter.
+    fn compile(&self) -> Result<(Submission, Recurrence), CliError> {
+        let zones = SystemZones::open();
+        let context = document_context(&zones, Path::new("/"), &self.namespace);
+        let mut submission = to_submission(self.task.to_task(&context).map_err(CliError::usage)?);
+        let recurrence = Recurrence::compile(&submission.spec.schedule, &self.name, &zones).map_err(CliError::usage)?;
+        submission.spec.bounds.not_before = recurrence.next_after(self.handled_until).at();
+        Ok((submission, recurrence))
+    }
+}
+
+/// Takes over the jobs of this machine that are not taken over yet.
+pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
+    let host = match args.require.iter().find(|(key, _)| key == "host") {
+        Some((_, host)) => host.clone(),
+        None => machine::host_name()?,
+    };
+    let mut jobs = import::read_jobs(args)?;
+    jobs.retain(|job| {
+        let origin = job.origin.as_ref();
+        origin.is_none_or(|origin| machine::is_selected(origin, &args.paths))
+    });
+    let mut planned = Vec::new();
+    for job in &mut jobs {
+        planned.extend(plan_handover(job, &host, cluster.global.namespace())?);
+    }
+    if cluster.global.output.is_human_readable() && !jobs.is_empty() {
+        output::write(output::escape_controls(&format!("{}\n", import::format_plan(&jobs))).as_bytes())?;
+    }
+    if planned.is_empty() && !machine::resolve(RECORD_FILE).exists() {
+        return Err(refuse("this machine has no job that can be taken over"));
+    }
+    let cluster_id = running_cluster_id(cluster).await?;
+    let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
+    for job in &planned {
+        check_handover(cluster, job, &host, &workers).await?;
+    }
+    let (mut record, _lock) = Record::open(cluster_id)?;
+    if record.is_undoing {
+        return Err(refuse("an undo was interrupted; repeat `schedcli import undo` first"));
+    }
+    let moved = move_jobs(cluster, &mut record, planned).await.inspect_err(|_| {
+        output::print_message("schedcli: the take-over is incomplete; repeat it, or run `schedcli import undo`");
+    })?;
+    cluster.print(&moved, |moved| match moved.is_empty() {
+        true => "There is nothing more to take over.\n".to_owned(),
+        false => view::format_apply_results(moved) + "\n`schedcli import undo` gives the jobs back.\n",
+    })
+}
+
+/// Binds the task of a job to this machine, or leaves the job with its original.
+fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Handover>, CliError> {
+    let (Some(origin), Some(mut task)) = (job.origin.clone(), job.task.clone()) else {
+        job.task = None;
+        return Ok(None);
+    };
+    let (handled_until, reason_to_stay) = match &origin {
+        Origin::CronLine { command, .. } => {
+            let why = "stays with cron: it tests for systemd, which usually has a timer for the same work";
+            (None, command.contains("/run/systemd/system").then_some(why))
+        }
+        Origin::Timer { unit, .. } => {
+            let state = TimerState::read(unit)?;
+            let why = "stays with systemd: the timer is not active";
+            (state.handled_until, (!state.is_active).then_some(why))
+        }
+    };
+    let is_single = !task.schedule.is_periodic();
+    if let Some(why) = reason_to_stay.or(is_single.then_some("stays there: it does not recur")) {
+        job.skip(why);
+        return Ok(None);
+    }
+    job.name = format!("{host}.{}", job.name);
+    task.name = Some(job.name.clone());
+    task.labels.remove(IMPORT_LABEL);
+    task.labels.insert(TAKE_OVER_LABEL.to_owned(), host.to_owned());
+    let label = format!("host={host}");
+    if !required_labels(&task).contains(&label.as_str()) {
+        task.policy.add("require", &label).map_err(CliError::usage)?;
+    }
+    Ok(Some(Handover {
+        namespace: namespace.to_owned(),
+        name: job.name.clone(),
+        origin,
+        task: Document::from_spec(&task),
+        handled_until: handled_until.unwrap_or_else(now),
+        id: None,
+    }))
+}
+
+fn required_labels(task: &TaskSpec) -> Vec<&str> {
+    let required = task.policy.pairs().filter(|(name, _)| *name == "require");
+    required.map(|(_, label)| label).collect()
+}
+
+/// Returns the id of the cluster, if it starts runs and carries out changes at once.
+async fn running_cluster_id(cluster: &CommandContext) -> Result<String, CliError> {
+    let status = cluster.client.call(v1::StatusRequest {}).await?;
+    if status.state() != v1::SchedulerState::Running {
+        return Err(refuse("the scheduler is shut down; run `schedcli start` first"));
+    }
+    Ok(status.cluster)
+}
+
+/// Checks that the original can be switched off, and that its task, and no other one, will run in its place.
+async fn check_handover(
+    cluster: &CommandContext,
+    job: &Handover,
+    host: &str,
+    workers: &[v1::Worker],
+) -> Result<(), CliError> {
+    machine::check_rights(&job.origin)?;
+    let (submission, _) = job.compile()?;
+    let required = required_labels(&submission.spec);
+    let is_suitable = |worker: &v1::Worker| {
+        let labels: Vec<String> = worker
+            .labels
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        let takes_runs = worker.state() == v1::WorkerState::Connected && worker.drain.is_none() && worker.slots > 0;
+        takes_runs
+            && serves_queue(&worker.queues.iter().cloned().collect(), None)
+            && required.iter().all(|wanted| labels.iter().any(|label| label == wanted))
+    };
+    if !workers.iter().any(is_suitable) {
+        let labels = required.join(" ");
+        return Err(refuse(&format!(
+            "no worker with {labels} takes runs now; see `schedcli workers`"
+        )));
+    }
+    let request = v1::ApplyRequest {
+        dry_run: true,
+        ..submission.to_apply_request()
+    };
+    let reply = cluster.client.call(request).await;
+    let reply = reply.map_err(|error| CliError::About(job.name.clone(), Box::new(error)))?;
+    if reply.result() != v1::ApplyResult::Created {
+        let name = &job.name;
+        return Err(refuse(&format!(
+            "task {name} exists, and its original runs too; remove one of them"
+        )));
+    }
+    let imported_name = &job.name[host.len() + 1..];
+    let imported = find_task(cluster, &cluster.task_ref(imported_name)).await?;
+    let is_for_other_host = |policy: &v1::Param| {
+        policy.key == "require" && policy.value.strip_prefix("host=").is_some_and(|other| other != host)
+    };
+    if let Some(spec) = imported.and_then(|task| task.spec)
+        && spec.labels.contains_key(IMPORT_LABEL)
+        && !spec.policy.iter().any(is_for_other_host)
+    {
+        return Err(refuse(&format!(
+            "task {imported_name} of an earlier import would run too; dequeue it first"
+        )));
+    }
+    Ok(())
+}
+
+/// Completes the job at which an earlier take-over was interrupted, and then moves the planned ones.
+async fn move_jobs(
+    cluster: &CommandContext,
+    record: &mut Record,
+    planned: Vec<Handover>,
+) -> Result<Vec<AppliedTaskView>, CliError> {
+    let mut moved = Vec::new();
+    let interrupted: Vec<Handover> = record.jobs.iter().filter(|job| job.id.is_none()).cloned().collect();
+    for job in interrupted {
+        match machine::is_switched_off(&job.origin, &job.name)? {
+            true => moved.push(move_job(cluster, record, job).await?),
+            false => record.remove(&job)?,
+        }
+    }
+    for mut job in planned {
+        machine::wait_for_quiet_time(&job.origin).await;
+        if matches!(job.origin, Origin::CronLine { .. }) {
+            job.handled_until = now();
+        }
+        record.put(&job)?;
+        moved.push(move_job(cluster, record, job).await?);
+    }
+    Ok(moved)
+}
+
+/// Carries out steps 2 to 4.
+async fn move_job(
+    cluster: &CommandContext,
+    record: &mut Record,
+    mut job: Handover,
+) -> Result<AppliedTaskView, CliError> {
+    machine::switch_off(&job.origin, &job.name)?;
+    if let Origin::Timer { unit, .. } = &job.origin {
+        let shown = TimerState::read(unit)?.handled_until;
+        job.handled_until = job.handled_until.max(shown.unwrap_or(Timestamp::MIN));
+        record.put(&job)?;
+    }
+    let (submission, recurrence) = job.compile()?;
+    let reply = cluster.client.call(submission.to_apply_request()).await?;
+    let task = reply.task.unwrap_or_default();
+    job.id = Some(task.id);
+    let (first, end) = (job.handled_until.plus_millis(1), schedule_start(cluster, &task).await?);
+    if let Some(latest) = recurrence.latest_in(first, end) {
+        let request = v1::BackfillRequest {
+            task: Some(to_wire::task_ref(&job.task_ref())),
+            from_unix_ms: latest.min(end.plus_millis(-BACKFILL_AGE_MS_MAX)).max(first).as_millis(),
+            to_unix_ms: end.as_millis() - 1,
+            ..Default::default()
+        };
+        let has_jitter = submission.spec.bounds.jitter.is_some();
+        match cluster.client.call(request).await {
+            Ok(_) => job.handled_until = latest,
+            // The range is empty, because the jitter has moved the occurrence into the future.
+            Err(error) if has_jitter && error.refusal() == Some(v1::FailureKind::Invalid) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    record.put(&job)?;
+    Ok(to_result(task, "taken over"))
+}
+
+/// Returns the instant from which a new task has its occurrences: its creation, or an earlier one that is due or has a run.
+async fn schedule_start(cluster: &CommandContext, task: &v1::Task) -> Result<Timestamp, CliError> {
+    let next = match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
+        Some(v1::next_run::Next::AtUnixMs(at)) => Some(*at),
+        _ => None,
+    };
+    let request = v1::ListRunsRequest {
+        task: Some(to_wire::task_ref(&TaskRef::Id(TaskId(task.id)))),
+        until_unix_ms: Some(task.created_at_unix_ms),
+        ..Default::default()
+    };
+    let runs = cluster.client.list_all(request).await?;
+    let times = runs.iter().map(|run| run.scheduled_at_unix_ms).chain(next);
+    Ok(Timestamp::from_millis(times.fold(task.created_at_unix_ms, i64::min)))
+}
+
+/// Gives all jobs back to cron and systemd.
+pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
+    let path = machine::resolve(RECORD_FILE);
+    if !path.try_exists().map_err(file_error(&path))? {
+        return Err(refuse("no job of this machine is taken over"));
+    }
+    let (mut record, _lock) = Record::open(running_cluster_id(cluster).await?)?;
+    for job in &record.jobs {
+        if machine::exists(&job.origin, &job.name)? {
+            machine::check_rights(&job.origin)?;
+        }
+        // A token that may change a task may also dequeue it.
+        let request = v1::ApplyRequest {
+            task: Some(to_wire::task_ref(&job.task_ref())),
+            definition: Some(v1::apply_request::Definition::Patch("{}".to_owned())),
+            dry_run: true,
+            ..Default::default()
+        };
+        if let Err(error) = cluster.client.call(request).await
+            && (error.is_unreachable() || error.refusal() == Some(v1::FailureKind::Denied))
+        {
+            return Err(CliError::About(job.name.clone(), Box::new(error)));
+        }
+    }
+    let returned = return_jobs(cluster, &mut record).await.inspect_err(|_| {
+        output::print_message("schedcli: the undo is incomplete; repeat it");
+    })?;
+    cluster.print(&returned, |returned| view::format_apply_results(returned))
+}
+
+async fn return_jobs(cluster: &CommandContext, record: &mut Record) -> Result<Vec<AppliedTaskView>, CliError> {
+    record.is_undoing = true;
+    record.save()?;
+    let mut returned = Vec::new();
+    while let Some(mut job) = record.jobs.last().cloned() {
+        let task = find_task(cluster, &job.task_ref()).await?;
+        if !machine::exists(&job.origin, &job.name)? {
+            returned.extend(task.map(|task| to_result(task, "kept: its original is gone")));
+        } else {
+            // A dequeued task has no name to find it by.
+            job.id = task.as_ref().map(|task| task.id);
+            record.put(&job)?;
+            let task = return_job(cluster, &job, task).await?;
+            returned.extend(task.map(|task| to_result(task, "given back")));
+        }
+        record.remove(&job)?;
+    }
+    returned.reverse();
+    Ok(returned)
+}
+
+/// Dequeues a task, and lets its original continue after the last occurrence that has started. Returns the dequeued task.
+async fn return_job(
+    cluster: &CommandContext,
+    job: &Handover,
+    mut task: Option<v1::Task>,
+) -> Result<Option<v1::Task>, CliError> {
+    let (_, recurrence) = job.compile()?;
+    machine::wait_for_quiet_time(&job.origin).await;
+    if task
+        .as_ref()
+        .is_some_and(|task| task.state() != v1::TaskState::Terminated)
+    {
+        cluster.client.dequeue(&job.task_ref(), false).await?;
+        task = find_task(cluster, &job.task_ref()).await?;
+    }
+    let mut handled_until = job.handled_until;
+    if let Some(task) = &task {
+        let last = task.last_scheduled_at_unix_ms.unwrap_or_default();
+        handled_until = handled_until.max(Timestamp::from_millis(last));
+        // A dequeue cancels the runs that wait for a worker.
+        let runs = newest_runs(&cluster.client, &job.task_ref(), &[v1::RunState::Terminated], 1).await?;
+        if let Some(run) = runs.first()
+            && run.attempts_count == 0
+            && run.ended_at_unix_ms == task.ended_at_unix_ms
+        {
+            let end = Timestamp::from_millis(run.scheduled_at_unix_ms + 1);
+            let cancelled = recurrence.latest_in(Timestamp::EPOCH, end);
+            handled_until = cancelled.map_or(handled_until, |at| at.plus_millis(-1));
+        }
+    }
+    machine::switch_on(&job.origin, &job.name, handled_until)?;
+    let next = recurrence.next_after(handled_until).at();
+    if matches!(job.origin, Origin::CronLine { .. }) && next.is_some_and(|next| next <= now()) {
+        output::print_message(&format!(
+            "schedcli: warning: {} has not started its last occurrence, and cron does not make up for it",
+            job.name
+        ));
+    }
+    Ok(task)
+}
+
+async fn find_task(cluster: &CommandContext, task: &TaskRef) -> Result<Option<v1::Task>, CliError> {
+    match cluster.client.task(task).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        reply => Ok(reply?.task),
+    }
+}
+
+fn to_result(task: v1::Task, result: &str) -> AppliedTaskView {
+    AppliedTaskView::new(ChangedTaskView::from(TaskView::new(task)), result)
+}
+
+/// Prints why a check has failed.
+fn refuse(why: &str) -> CliError {
+    output::print_message(&format!("schedcli: {why}. Nothing has changed"));
+    CliError::AlreadyReported(REFUSED)
+}

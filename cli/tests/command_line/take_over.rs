@@ -1,0 +1,197 @@
+//! `import --take-over` and `import undo`, with a real node and the files of a machine in a folder. `tests/systemd/take_over.sh` counts
+//! the starts under a real cron and systemd.
+
+use crate::support::{CliOutput, Endpoints as _, assert_contains_all, run_json, run_ok, run_on_machine};
+use sched_core::Timestamp;
+use sched_fake::cluster_key;
+use sched_tests::cluster::{Cluster, Plan};
+use serde_json::{Value, json};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
+
+const CRON: &str = "import crontab --from debian --tz UTC --require host=web1";
+const TIMERS: &str = "import systemd --tz UTC --require host=web1";
+const CRONTAB_PATH: &str = "etc/cron.d/jobs";
+const CRONTAB: &str = "0 0 1 1 * ann backup\n@reboot ann mount\n0 0 1 1 * ann test -e /run/systemd/system || scrub\n0 0 1 2 * ann report\n";
+const RECORD: &str = "var/lib/sched-import/taken-over.json";
+const DROP_IN: &str = "etc/systemd/system/clean.timer.d/zz-sched-take-over.conf";
+
+/// Shows the files `state` and `properties`, and writes stamp and drop-in to `started`. It cannot stop a timer while `broken` exists.
+const SYSTEMCTL: &str = r#"#!/bin/sh
+cd "$SCHED_IMPORT_ROOT"
+case $1 in
+    show) echo LoadState=loaded; cat state properties ;;
+    stop) [ ! -e broken ] && echo ActiveState=inactive >state ;;
+    start) echo ActiveState=active >state
+        { stat -c %Y var/lib/systemd/timers/*; cat etc/systemd/system/*.d/*; } >started ;;
+esac
+"#;
+
+/// A machine with a crontab and a yearly timer, and a cluster with a worker on it.
+struct Machine {
+    root: tempfile::TempDir,
+    cluster: Cluster,
+}
+
+impl Machine {
+    async fn start() -> Self {
+        let plan = Plan::nodes(1).with_arg("--slots=1").with_arg("--labels=host=web1");
+        let mut cluster = Cluster::new(plan.not_started()).await.expect("a folder");
+        cluster.use_key(cluster_key()).expect("written");
+        cluster.start(0).expect("starts");
+        cluster.wait_until_ready().await.expect("leads");
+        cluster.run_sample_task().await.expect("a worker");
+        run_ok(&cluster, "namespace set default --users ann").await;
+        let root = tempfile::tempdir().expect("a folder");
+        let machine = Self { root, cluster };
+        for (path, text) in [
+            (CRONTAB_PATH, CRONTAB),
+            ("etc/systemd/system/clean.timer", "[Timer]\nOnCalendar=yearly\n"),
+            (
+                "etc/systemd/system/clean.service",
+                "[Service]\nUser=ann\nExecStart=/bin/true\n",
+            ),
+            ("bin/systemctl", SYSTEMCTL),
+            ("state", "ActiveState=active\n"),
+            ("properties", ""),
+        ] {
+            machine.write(path, text);
+        }
+        let executable = std::fs::Permissions::from_mode(0o755);
+        std::fs::set_permissions(machine.path("bin/systemctl"), executable).expect("a file");
+        machine
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        self.root.path().join(path)
+    }
+
+    fn write(&self, path: &str, text: &str) {
+        let path = self.path(path);
+        std::fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
+        std::fs::write(path, text).expect("written");
+    }
+
+    fn read(&self, path: &str) -> String {
+        std::fs::read_to_string(self.path(path)).expect("readable")
+    }
+
+    async fn run(&self, line: &str) -> CliOutput {
+        run_on_machine(self.root.path(), &self.cluster.endpoint_list(), line).await
+    }
+
+    async fn take_over(&self, import: &str) -> CliOutput {
+        self.run(&format!("{import} --take-over")).await
+    }
+
+    /// Returns the states of the tasks that were taken over.
+    async fn states(&self) -> Vec<Value> {
+        let tasks = run_json(&self.cluster, "list --label taken-over=web1 -o json").await;
+        let tasks = tasks.as_array().expect("a list").iter();
+        tasks.map(|task| task["state"].clone()).collect()
+    }
+}
+
+#[tokio::test]
+async fn crontab_is_taken_over_once_and_restored_by_undo() {
+    let machine = Machine::start().await;
+    let text = machine.take_over(CRON).await.expect_success();
+    assert_contains_all(&text, &["web1.", "stays with cron", "schedcli import undo"]);
+    let marked = machine.read(CRONTAB_PATH);
+    let comments: Vec<bool> = marked.lines().map(|line| line.starts_with('#')).collect();
+    assert_eq!(comments, [true, false, false, true], "{marked}");
+    let text = machine.take_over(CRON).await.expect_success();
+    assert_contains_all(&text, &["nothing more to take over"]);
+    machine.write("etc/cron.d/new", "@yearly ann new\n");
+    machine.run(&format!("{CRON} --apply --prune")).await.expect_success();
+    assert_eq!(machine.read(CRONTAB_PATH), marked);
+    assert_eq!(machine.states().await, ["QUEUED", "QUEUED"]);
+
+    let returned = machine.run("import undo -o json").await.json();
+    assert_eq!(returned[0]["state"], "TERMINATED");
+    assert_eq!(returned[1]["state"], "TERMINATED");
+    assert_eq!(machine.read(CRONTAB_PATH), CRONTAB);
+    assert!(!machine.path(RECORD).exists());
+    machine.run("import undo").await.expect_failure(1, &["no job"]);
+}
+
+#[tokio::test]
+async fn undo_keeps_the_task_of_a_deleted_line() {
+    let machine = Machine::start().await;
+    machine.take_over(CRON).await.expect_success();
+    machine.write(CRONTAB_PATH, "");
+    let text = machine.run("import undo").await.expect_success();
+    assert_contains_all(&text, &["kept: its original is gone"]);
+    assert_eq!(machine.states().await, ["QUEUED", "QUEUED"]);
+}
+
+#[tokio::test]
+async fn failed_check_changes_neither_machine_nor_cluster() {
+    let machine = Machine::start().await;
+    let refuses = async |import: &str, code: i32, part: &str| {
+        let before = machine.read(CRONTAB_PATH);
+        let ran = machine.take_over(&format!("{import} -o json")).await;
+        ran.expect_failure(code, &[part]);
+        assert_eq!(machine.read(CRONTAB_PATH), before);
+        assert!(!machine.path("var/lib/sched-import").exists());
+        assert!(machine.states().await.is_empty());
+    };
+    refuses(&CRON.replace("web1", "web2"), 1, "no worker with host=web2").await;
+    refuses(&format!("{CRON} Cargo.toml"), 2, "not a file that this machine runs").await;
+    refuses(
+        &format!("{CRON} --endpoint 127.0.0.1:1 --deadline 200ms"),
+        3,
+        "127.0.0.1:1",
+    )
+    .await;
+    refuses("import dkron", 2, "only for crontab and systemd").await;
+    machine.write(CRONTAB_PATH, &format!("{CRONTAB}@daily bob other\n"));
+    refuses(CRON, 1, "bob").await;
+    machine.write(CRONTAB_PATH, CRONTAB);
+    machine.run(&format!("{CRON} --apply")).await.expect_success();
+    refuses(CRON, 1, "of an earlier import would run too").await;
+}
+
+#[tokio::test]
+async fn interrupted_take_over_is_completed_with_the_latest_pending_occurrence() {
+    let machine = Machine::start().await;
+    machine.write("properties", "LastTriggerUSec=Wed 2020-01-01 00:00:07 UTC\n");
+    machine.write("broken", "");
+    let ran = machine.take_over(TIMERS).await;
+    assert_eq!(ran.code, 1, "{ran:?}");
+    ran.assert_stderr_contains("the take-over is incomplete");
+    assert!(machine.states().await.is_empty());
+
+    std::fs::remove_file(machine.path("broken")).expect("a file");
+    machine.take_over(TIMERS).await.expect_success();
+    assert_eq!(machine.read("state"), "ActiveState=inactive\n");
+    let runs = run_json(&machine.cluster, "runs web1.clean -o json").await;
+    assert_eq!(runs.as_array().map(Vec::len), Some(1), "{runs}");
+    // The timer is still enabled, but must not become a second task.
+    assert_eq!(machine.run(&format!("{TIMERS} -o json")).await.json(), json!([]));
+}
+
+#[tokio::test]
+async fn undo_starts_the_timer_with_the_stamp_of_its_last_start() {
+    let machine = Machine::start().await;
+    let second = UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
+    let last = Timestamp::from_millis(i64::try_from(second * 1000).expect("a time")).to_string();
+    let last = last.replace('T', " ").replace(".000Z", " UTC");
+    for is_persistent in [true, false] {
+        let persistent = if is_persistent { "yes" } else { "no" };
+        machine.write(
+            "properties",
+            &format!("Persistent={persistent}\nLastTriggerUSec=Mon {last}\n"),
+        );
+        machine.take_over(TIMERS).await.expect_success();
+        assert!(machine.path(DROP_IN).exists());
+        machine.run("import undo").await.expect_success();
+        assert!(!machine.path(DROP_IN).exists());
+        assert_eq!(machine.read("started"), format!("{second}\n[Timer]\nPersistent=true\n"));
+        assert_eq!(
+            machine.path("var/lib/systemd/timers/stamp-clean.timer").exists(),
+            is_persistent
+        );
+    }
+}
