@@ -19,17 +19,20 @@ use crate::{output, view};
 use sched_client::zones::SystemZones;
 use sched_client::{Submission, v1};
 use sched_core::ids::TaskRef;
-use sched_core::schedule::Recurrence;
+use sched_core::schedule::{Recurrence, Schedule};
 use sched_core::session::serves_queue;
 use sched_core::task::TaskSpec;
 use sched_core::{TaskId, Timestamp};
 use sched_document::Document;
 use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
 use sched_import::{IMPORT_LABEL, Job, Origin};
+use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
+use std::time::Duration;
 
 /// The label of the tasks; its value is the machine. It replaces the label of imports, so that no `--prune` dequeues them.
 const TAKE_OVER_LABEL: &str = "taken-over";
@@ -37,6 +40,9 @@ const RECORD_FOLDER: &str = "var/lib/sched-import";
 const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
 /// Age up to which all occurrences of an interrupted take-over are backfilled. Of older ones, only the latest is.
 const BACKFILL_AGE_MS_MAX: i64 = 300_000;
+/// Time for the worker to try a user, and for which the trial stays in the lists.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
+const TRIAL_KEEP_FOR: &str = "1m";
 
 /// The jobs that this machine has handed over.
 #[derive(Serialize, Deserialize, Default)]
@@ -162,6 +168,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     if record.is_undoing {
         return Err(refuse("an undo was interrupted; repeat `schedcli import undo` first"));
     }
+    check_users(cluster, &planned).await?;
     let moved = move_jobs(cluster, &mut record, planned).await.inspect_err(|_| {
         output::print_message("schedcli: the take-over is incomplete; repeat it, or run `schedcli import undo`");
     })?;
@@ -276,6 +283,44 @@ async fn check_handover(
         return Err(refuse(&format!(
             "task {imported_name} of an earlier import would run too; dequeue it first"
         )));
+    }
+    Ok(())
+}
+
+/// Runs `true` once as each user of the jobs. Only the worker knows whether its owner allows a user, and whether the account may run jobs.
+async fn check_users(cluster: &CommandContext, planned: &[Handover]) -> Result<(), CliError> {
+    let mut checked = BTreeSet::new();
+    for job in planned {
+        let spec = job.compile()?.0.spec;
+        let Ok(Action::Command(CommandAction { user, .. })) = Action::decode(&spec.action.bytes) else {
+            continue;
+        };
+        if !checked.insert(user.clone()) {
+            continue;
+        }
+        let action = CommandAction {
+            argv: vec!["true".to_owned()],
+            user,
+            ..CommandAction::default()
+        };
+        let mut trial = sched_client::task(Schedule::Now, Action::Command(action))?;
+        trial.namespace.clone_from(&spec.namespace);
+        let required = required_labels(&spec).into_iter().map(|label| ("require", label));
+        for (name, value) in required.chain([("keep_for", TRIAL_KEEP_FOR)]) {
+            trial.policy.add(name, value).map_err(CliError::usage)?;
+        }
+        let trial = cluster.client.submit(Submission::new(trial)).await?;
+        let trial = TaskRef::Id(TaskId(trial.id));
+        let outcome = cluster.client.wait_task(&trial, Some(TRIAL_TIMEOUT)).await?;
+        let problem = match outcome.run {
+            Some(run) if run.state() == v1::RunState::Finished => continue,
+            Some(run) if outcome.ended => run.reason,
+            _ => {
+                cluster.client.dequeue(&trial, true).await?;
+                format!("a trial has not ended within {} s", TRIAL_TIMEOUT.as_secs())
+            }
+        };
+        return Err(refuse(&format!("{} could not run: {problem}", job.name)));
     }
     Ok(())
 }

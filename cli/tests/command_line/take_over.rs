@@ -28,6 +28,19 @@ case $1 in
 esac
 "#;
 
+/// Returns a user that the node's commands can have. It stands for `ann` in the machine's files.
+fn user() -> String {
+    let own = std::process::Command::new("id")
+        .arg("-un")
+        .output()
+        .expect("a program")
+        .stdout;
+    match String::from_utf8_lossy(&own).trim() {
+        "root" => "daemon".to_owned(),
+        own => own.to_owned(),
+    }
+}
+
 /// A machine with a crontab and a yearly timer, and a cluster with a worker on it.
 struct Machine {
     root: tempfile::TempDir,
@@ -42,7 +55,7 @@ impl Machine {
         cluster.start(0).expect("starts");
         cluster.wait_until_ready().await.expect("leads");
         cluster.run_sample_task().await.expect("a worker");
-        run_ok(&cluster, "namespace set default --users ann").await;
+        run_ok(&cluster, &format!("namespace set default --users {},stranger", user())).await;
         let root = tempfile::tempdir().expect("a folder");
         let machine = Self { root, cluster };
         for (path, text) in [
@@ -70,11 +83,13 @@ impl Machine {
     fn write(&self, path: &str, text: &str) {
         let path = self.path(path);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
-        std::fs::write(path, text).expect("written");
+        std::fs::write(path, text.replace("ann", &user())).expect("written");
     }
 
     fn read(&self, path: &str) -> String {
-        std::fs::read_to_string(self.path(path)).expect("readable")
+        std::fs::read_to_string(self.path(path))
+            .expect("readable")
+            .replace(&format!(" {} ", user()), " ann ")
     }
 
     async fn run(&self, line: &str) -> CliOutput {
@@ -114,6 +129,18 @@ async fn crontab_is_taken_over_once_and_restored_by_undo() {
     assert_eq!(machine.read(CRONTAB_PATH), CRONTAB);
     assert!(!machine.path(RECORD).exists());
     machine.run("import undo").await.expect_failure(1, &["no job"]);
+}
+
+#[tokio::test]
+async fn user_that_the_worker_cannot_become_stops_the_take_over() {
+    let machine = Machine::start().await;
+    machine.write("etc/cron.d/more", "@yearly stranger true\n");
+    machine
+        .take_over(CRON)
+        .await
+        .expect_failure(1, &["could not run", "\"stranger\"", "Nothing has changed"]);
+    assert_eq!(machine.read(CRONTAB_PATH), CRONTAB);
+    assert!(machine.states().await.is_empty() && !machine.path(RECORD).exists());
 }
 
 #[tokio::test]
