@@ -105,7 +105,8 @@ check archive archive_has_the_files
 for daemon in schednode schedworker; do
     tests=(restart sigkill upgrade invalid_setting repeated_failures)
     if [ $daemon = schednode ]; then tests+=(readme no_quorum bad_setup)
-    else tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups separation root_needs_both join like_cron); fi
+    else tests+=(end_while_stopped needrestart removal systemctl_kill priorities journal cgroups separation root_needs_both join like_cron
+        take_over_cron take_over_timers take_over_running_service take_over_bad_input compare_journal); fi
     new_machine
     for name in "${tests[@]}"; do check "$daemon/$name" inside "test_$name"; done
 done

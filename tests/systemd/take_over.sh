@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Tests of `schedcli import --take-over`, `undo` and `--compare` under the real cron and systemd, for tests.sh to source.
-# They need cron, and a cluster that allows root, with a worker on this machine that allows root and has the label host=HOST.
+
 
 # Period of the timers.
 TICK_S=5
@@ -8,9 +8,13 @@ TICKS=/srv/lab/ticks
 TICK_CRONTABS=(/etc/cron.d/lab-tick /var/spool/cron/crontabs/root)
 TICK_TIMERS=(/etc/systemd/system/lab-{plain,persistent}.timer)
 
-# Installs a script that appends the number of the present period and its starter to a file: tick NAME SECONDS
+# Starts a cluster that allows root, and installs a script that appends the number of the present period and its starter to a file: tick NAME SECONDS
 install_tick() {
+    rm -rf /var/lib/sched-import
     remove_ticks
+    install_package
+    start_cluster
+    allow_users root
     install -d $TICKS
     cat >$TICKS/tick <<'SCRIPT'
 #!/bin/sh
@@ -114,11 +118,11 @@ test_take_over_running_service() {
 }
 
 test_take_over_bad_input() {
-    local before tasks flags
+    local before flags
     install_tick
     install_tick_crontabs
     cp /etc/cron.d/lab-tick $TICKS/crontab
-    before=$(crontab_files) tasks=$(schedcli list | wc -l)
+    before=$(crontab_files) 
     for flags in '--require host=elsewhere' '--endpoint 127.0.0.1:1' '--tz Mars/Olympus' $TICKS/crontab; do
         # shellcheck disable=SC2086
         ! command schedcli import crontab "${TICK_CRONTABS[@]}" $flags --take-over || die "taken over with $flags"
@@ -126,9 +130,12 @@ test_take_over_bad_input() {
     # The namespace does not allow this user.
     echo '@daily games true' >/etc/cron.d/lab-user
     ! schedcli import crontab "${TICK_CRONTABS[@]}" /etc/cron.d/lab-user --take-over || die "taken over for the user games"
+    # Now only the worker does not.
+    schedcli namespace set default --users root,games
+    ! schedcli import crontab "${TICK_CRONTABS[@]}" /etc/cron.d/lab-user --take-over || die "taken over against the worker's owner"
     rm /etc/cron.d/lab-user
     same "the crontabs" "$before" "$(crontab_files)"
-    same "lines of the list of tasks" "$tasks" "$(schedcli list | wc -l)"
+    same "tasks that were taken over" '[]' "$(schedcli --output json list --label taken-over=lab)"
     [ ! -e /var/lib/sched-import/taken-over.json ] || die "a record was written"
     remove_ticks
 }

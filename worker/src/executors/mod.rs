@@ -14,7 +14,6 @@ mod written;
 
 pub use command::{BaseEnvironment, CommandExecutor};
 pub use container::ContainerExecutor;
-pub(crate) use container::default_engine_sockets;
 pub use egress::egress_client;
 pub use http::HttpExecutor;
 pub use kubernetes::KubernetesExecutor;

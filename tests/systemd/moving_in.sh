@@ -1,0 +1,59 @@
+#!/usr/bin/env bash
+# Types the commands of "Three servers in nine commands" in docs/moving-in.md on three new machines, and checks that their jobs have moved.
+#
+#   moving_in.sh NEW_FOLDER PACKAGE     the caller halts the machines in NEW_FOLDER/*
+set -euo pipefail
+lab=tests/systemd/lab.sh
+servers=$1 package=$2
+COMMANDS_MAX=10
+
+die() { echo "$*"; exit 1; }
+on() { $lab exec "$servers/$1" timeout 300 sh -ec "$2"; }
+same() { [ "$2" = "$3" ] || die "$1: expected '$2', found '$3'"; }
+
+for host in a b c; do
+    mkdir -p "$servers/$host"
+    $lab create "$servers/$host" $host
+    cp "$package" "$servers/$host/root/srv/sched.deb"
+    $lab boot "$servers/$host"
+    on $host 'dpkg -i /srv/sched.deb; touch -d "40 days ago" /var/tmp/old; touch /var/tmp/new'
+done
+$lab connect "$servers"/{a,b,c}
+
+# The jobs that the servers have, beside those of Debian.
+on a 'echo entry >/var/log/shop.log
+    printf "/var/log/shop.log {\nsize 1\nrotate 3\n}\n" >/etc/logrotate.d/shop'
+on b 'pg_ctlcluster $(pg_lsclusters --no-header | cut -d " " -f 1,2) start
+    cd /; su postgres -c "createdb shop && psql --quiet shop -c \"create table orders as select 4711 as id\""
+    install -d -o postgres /var/backups/postgres
+    echo "30 2 * * * pg_dump shop >/var/backups/postgres/shop.sql" | crontab -u postgres -'
+
+mapfile -t lines < <(sed -n '/^## Three servers/,/^```$/s/^\([abc]\)\$ /\1 /p' docs/moving-in.md)
+[[ ${#lines[@]} -gt 0 && ${#lines[@]} -le $COMMANDS_MAX ]] || die "the page has ${#lines[@]} commands"
+for line in "${lines[@]}"; do
+    host=${line%% *} command=${line#* }
+    if [[ $command = *…* ]]; then
+        # The page shortens the command that the first one prints.
+        [[ $pasted = ${command//…/*} ]] || die "the page shows '$command' for '$pasted'"
+        command=$pasted
+    fi
+    echo "$host\$ ${command:0:100}"
+    output=$(on "$host" "$command") || die "$output"
+    echo "$output"
+    pasted=${pasted:-$(sed -n 's/^ *\(echo .* --read-key .*\)/\1/p' <<<"$output")}
+done
+
+on a 'schedcli run a.logrotate --wait'
+same "the rotated log" entry "$(on a 'cat /var/log/shop.log.1')"
+dump=$(on c 'schedcli --output json list --label taken-over=b' | grep -o 'b\.postgres-pg_dump[^"]*' | sed -n 1p)
+on c "schedcli run $dump --wait"
+same "the dump" 'postgres 644 1' "$(on b 'cd /var/backups/postgres; echo $(stat --format "%U %a" shop.sql) $(grep -cx 4711 shop.sql)')"
+on b 'schedcli run clean --wait'
+for host in a b c; do same "temporary files of $host" new "$(on $host 'cd /var/tmp; ls -d new old 2>/dev/null || true')"; done
+
+timer() { on "$1" 'systemctl show --value --property ActiveState logrotate.timer'; }
+same "logrotate.timer on a, b and c" 'inactive inactive active' "$(timer a) $(timer b) $(timer c)"
+same "active lines of the crontab of postgres" 0 "$(on b 'crontab -l -u postgres | grep -vc "^#" || true')"
+on b 'schedcli import undo'
+same "logrotate.timer on a and b after b's undo" 'inactive active' "$(timer a) $(timer b)"
+on a 'schedcli check'
