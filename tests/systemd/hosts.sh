@@ -4,7 +4,7 @@
 output_of() {
     local line=$1 name=t$RANDOM$RANDOM; shift
     schedcli enqueue --name $name --wait "$@" -- /bin/sh -c "$line" >/dev/null || true
-    schedcli logs $name
+    if [ "${1:-}" = --namespace ]; then schedcli logs $name "$1" "$2"; else schedcli logs $name; fi
 }
 
 allow_users() {
@@ -46,7 +46,7 @@ test_like_cron() {
         grep -qF "$line" jobs/ann.sched || die "no '$line' in: $(cat jobs/ann.sched)"
     done
     [ ! -e jobs/expired.new ] && [ ! -e jobs/expired.cron ] || die "cron runs jobs of an expired account"
-    same "output for an expired account" "" "$(output_of 'echo started' --user expired --label account=expired)"
+    same "output for an expired account" "" "$(output_of 'echo started' --user expired )"
     schedcli runs --state failed | grep -q 'PAM refuses' || die "no reason in: $(schedcli runs --state failed)"
     same "output through /dev/stdout" line "$(output_of 'echo line >/dev/stdout' --user ann)"
     journalctl --unit schedworker --output cat | grep 'run started' | grep -q 'user="ann" program="/bin/sh"' || die "no line in the journal"

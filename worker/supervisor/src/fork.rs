@@ -40,6 +40,25 @@ pub(crate) fn block_signals() -> io::Result<()> {
     set_blocked_signals(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
 }
 
+/// Gives all signals but SIGPIPE their default action, because commands would inherit those that are ignored. `nohup` ignores one, and
+/// `posix_spawn` of glibc 2.36 leaves the library's own two ignored (32 and 33), which only the system call can undo.
+pub(crate) fn reset_signal_actions() {
+    // The kernel's `struct sigaction`, whose zeros mean the default action.
+    let action = [0_u64; 4];
+    for signal in (1..=libc::SIGRTMAX()).filter(|signal| *signal != libc::SIGPIPE) {
+        // SAFETY: the call only reads the action, and the default one runs no code. It fails for signals that cannot be changed.
+        unsafe {
+            libc::syscall(
+                libc::SYS_rt_sigaction,
+                signal,
+                action.as_ptr(),
+                0_usize,
+                size_of::<u64>(),
+            )
+        };
+    }
+}
+
 /// Undoes [`block_signals`], which a new program would inherit. Allocates nothing and takes no lock.
 pub(crate) fn unblock_signals() -> io::Result<()> {
     set_blocked_signals(&[])

@@ -111,6 +111,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// supervisor needs: its socket, and the file of [`fork::watch_children`].
 fn serve() -> io::Result<Option<(UnixStream, OwnedFd)>> {
     fork::close_inherited_files();
+    fork::reset_signal_actions();
     fork::lower_priorities();
     let requests = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     fork::redirect_stdin_to_null()?;

@@ -199,6 +199,12 @@ fn a_process_inherits_neither_files_nor_blocked_signals() {
 }
 
 #[test]
+fn a_process_ignores_no_signal() {
+    let (lines, out) = run("grep SigIgn /proc/self/status > out", |_| {});
+    assert_eq!(out, "SigIgn:\t0000000000000000\n", "{lines:?}");
+}
+
+#[test]
 fn large_environment_reaches_the_process() {
     let value = "x".repeat(100_000);
     let (lines, out) = run("echo ${#V0} ${#V9} $HOME > out", |spec| {
