@@ -234,6 +234,8 @@ pub enum Command {
         position: Option<JournalPosition>,
         /// Random number of each opening recorded in the journal, from the last acknowledged one to this one. See [`crate::session`].
         openings: Vec<u64>,
+        /// See [`crate::session::Session::dedicated`].
+        dedicated: bool,
     },
     /// Takes back the runs of a silent worker whose leases have expired, and ends its session with the last of them.
     SessionExpire {

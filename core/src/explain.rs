@@ -4,10 +4,10 @@ use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::{RunId, SessionId, TaskId};
-use crate::plan::{next_after_pause, next_run};
+use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::run::{AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
-use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session, serves_queue};
+use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
 use crate::tables::{
     GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_session, decode_u64, read_record,
 };
@@ -476,13 +476,11 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
     if sessions.is_empty() {
         return Ok(format!("{wanted}: no worker is connected"));
     }
-    let queue = run.queue.as_deref();
-    let may = |session: &Session| {
-        serves_queue(&session.queues, queue)
-            && run.policy.placement.allows(&session.labels)
-            && session.namespaces.allows(&run.namespace)
-    };
-    let mut fit = sessions.iter().filter(|(_, session)| may(session)).peekable();
+    let demands = WorkerRequirements::from_run(run);
+    let mut fit = sessions
+        .iter()
+        .filter(|(_, session)| demands.allows_session(session))
+        .peekable();
     if fit.peek().is_none() {
         let has_access = sessions
             .iter()
@@ -492,8 +490,18 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         } else {
             " or has access to its namespace"
         };
+        let dedicated = sessions.iter().filter(|(_, session)| session.dedicated);
+        let dedicated: Vec<&str> = dedicated.map(|(_, session)| session.worker.as_str()).collect();
+        let dedicated = if dedicated.is_empty() || !run.policy.placement.require.is_empty() {
+            String::new()
+        } else {
+            format!(
+                "; dedicated workers ({}) take only runs that require one of their labels",
+                join_names(&dedicated)
+            )
+        };
         return Ok(format!(
-            "{wanted}: none of the connected workers ({}) matches{access}",
+            "{wanted}: none of the connected workers ({}) matches{access}{dedicated}",
             sessions.len()
         ));
     }

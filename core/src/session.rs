@@ -46,6 +46,8 @@ pub struct Session {
     pub principal: Principal,
     /// Namespaces whose runs the worker may get.
     pub namespaces: AllowList,
+    /// Whether the worker takes only runs that require at least one of its labels.
+    pub dedicated: bool,
 }
 
 /// The silence of a worker whose session's lease has expired.

@@ -39,6 +39,7 @@ impl EmbeddedWorker {
             name: shared.config.name.clone() + if shared.config.runs_tasks() { "" } else { ".node" },
             slots: shared.config.slots,
             labels: shared.config.labels.clone(),
+            dedicated: false,
             node: Some(shared.replica.node()),
             dir: data.worker_dir(),
             nodes,

@@ -81,6 +81,7 @@ pub(crate) fn session_open_command() -> Command {
         queues: Default::default(),
         position: None,
         openings: Vec::new(),
+        dedicated: false,
     }
 }
 

@@ -147,6 +147,7 @@ impl Machine {
             queues: BTreeSet::new(),
             prefetch: 0,
             pause_factor: rand::rng().random_range(0.5..1.0),
+            dedicated: false,
         };
         let clock = self.clock.clone();
         let mut engine = Engine::new(

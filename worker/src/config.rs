@@ -61,6 +61,11 @@ pub struct WorkerSettings {
     #[arg(long, env = "SCHED_LABELS", value_name = "KEY=VALUE,…", value_delimiter = ',')]
     pub labels: Option<Vec<String>>,
 
+    /// Takes only runs of tasks that require at least one of its labels (`--require`).
+    #[arg(long, env = "SCHED_DEDICATED", value_name = "BOOL", num_args = 0..=1, require_equals = true,
+        default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+    pub dedicated: Option<bool>,
+
     /// Settings that nodes have, too.
     #[command(flatten)]
     #[serde(flatten)]
@@ -86,6 +91,7 @@ impl WorkerSettings {
             cluster_key_file: self.cluster_key_file.or(less.cluster_key_file),
             slots: self.slots.or(less.slots),
             labels: self.labels.or(less.labels),
+            dedicated: self.dedicated.or(less.dedicated),
             common: self.common.with_fallback(less.common),
         }
     }
@@ -111,6 +117,8 @@ pub struct WorkerConfig {
     /// See [`WorkerSettings::labels`].
     #[serde(serialize_with = "print::serialize_labels")]
     pub labels: BTreeMap<String, String>,
+    /// See [`WorkerSettings::dedicated`].
+    pub dedicated: bool,
     /// See [`CommonSettings::containment`].
     pub containment: ProcessContainment,
     /// See [`CommonSettings::allow_actions`] and what follows it.
@@ -155,6 +163,14 @@ impl WorkerConfig {
         let name = settings.name.unwrap_or_default();
         check_name(&name)?;
         let slots = check_at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?;
+        let labels = parse_labels(settings.labels.unwrap_or_default())?;
+        let dedicated = settings.dedicated.unwrap_or(false);
+        if dedicated && labels.is_empty() {
+            return Err(ConfigError::Missing {
+                setting: "labels",
+                hint: "a dedicated worker takes only runs that require one of its labels; give --labels KEY=VALUE",
+            });
+        }
         Ok(Self {
             data_dir,
             join,
@@ -162,7 +178,8 @@ impl WorkerConfig {
             token_file: settings.token_file.filter(|file| !file.as_os_str().is_empty()),
             cluster_key_file: settings.cluster_key_file.filter(|file| !file.as_os_str().is_empty()),
             slots: check_nonzero("slots", slots)?,
-            labels: parse_labels(settings.labels.unwrap_or_default())?,
+            labels,
+            dedicated,
             containment: common.containment.unwrap_or_default(),
             owner: OwnerRules::resolve(common.clone())?,
             drain_ms: common.drain_ms()?,

@@ -89,6 +89,8 @@ pub struct WorkerOptions {
     pub slots: u32,
     /// Labels for tasks to select by.
     pub labels: BTreeMap<String, String>,
+    /// See [`config::WorkerSettings::dedicated`].
+    pub dedicated: bool,
     /// The node that it is part of.
     pub node: Option<NodeId>,
     /// Its folder, for the journal, the files of runs (`work`) and their output (`output`).
@@ -274,6 +276,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         queues,
         prefetch: 0,
         pause_factor: rand::random_range(0.5..1.0),
+        dedicated: options.dedicated,
     };
     let engine = Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
     let (leave, left) = mpsc::channel(4);

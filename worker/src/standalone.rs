@@ -271,6 +271,7 @@ impl StandaloneWorker {
             name: config.name.clone(),
             slots: config.slots,
             labels: config.labels.clone(),
+            dedicated: config.dedicated,
             node: None,
             dir: folder.dir.join("worker"),
             nodes,

@@ -8,7 +8,7 @@ use sched_client::{Submission, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Schedule, describe_skipped_months};
 use sched_core::session::{NODE_QUEUE, serves_queue};
-use sched_core::task::TaskSpec;
+use sched_core::task::{Placement, TaskSpec};
 use sched_core::{TaskId, Timestamp};
 use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
 use sched_document::{Document, name};
@@ -126,13 +126,13 @@ impl WorkerRequirements {
             Some(NODE_QUEUE) => worker.node.is_some(),
             queue => serves_queue(&queues, queue),
         };
-        let has = |label: &String| {
-            worker
-                .labels
-                .iter()
-                .any(|(key, value)| *label == format!("{key}={value}"))
+        let labels = worker.labels.clone().into_iter().collect();
+        let require = self.labels.iter().filter_map(|label| label.split_once('='));
+        let placement = Placement {
+            require: require.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+            ..Placement::default()
         };
-        is_served && self.labels.iter().all(has)
+        is_served && placement.allows(&labels, worker.dedicated)
     }
 
     fn unmet_message(&self) -> String {

@@ -15,6 +15,7 @@ pub(crate) fn format_worker_table(workers: &[WorkerView]) -> String {
             .labels
             .iter()
             .map(|(key, value)| format!("{key}={value}"))
+            .chain(worker.dedicated.then(|| "(dedicated)".to_owned()))
             .collect();
         let contact = worker
             .last_contact_ms

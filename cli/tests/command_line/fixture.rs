@@ -578,6 +578,7 @@ fn full_worker() -> v1::Worker {
         drain: None,
         fault: "the worker's journal cannot be written".into(),
         queues: Vec::new(),
+        dedicated: true,
     }
 }
 

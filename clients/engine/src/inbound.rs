@@ -37,6 +37,7 @@ impl Engine {
             queues: self.identity.queues.iter().cloned().collect(),
             openings: self.journal.openings.clone(),
             cluster: String::new(),
+            dedicated: self.identity.dedicated,
         };
         self.push_command(EngineCommand::Hello(Box::new(hello)));
     }

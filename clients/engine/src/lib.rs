@@ -54,6 +54,8 @@ pub struct Identity {
     pub labels: BTreeMap<String, String>,
     /// The queues that it serves; none for runs that belong to no queue.
     pub queues: BTreeSet<String>,
+    /// Whether the worker takes only runs that require at least one of its labels.
+    pub dedicated: bool,
     /// Factor for the pauses before it dials again, 0.5 to 1. Random, so that workers that lost the same leader do not dial in step.
     pub pause_factor: f64,
 }

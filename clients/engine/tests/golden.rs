@@ -151,6 +151,7 @@ impl Worker {
             queues: option(words, "queue").into_iter().map(str::to_owned).collect(),
             prefetch: 0,
             pause_factor: 1.0,
+            dedicated: false,
         };
         let named = |name: &str| option(words, name).into_iter().map(token);
         let started = named("started").map(|token| Record::Started {

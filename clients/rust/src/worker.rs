@@ -289,6 +289,7 @@ impl Worker {
             labels: self.labels,
             queues: self.queues,
             pause_factor: rand::random_range(0.5..1.0),
+            dedicated: false,
         })
     }
 }

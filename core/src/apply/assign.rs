@@ -7,8 +7,9 @@ use crate::codec::Kind;
 use crate::command::{AssignItem, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
+use crate::plan::WorkerRequirements;
 use crate::run::RunState;
-use crate::session::{JournalPosition, Session, serves_queue};
+use crate::session::{JournalPosition, Session};
 use crate::tables::{Key, View};
 use crate::task::DeliveryGuarantee;
 use crate::{lease, limits};
@@ -77,10 +78,7 @@ fn assign_one<V: View>(
     let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state == RunState::Ready) else {
         return Ok(None);
     };
-    if !old.policy.placement.allows(&session.labels)
-        || !serves_queue(&session.queues, old.queue.as_deref())
-        || !session.namespaces.allows(&old.namespace)
-    {
+    if !WorkerRequirements::from_run(&old).allows_session(session) {
         return Ok(None);
     }
     let status = ctx.status(item.run.task)?;

@@ -198,6 +198,7 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
             queues,
             position,
             openings,
+            dedicated,
         } => {
             let session = crate::session::Session {
                 worker: worker.clone(),
@@ -214,6 +215,7 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
                 opening: openings.last().copied().unwrap_or(0),
                 principal: item.principal,
                 namespaces: ctx.caller.rights.namespaces.clone(),
+                dedicated: *dedicated,
             };
             session::open(ctx, session, openings, held)
         }

@@ -177,6 +177,7 @@ impl State {
             queues: Default::default(),
             position: None,
             openings: Vec::new(),
+            dedicated: false,
         };
         match self.apply_one(open).0 {
             Reply::Session {

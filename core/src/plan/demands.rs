@@ -2,7 +2,7 @@
 
 use crate::access::AllowList;
 use crate::run::Run;
-use crate::session::serves_queue;
+use crate::session::{Session, serves_queue};
 use crate::task::Placement;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,12 +42,21 @@ impl WorkerRequirements {
     pub fn allows_worker(
         &self,
         queues: &BTreeSet<String>,
-        labels: &BTreeMap<String, String>,
+        (labels, is_dedicated): (&BTreeMap<String, String>, bool),
         namespaces: &AllowList,
     ) -> bool {
         serves_queue(queues, self.queue.as_deref())
-            && self.placement.allows(labels)
+            && self.placement.allows(labels, is_dedicated)
             && namespaces.allows(&self.namespace)
+    }
+
+    /// Whether the worker of a session may take the run.
+    pub fn allows_session(&self, session: &Session) -> bool {
+        self.allows_worker(
+            &session.queues,
+            (&session.labels, session.dedicated),
+            &session.namespaces,
+        )
     }
 
     /// Returns how far a worker is from the best one: the preferred labels that it lacks, then whether it is to be avoided.

@@ -27,11 +27,10 @@ impl Placement {
         self.require.is_empty() && self.prefer.is_empty()
     }
 
-    /// Whether a worker with these labels may take the run.
-    pub fn allows(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.require
-            .iter()
-            .all(|(label, value)| labels.get(label) == Some(value))
+    /// Whether a worker with these labels may take the run. A dedicated one takes only runs that require at least one of them.
+    pub fn allows(&self, labels: &BTreeMap<String, String>, is_dedicated: bool) -> bool {
+        let has = |(label, value)| labels.get(label) == Some(value);
+        self.require.iter().all(has) && !(is_dedicated && self.require.is_empty())
     }
 
     /// Returns how many of the preferred labels are missing.

@@ -157,6 +157,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             queues: BTreeSet::new(),
             position: None,
             openings: Vec::new(),
+            dedicated: false,
         },
         Call::Upgrade => Command::Upgrade { level: 9, now: false },
         Call::Internal => Command::Due { runs: Vec::new() },

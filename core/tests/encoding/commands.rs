@@ -187,6 +187,7 @@ pub(super) fn commands() -> Vec<Command> {
             queues: BTreeSet::from(["images".into()]),
             position: Some(POSITION),
             openings: vec![7, 8],
+            dedicated: false,
         },
         Command::SessionExpire {
             session: SESSION,

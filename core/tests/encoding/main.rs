@@ -406,6 +406,7 @@ fn encodings_match_the_golden_files() {
         opening: 8,
         principal: Principal::Token(7),
         namespaces: AllowList::from_names(["default"]),
+        dedicated: true,
     };
     assert_golden(Kind::Session, &session);
     let reply = StoredReply {

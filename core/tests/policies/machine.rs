@@ -70,6 +70,7 @@ impl Machine {
             queues: BTreeSet::new(),
             position: None,
             openings: Vec::new(),
+            dedicated: false,
         };
         if let Reply::Session { id, .. } = machine.apply(0, open) {
             machine.session = id;

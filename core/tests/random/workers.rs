@@ -105,6 +105,7 @@ impl World {
             queues: [format!("q{}", self.rng.below(2))].into(),
             position: self.position(),
             openings: (0..self.rng.below(3)).map(|_| self.rng.below(3)).collect(),
+            dedicated: self.rng.one_in(5),
         }
     }
 }

@@ -358,6 +358,7 @@ impl ScriptRunner {
                 queues: line.list("queues").map(str::to_owned).collect(),
                 position: position(line),
                 openings: parse_openings(line),
+                dedicated: line.options.contains_key("dedicated"),
             },
             "expire" => {
                 let (session, bound) = self.session_and_open_token(line, word(0));

@@ -19,6 +19,8 @@ pub struct WorkerView {
     /// A stand-alone worker has none.
     pub node: Option<String>,
     pub labels: BTreeMap<String, String>,
+    /// It takes only runs that require at least one of its labels.
+    pub dedicated: bool,
     pub session: Option<String>,
     pub last_contact_ms: Option<u64>,
     /// Its fault, if it has one.
@@ -40,6 +42,7 @@ impl WorkerView {
             drain,
             fault,
             queues: _,
+            dedicated,
         } = worker;
 
         let drain = drain.as_ref();
@@ -53,6 +56,7 @@ impl WorkerView {
             running,
             node: node.map(|node| node.to_string()),
             labels: labels.into_iter().collect(),
+            dedicated,
             session: Some(session).filter(|session| !session.is_empty()),
             last_contact_ms,
             fault: Some(fault).filter(|fault| !fault.is_empty()),

@@ -81,6 +81,7 @@ fn setup_commands() -> Vec<Command> {
             queues: BTreeSet::new(),
             position: None,
             openings: vec![1],
+            dedicated: false,
         },
         submit("b", Schedule::Now, "at-most-once"),
         submit("c", Schedule::Manual, "at-least-once"),

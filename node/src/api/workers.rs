@@ -102,6 +102,7 @@ fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionCon
         slots: session.slots,
         running: 0,
         labels: session.labels.into_iter().collect(),
+        dedicated: session.dedicated,
         last_contact_ms: contact.map(|contact| u64::try_from(contact.ago.as_millis()).unwrap_or(u64::MAX)),
         drain: None,
         fault: String::new(),

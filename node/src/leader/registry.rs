@@ -63,6 +63,7 @@ pub(crate) struct SessionParams {
     pub(crate) worker: String,
     pub(crate) journal: u128,
     pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) dedicated: bool,
     pub(crate) slots: u32,
     /// Runs that it takes beyond its slots.
     pub(crate) prefetch: u32,
@@ -78,6 +79,7 @@ struct SessionEntry {
     worker: String,
     journal: u128,
     labels: BTreeMap<String, String>,
+    dedicated: bool,
     queues: BTreeSet<String>,
     namespaces: AllowList,
     /// Log position of the latest opening. An expiry command names it.
@@ -222,6 +224,7 @@ impl WorkerRegistry {
                 worker: session.worker,
                 journal: session.journal,
                 labels: session.labels,
+                dedicated: session.dedicated,
                 slots: session.slots,
                 prefetch: 0,
                 queues: session.queues,
@@ -549,6 +552,7 @@ impl State {
             worker: opened.worker,
             journal: opened.journal,
             labels: opened.labels,
+            dedicated: opened.dedicated,
             queues: opened.queues,
             namespaces: opened.namespaces,
             bound: opened.bound,

@@ -198,7 +198,7 @@ async fn open_session(
         let reason = "its node was removed from the cluster";
         return Err(refusal_message(reason, 10 * RETRY_AFTER_MS));
     }
-    let (draining, prefetch) = (hello.draining || is_removed, hello.prefetch);
+    let (draining, prefetch, dedicated) = (hello.draining || is_removed, hello.prefetch, hello.dedicated);
     let command = session_open_from_wire(hello).map_err(|e| refusal_message(e.to_string(), 0))?;
     let Command::SessionOpen {
         worker,
@@ -280,6 +280,7 @@ async fn open_session(
         namespaces: session.map(|session| session.namespaces).unwrap_or_default(),
         draining,
         bound,
+        dedicated,
     };
     if !term
         .registry

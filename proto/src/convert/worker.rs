@@ -350,6 +350,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
             .map(|held| attempt_from_wire(Some(held)))
             .collect::<Result<_, _>>()?,
         queues: hello.queues.into_iter().collect(),
+        dedicated: hello.dedicated,
     })
 }
 

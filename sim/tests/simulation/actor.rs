@@ -203,6 +203,7 @@ impl SimWorker {
             queues: [ANY_QUEUE, QUEUE].map(str::to_owned).into(),
             prefetch: self.prefetch,
             pause_factor: 0.5 + f64::from(u32::try_from(chance.next_below(500)).unwrap_or(0)) / 1000.0,
+            dedicated: false,
         };
         let mut nodes = self.nodes.clone();
         let first = chance.next_below(nodes.len() as u64);

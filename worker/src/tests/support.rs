@@ -303,6 +303,7 @@ pub(crate) fn worker_options(slots: u32, dir: &Path, nodes: watch::Receiver<Vec<
         tasks: TaskOptions::default(),
         tracer: Tracer::default(),
         node_tasks: None,
+        dedicated: false,
     }
 }
 

@@ -34,7 +34,7 @@ impl SessionEntry {
     }
 
     pub(super) fn meets_requirements(&self, demands: &WorkerRequirements) -> bool {
-        demands.allows_worker(&self.queues, &self.labels, &self.namespaces)
+        demands.allows_worker(&self.queues, (&self.labels, self.dedicated), &self.namespaces)
     }
 
     fn rank(&self, id: SessionId) -> Option<AssignmentRank> {

@@ -37,6 +37,7 @@ fn session_params(worker: &str, slots: u32) -> SessionParams {
         namespaces: AllowList::ANY,
         draining: false,
         bound: token(1),
+        dedicated: false,
     }
 }
 

@@ -148,6 +148,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
         queues: ["a".to_owned(), "b".to_owned()].into(),
         position: Some(position),
         openings: vec![5, 6],
+        dedicated: false,
     };
     assert_eq!(session_open_from_wire(hello.clone()), Ok(expected));
 

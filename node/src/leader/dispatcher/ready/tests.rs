@@ -60,6 +60,7 @@ impl Leader {
             namespaces: AllowList::ANY,
             draining: false,
             bound: WORKER.0,
+            dedicated: false,
         };
         registry
             .attach_link(WORKER, opened, &Link::new().0, MemTables::new)
