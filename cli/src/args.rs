@@ -203,7 +203,7 @@ pub(crate) enum Verb {
     Cluster(ClusterVerb),
     /// Set, import, show and delete calendars: times in which tasks do not run
     Calendar(calendar::CalendarArgs),
-    /// List the workers; drain and undrain them
+    /// List the workers; drain, undrain and forget them
     Workers(WorkersArgs),
     /// Log in to a cluster
     Login(access::Login),
@@ -443,6 +443,11 @@ pub(crate) enum WorkersVerb {
     },
     /// Assign runs to a worker again
     Undrain {
+        /// The worker's name
+        worker: String,
+    },
+    /// Forget a worker that is GONE, so that tasks with --each-worker no longer wait for it
+    Forget {
         /// The worker's name
         worker: String,
     },

@@ -127,6 +127,7 @@ calls! {
     Workers         => Viewer,    Namespace, Reads,   Leader,  Short,  "list workers";
     DrainWorker     => Operator,  Cluster,   Changes, Leader,  Short,  "drain workers";
     UndrainWorker   => Operator,  Cluster,   Changes, Leader,  Short,  "drain workers";
+    ForgetWorker    => Operator,  Cluster,   Changes, Leader,  Short,  "forget workers";
     Status          => Viewer,    Namespace, Reads,   AnyNode, Short,  "read the status of the cluster";
     Nodes           => Viewer,    Namespace, Reads,   AnyNode, Short,  "read the status of the cluster";
     Check           => Viewer,    Namespace, Reads,   AnyNode, Slow,   "read the status of the cluster";

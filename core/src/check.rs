@@ -6,6 +6,7 @@ pub use access::check_audit;
 
 use crate::apply::{run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
+use crate::children::Children;
 use crate::codec::Kind;
 use crate::command::SpoolOp;
 use crate::error::StorageFault;
@@ -87,12 +88,14 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 20] = [
+const INVARIANTS: [Invariant; 22] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
     tasks_list_their_unfinished_runs,
     tasks_list_their_lost_runs,
+    parents_count_their_children,
+    children_wait_only_for_a_reason,
     retention_reaches_every_ended_run,
     deferred_runs_wait_for_a_live_run,
     task_states_fit_their_runs,
@@ -179,7 +182,13 @@ fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
 
 /// Counters equal the numbers of records.
 fn counters_match_records(state: &State, findings: &mut Vec<String>) {
-    let runs = |wanted: fn(&RunState) -> bool| state.runs.values().filter(|run| wanted(&run.state)).count() as u64;
+    let counted = || {
+        state
+            .runs
+            .values()
+            .filter(|run| run.child.is_none() || !run.state.is_terminal())
+    };
+    let runs = |wanted: fn(&RunState) -> bool| counted().filter(|run| wanted(&run.state)).count() as u64;
     let task_keys = || {
         state
             .statuses
@@ -200,7 +209,11 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
             runs(|s| {
                 matches!(
                     s,
-                    RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused
+                    RunState::Delayed { .. }
+                        | RunState::Deferred
+                        | RunState::Blocked
+                        | RunState::Paused
+                        | RunState::Absent { .. }
                 )
             }),
         ),
@@ -232,7 +245,11 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let of_task = |wanted: fn(&RunState) -> bool| {
             let range = RunId::new(*id, 0)..=RunId::new(*id, u64::MAX);
-            state.runs.range(range).filter(|(_, run)| wanted(&run.state)).count() as u32
+            state
+                .runs
+                .range(range)
+                .filter(|(_, run)| run.child.is_none() && wanted(&run.state))
+                .count() as u32
         };
         let finished = of_task(|s| matches!(s, RunState::Finished));
         let failed = of_task(|s| matches!(s, RunState::Failed | RunState::Terminated));
@@ -245,7 +262,8 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each run that has not ended is in exactly one of its task's lists, `live` or `deferred`. Ended and lost runs are in neither.
+/// Each run that has not ended is in exactly one of its task's lists, `live` or `deferred`. Ended and lost runs are in neither,
+/// nor are children.
 fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     let mut listed: BTreeMap<RunId, bool> = BTreeMap::new();
     for (id, status) in &state.statuses {
@@ -262,7 +280,7 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     }
     for (id, run) in &state.runs {
         let expected = match run.state {
-            state if state.is_terminal() => None,
+            state if state.is_terminal() || run.child.is_some() => None,
             RunState::Deferred => Some(true),
             RunState::Lost { .. } => None,
             _ => Some(false),
@@ -283,7 +301,7 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
 fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
     let mut lost: BTreeMap<TaskId, Vec<u64>> = BTreeMap::new();
     for (id, run) in &state.runs {
-        if matches!(run.state, RunState::Lost { .. }) {
+        if matches!(run.state, RunState::Lost { .. }) && run.child.is_none() {
             lost.entry(id.task).or_default().push(id.number);
         }
     }
@@ -298,9 +316,90 @@ fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
+/// A parent has exactly one child for each of its workers, and counts them. It is expanded exactly while one has not ended. Only its own
+/// worker gets a child.
+fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
+    let mut families: BTreeMap<RunId, Vec<&Run>> = BTreeMap::new();
+    for (id, run) in &state.runs {
+        let Some(parent) = run.parent() else { continue };
+        families.entry(parent).or_default().push(run);
+        if run
+            .attempts
+            .iter()
+            .any(|attempt| run.required_worker() != Some(&attempt.worker))
+        {
+            findings.push(format!("child {id} was assigned to another worker than its own"));
+        }
+    }
+    for (id, run) in &state.runs {
+        let (counted, children) = (
+            run.children.unwrap_or_default(),
+            families.remove(id).unwrap_or_default(),
+        );
+        let mut actual = Children {
+            first: counted.first,
+            total: children.len() as u32,
+            is_stopped: counted.is_stopped,
+            ..Children::default()
+        };
+        for child in &children {
+            if let Some(count) = actual.count_mut(child) {
+                *count += 1;
+            }
+        }
+        let is_in_order = children.is_sorted_by(|a, b| a.required_worker() < b.required_worker());
+        if actual != counted || !is_in_order || !children.iter().map(|child| child.id.number).eq(counted.numbers()) {
+            findings.push(format!(
+                "run {id} counts {counted:?}, expected one child per worker and {actual:?}"
+            ));
+        }
+        if (run.state == RunState::Expanded) == actual.have_ended() {
+            findings.push(format!("run {id} is {:?} with children {actual:?}", run.state));
+        }
+    }
+    for id in families.keys() {
+        findings.push(format!("run {id} has children but no record"));
+    }
+}
+
+/// A child is deferred only behind another child of its task and worker. It is ready or blocked only while its worker has an open session.
+fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
+    let children = || {
+        state
+            .runs
+            .values()
+            .filter_map(|run| Some((run, run.required_worker()?)))
+    };
+    let is_ahead =
+        |run: &Run| !run.state.is_terminal() && !matches!(run.state, RunState::Deferred | RunState::Lost { .. });
+    let ahead: BTreeSet<_> = children()
+        .filter(|(run, _)| is_ahead(run))
+        .map(|(run, worker)| (run.id.task, worker))
+        .collect();
+    let open = state.sessions.values().filter(|session| !session.closing);
+    let present: BTreeSet<&str> = open.map(|session| session.worker.as_str()).collect();
+    for (run, worker) in children() {
+        let has_reason = match run.state {
+            RunState::Deferred => ahead.contains(&(run.id.task, worker)),
+            RunState::Ready | RunState::Blocked => present.contains(worker),
+            _ => true,
+        };
+        if !has_reason {
+            findings.push(format!(
+                "child {} is {:?}, which does not fit worker {worker}",
+                run.id, run.state
+            ));
+        }
+    }
+}
+
 /// The bounds at which retention starts include each ended run.
 fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) {
-    for (id, run) in state.runs.iter().filter(|(_, run)| run.state.is_terminal()) {
+    for (id, run) in state
+        .runs
+        .iter()
+        .filter(|(_, run)| run.state.is_terminal() && run.child.is_none())
+    {
         let status = state.statuses.get(&id.task);
         let oldest = status.and_then(|status| status.oldest[usize::from(run.state != RunState::Finished)]);
         if oldest.is_none_or(|oldest| oldest.number > id.number) {

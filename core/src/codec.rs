@@ -74,6 +74,8 @@ pub enum Kind {
     SourceStatus = 28,
     /// Number of the callers' request keys of a namespace.
     KeyCount = 29,
+    /// [`crate::session::AbsentWorker`].
+    Absent = 30,
     /// Consensus: a vote.
     Vote = 32,
     /// Consensus: a log entry's header and payload.

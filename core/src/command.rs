@@ -236,6 +236,8 @@ pub enum Command {
         openings: Vec<u64>,
         /// See [`crate::session::Session::dedicated`].
         dedicated: bool,
+        /// See [`crate::session::Session::temporary`].
+        temporary: bool,
     },
     /// Takes back the runs of a silent worker whose leases have expired, and ends its session with the last of them.
     SessionExpire {
@@ -429,6 +431,18 @@ pub enum Command {
         /// Task.
         task: TaskRef,
     },
+    /// Creates the children of a ready parent run.
+    Expand {
+        /// Parent.
+        run: RunId,
+        /// Names of the workers that get a child. A parent that is retried keeps its own.
+        workers: BTreeSet<String>,
+    },
+    /// Forgets a worker without a session: it gets no more children.
+    ForgetWorker {
+        /// Worker name.
+        worker: String,
+    },
 }
 
 impl Command {
@@ -455,6 +469,7 @@ impl Command {
             Command::DeleteCalendar { .. } => Call::DeleteCalendar,
             Command::DrainWorker { .. } => Call::DrainWorker,
             Command::UndrainWorker { .. } => Call::UndrainWorker,
+            Command::ForgetWorker { .. } => Call::ForgetWorker,
             Command::Resolve { .. } => Call::Resolve,
             Command::ResetClock { .. } => Call::ResetClock,
             Command::SessionOpen { .. }
@@ -470,6 +485,7 @@ impl Command {
             | Command::Due { .. }
             | Command::Assign { .. }
             | Command::AssignSubmitted { .. }
+            | Command::Expand { .. }
             | Command::SessionExpire { .. }
             | Command::Retain { .. }
             | Command::SearchedAgain { .. }

@@ -1,6 +1,7 @@
 //! Explains in sentences why a task or run is in its state, what comes next, and what could prevent it. Reads only the state tables.
 
 use crate::calendar::CALENDAR_END_WARNING_MS;
+use crate::children::find_worker_absence;
 use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::{RunId, SessionId, TaskId};
@@ -212,7 +213,7 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lin
         lines.push(format!("It must start by {expires}."));
     }
     let has_live_run = !status.live.is_empty();
-    let overlap = match status.policy.overlap {
+    let overlap = match status.policy.task_overlap() {
         OverlapPolicy::Skip => "is skipped",
         OverlapPolicy::QueueOne if status.deferred.is_empty() => "waits",
         OverlapPolicy::QueueOne => "is skipped, because one is already waiting",
@@ -369,6 +370,19 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     };
     let reason = because(&run.reason);
     match run.state {
+        RunState::Ready if run.is_parent() => lines.push("It is about to get a child on each worker.".to_owned()),
+        RunState::Expanded => explain_children(view, &run, &mut lines)?,
+        RunState::Finished | RunState::Failed | RunState::Terminated if run.children.is_some() => {
+            lines.push(format!("Reason: {}.", run.reason));
+            explain_children(view, &run, &mut lines)?;
+        }
+        RunState::Absent { until } => {
+            let why = find_worker_absence(view, &run)?.map(|absence| absence.reason);
+            lines.push(format!(
+                "It waits for its worker until {until}{}.",
+                because(&why.unwrap_or_default())
+            ));
+        }
         RunState::Ready => lines.push(format!(
             "It waits for a worker{}{reason}.",
             explain_ready_run(view, &run)?
@@ -397,6 +411,8 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
                     let lease = crate::schedule::format_duration(attempt.lease_ms);
                     let then = if attempt.at_most_once {
                         "is LOST"
+                    } else if run.child.is_some() {
+                        "waits for the worker to return"
                     } else {
                         "starts elsewhere"
                     };
@@ -418,6 +434,9 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         }
         RunState::Finished | RunState::Failed | RunState::Terminated => explain_ended_run(&run, &mut lines),
     }
+    if let Some((parent, worker)) = run.parent().zip(run.required_worker()) {
+        lines.push(format!("It is the child of run {parent} for worker {worker}."));
+    }
     if run.losses > 0 {
         lines.push(match run.losses {
             1 => "1 worker was lost during this run.".to_owned(),
@@ -431,6 +450,36 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         ));
     }
     Ok(Some(lines))
+}
+
+/// Adds the first children that have not finished.
+fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
+    let children = parent.children.unwrap_or_default();
+    if !parent.state.is_terminal() {
+        lines.push(format!("So far, {}.", children.summary()));
+    }
+    let limit = lines.len() + DESCRIBED_ITEMS_MAX;
+    for number in children.numbers() {
+        let child = read_record::<Run>(view, &Key::Run(RunId::new(parent.id.task, number)), Kind::Run)?;
+        let Some(child) = child.filter(|child| child.state != RunState::Finished) else {
+            continue;
+        };
+        if lines.len() == limit {
+            lines.push(format!("`schedcli get {}` lists all workers.", parent.id));
+            break;
+        }
+        let reason = match (child.state, find_worker_absence(view, &child)?) {
+            (RunState::Absent { .. }, Some(absence)) => absence.reason,
+            _ => child.reason.clone(),
+        };
+        let (worker, state) = (child.required_worker().unwrap_or_default(), child.state.as_str());
+        let separator = if reason.is_empty() { "" } else { ": " };
+        lines.push(format!(
+            "Run {} for worker {worker} is {state}{separator}{reason}.",
+            child.id
+        ));
+    }
+    Ok(())
 }
 
 fn explain_ended_run(run: &Run, lines: &mut Vec<String>) {
@@ -540,6 +589,9 @@ fn join_names(names: &[&str]) -> String {
 
 /// Returns a run's requirements for a worker, to follow the words "a worker": ` of queue images with gpu=yes`. Empty if any worker will do.
 pub fn describe_worker_requirements(run: &Run) -> String {
+    if let Some(worker) = run.required_worker() {
+        return format!(" named {worker}");
+    }
     let mut text = match run.queue.as_deref() {
         Some(queue) => match queue.strip_prefix(ACTION_KIND_QUEUE_PREFIX) {
             Some(kind) => format!(" that runs {kind} actions"),

@@ -8,6 +8,7 @@ pub mod apply;
 pub mod calendar;
 pub mod call;
 pub mod check;
+pub mod children;
 pub mod codec;
 pub mod command;
 pub mod config;

@@ -34,6 +34,14 @@ pub const RUNS_PER_TASK_FIRING_MAX: usize = 64;
 pub const RUNS_PER_SESSION_EXPIRY_MAX: usize = 512;
 /// Live runs of one task, deferred ones included. Further occurrences are skipped, with a ledger line.
 pub const LIVE_RUNS_MAX: usize = 1000;
+/// Children of one run: one command creates them all.
+pub const CHILDREN_MAX: usize = 1000;
+/// Children of one task that have not ended: one command pauses or cancels them all.
+pub const UNFINISHED_CHILDREN_MAX: usize = 4000;
+/// Output tail that is stored with a finished child, in bytes: a run can have a thousand of them.
+pub const CHILD_OUTPUT_TAIL_BYTES_MAX: usize = 1024;
+/// How long the cluster remembers a worker without a session: longer than most repairs take.
+pub const ABSENT_WORKER_AGE_MS_MAX: i64 = 7 * 86_400_000;
 /// How long replies to requests of the client library are remembered.
 pub const REQUEST_TTL_MS: i64 = 10 * 60 * 1000;
 /// How long replies under a caller's key are remembered.

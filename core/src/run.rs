@@ -1,5 +1,6 @@
 //! Runs: single occurrences of tasks, with their states, attempts and results.
 
+use crate::children::{Child, Children};
 use crate::hash::Fnv;
 use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId};
 use crate::limits;
@@ -7,6 +8,9 @@ use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
+
+/// Class of the ready list for parents. They wait for their children to be created, not for a worker.
+pub const PARENT_CLASS: u64 = u64::MAX;
 
 /// Origin of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -74,17 +78,27 @@ pub enum RunState {
     Blocked,
     /// Due, but its task is paused.
     Paused,
+    /// A parent whose children have not all ended.
+    Expanded,
+    /// A child that is due, but whose worker cannot take it. It uses no group capacity.
+    Absent {
+        /// End of the wait.
+        until: Timestamp,
+    },
 }
 
 impl RunState {
     /// Returns the state's name in API, command line and docs.
     pub fn as_str(self) -> &'static str {
         match self {
-            RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {
-                "PENDING"
-            }
+            RunState::Ready
+            | RunState::Delayed { .. }
+            | RunState::Deferred
+            | RunState::Blocked
+            | RunState::Paused
+            | RunState::Absent { .. } => "PENDING",
             RunState::Assigned { .. } => "ASSIGNED",
-            RunState::Running { .. } => "RUNNING",
+            RunState::Running { .. } | RunState::Expanded => "RUNNING",
             RunState::Lost { .. } => "LOST",
             RunState::Finished => "FINISHED",
             RunState::Failed => "FAILED",
@@ -96,7 +110,7 @@ impl RunState {
     pub fn uses_capacity(self) -> bool {
         matches!(
             self,
-            RunState::Ready | RunState::Assigned { .. } | RunState::Running { .. }
+            RunState::Ready | RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded
         )
     }
 
@@ -333,9 +347,58 @@ pub struct Run {
     pub by: String,
     /// Trace of the call that created it.
     pub trace: Option<TraceContext>,
+    /// Its parent and worker, if it is a child.
+    pub child: Option<Child>,
+    /// Its children, if it is a parent that was expanded.
+    pub children: Option<Children>,
 }
 
 impl Run {
+    /// Returns a ready run of a task that has had no attempt.
+    pub(crate) fn new(id: RunId, status: &TaskStatus, occurrence: RunOrigin, scheduled_at: Timestamp) -> Self {
+        Self {
+            id,
+            generation: status.generation,
+            occurrence,
+            scheduled_at,
+            policy: status.policy.run.clone(),
+            namespace: status.namespace.clone(),
+            params: Vec::new(),
+            state: RunState::Ready,
+            stopping: None,
+            tries: 0,
+            tries_before: None,
+            followed_try: None,
+            losses: 0,
+            attempts_count: 0,
+            attempts: Vec::new(),
+            assigned_at: None,
+            started_at: None,
+            ran_ms: None,
+            ended_at: None,
+            exit_code: None,
+            reason: String::new(),
+            output_tail: Vec::new(),
+            stale_reports: 0,
+            snoozes: 0,
+            snoozed_since: None,
+            queue: status.queue.clone(),
+            result: Vec::new(),
+            by: String::new(),
+            trace: None,
+            child: None,
+            children: None,
+        }
+    }
+
+    /// Returns how much of its output the record keeps, in bytes.
+    pub fn output_tail_bytes_max(&self) -> usize {
+        match self.state {
+            RunState::Finished if self.child.is_some() => limits::CHILD_OUTPUT_TAIL_BYTES_MAX,
+            _ => limits::OUTPUT_TAIL_BYTES_MAX,
+        }
+    }
+
     /// Whether the run waits for a delay that began after `now`, because the cluster's time was set back since.
     pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
         let last = self.attempts.last();
@@ -349,7 +412,13 @@ impl Run {
     /// start, or start after their task has expired.
     pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
         let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
-        self.attempts_count == 0 && self.policy.group.is_none() && !is_at_most_once && task.bounds.expires.is_none()
+        let is_plain = self.policy.group.is_none() && self.child.is_none();
+        self.attempts_count == 0 && is_plain && !is_at_most_once && task.bounds.expires.is_none()
+    }
+
+    /// Returns the worker of a child, or of the newest attempt.
+    pub fn worker(&self) -> Option<&str> {
+        self.required_worker().or_else(|| Some(&self.attempts.last()?.worker))
     }
 
     /// Returns the worker of the last attempt if it failed. Other workers are preferred.
@@ -367,9 +436,17 @@ impl Run {
     /// runs that no worker can take do not block others. A hash collision only affects the order of runs: each run is still placed by its
     /// own requirements.
     pub fn worker_requirements_key(&self) -> u64 {
+        if self.is_parent() {
+            return PARENT_CLASS;
+        }
         let avoids = self.worker_to_avoid();
         let is_default = self.namespace == DEFAULT_NAMESPACE;
-        if self.policy.placement.allows_any_worker() && avoids.is_none() && self.queue.is_none() && is_default {
+        if self.policy.placement.allows_any_worker()
+            && avoids.is_none()
+            && self.queue.is_none()
+            && is_default
+            && self.child.is_none()
+        {
             return 0;
         }
         let mut hash = Fnv::default();
@@ -392,11 +469,16 @@ impl Run {
             hash.add(queue.as_bytes());
             hash.add(&[0]);
         }
+        if let Some(worker) = self.required_worker() {
+            hash.add(&[6]);
+            hash.add(worker.as_bytes());
+            hash.add(&[0]);
+        }
         if !is_default {
             hash.add(&[5]);
             hash.add(self.namespace.as_bytes());
         }
-        hash.finish().max(1)
+        hash.finish().clamp(1, PARENT_CLASS - 1)
     }
 }
 

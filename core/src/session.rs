@@ -48,6 +48,8 @@ pub struct Session {
     pub namespaces: AllowList,
     /// Whether the worker takes only runs that require at least one of its labels.
     pub dedicated: bool,
+    /// Whether the cluster forgets the worker when its session ends, so that tasks for each worker do not wait for it.
+    pub temporary: bool,
 }
 
 /// The silence of a worker whose session's lease has expired.
@@ -64,6 +66,11 @@ pub struct WorkerContactLoss {
 }
 
 impl Session {
+    /// Whether the cluster remembers the worker after this session. One without a journal on disk does not belong to a machine.
+    pub fn is_remembered(&self) -> bool {
+        self.position.is_some() && !self.temporary
+    }
+
     /// Returns the text that the runs of a silent worker show.
     pub fn no_contact_message(&self) -> Option<String> {
         let since = self.silence?.since;
@@ -102,6 +109,15 @@ impl Session {
             0
         }
     }
+}
+
+/// A worker whose session has ended. It still gets children, so that a machine that is down does not drop out unnoticed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AbsentWorker {
+    /// Leader time of the last contact.
+    pub since: Timestamp,
+    /// Its last session.
+    pub session: Session,
 }
 
 /// A drained worker: it gets no new runs. The record survives the worker's sessions.

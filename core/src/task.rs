@@ -317,8 +317,10 @@ pub struct TaskStatus {
     pub pause: Option<Pause>,
     /// The last occurrence that was fired, skipped or missed.
     pub last_scheduled: Option<Timestamp>,
-    /// Number of the newest run.
+    /// Highest run number, children included.
     pub runs_created: u64,
+    /// Number of the newest run that is no child.
+    pub newest_run: u64,
     /// Runs not yet terminal that may run now, ascending.
     pub live: Vec<u64>,
     /// Runs waiting for the live ones to end, in order.

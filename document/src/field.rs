@@ -313,6 +313,7 @@ static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
         form: match policy.value_kind() {
             PolicyValueKind::Text => ValueKind::Text,
             PolicyValueKind::Number => ValueKind::Number,
+            PolicyValueKind::Flag => ValueKind::Flag,
             PolicyValueKind::Word(words) => ValueKind::Word(words),
             PolicyValueKind::List => ValueKind::Texts,
             PolicyValueKind::Map => ValueKind::Map,

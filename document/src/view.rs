@@ -21,8 +21,8 @@ pub use calendar::{
     CalendarSummary, CalendarView, ChangedCalendarView, IntervalView, SourceView, format_epoch_day, parse_epoch_day,
 };
 pub use change::{
-    AppliedTaskView, ChangedSecretView, ClearedSpoolView, ClockView, DeletedHistoryView, NewToken, SchedulerState,
-    WorkerDrainView,
+    AppliedTaskView, ChangedSecretView, ClearedSpoolView, ClockView, DeletedHistoryView, ForgottenWorkerView, NewToken,
+    SchedulerState, WorkerDrainView,
 };
 pub use cluster::{ClusterCheckView, FindingView, LatenessView, NodeView, SettingView, SpoolView, StatusView};
 pub use event::{DeletedTaskOrRunView, EventView, MissedOccurrencesView};

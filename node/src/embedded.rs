@@ -40,6 +40,7 @@ impl EmbeddedWorker {
             slots: shared.config.slots,
             labels: shared.config.labels.clone(),
             dedicated: false,
+            temporary: false,
             node: Some(shared.replica.node()),
             dir: data.worker_dir(),
             nodes,

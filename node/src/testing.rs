@@ -82,6 +82,7 @@ pub(crate) fn session_open_command() -> Command {
         position: None,
         openings: Vec::new(),
         dedicated: false,
+        temporary: false,
     }
 }
 

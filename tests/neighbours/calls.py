@@ -42,6 +42,7 @@ CALLS = [
     ("patch", "/config", {"tries": 2}, {}, OK),
     ("post", "/workers/{worker}/drain", {}, {}, OK),
     ("post", "/workers/{worker}/undrain", None, {}, OK),
+    ("delete", "/workers/{worker}", None, {}, REFUSED),
     ("post", "/scheduler/shutdown", {}, {}, OK),
     ("post", "/tasks", TASK, {}, OK),
     *[

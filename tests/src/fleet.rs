@@ -42,37 +42,42 @@ pub struct FleetStats {
 pub struct Fleet {
     seen: Arc<Mutex<FleetStats>>,
     connected: watch::Receiver<usize>,
+    count: Arc<watch::Sender<usize>>,
     workers: Vec<JoinHandle<()>>,
 }
 
 impl Fleet {
     /// Starts `workers` workers with `slots` slots and a connection each, for all nodes of the cluster. Must be called within a runtime.
     pub fn start(cluster: &Cluster, workers: usize, slots: u32) -> Self {
-        let seen = Arc::new(Mutex::new(FleetStats::default()));
         let (count, connected) = watch::channel(0);
-        let count = Arc::new(count);
-        let turns = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-        let workers = (0..workers)
-            .map(|number| {
-                let dialer = ThrottledDialer(keys::dialer(cluster.keys.admin()), turns.clone());
-                let machine = Machine {
-                    name: format!("fleet-{number:03}"),
-                    clock: WorkerClock::system(),
-                    journal: MemoryJournal::new(),
-                    samples: JoinSet::new(),
-                    contact: None,
-                    is_connected: false,
-                    seen: seen.clone(),
-                    connected: count.clone(),
-                };
-                tokio::spawn(machine.run(cluster.endpoints(), slots, dialer))
-            })
-            .collect();
-        Self {
-            seen,
+        let mut fleet = Self {
+            seen: Arc::default(),
             connected,
-            workers,
-        }
+            count: Arc::new(count),
+            workers: Vec::new(),
+        };
+        fleet.add_workers(cluster, workers, slots);
+        fleet
+    }
+
+    /// Starts more workers.
+    pub fn add_workers(&mut self, cluster: &Cluster, workers: usize, slots: u32) {
+        let turns = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        let workers = (self.workers.len()..self.workers.len() + workers).map(|number| {
+            let dialer = ThrottledDialer(keys::dialer(cluster.keys.admin()), turns.clone());
+            let machine = Machine {
+                name: format!("fleet-{number:03}"),
+                clock: WorkerClock::system(),
+                journal: MemoryJournal::new(),
+                samples: JoinSet::new(),
+                contact: None,
+                is_connected: false,
+                seen: self.seen.clone(),
+                connected: self.count.clone(),
+            };
+            tokio::spawn(machine.run(cluster.endpoints(), slots, dialer))
+        });
+        self.workers.extend(workers);
     }
 
     /// Waits until all workers are connected at once.
@@ -148,6 +153,7 @@ impl Machine {
             prefetch: 0,
             pause_factor: rand::rng().random_range(0.5..1.0),
             dedicated: false,
+            temporary: false,
         };
         let clock = self.clock.clone();
         let mut engine = Engine::new(

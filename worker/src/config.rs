@@ -66,6 +66,11 @@ pub struct WorkerSettings {
         default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
     pub dedicated: Option<bool>,
 
+    /// The cluster forgets this worker when it is gone, so that tasks with `--each-worker` do not wait for it. For workers that come and go.
+    #[arg(long, env = "SCHED_TEMPORARY", value_name = "BOOL", num_args = 0..=1, require_equals = true,
+        default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+    pub temporary: Option<bool>,
+
     /// Settings that nodes have, too.
     #[command(flatten)]
     #[serde(flatten)]
@@ -92,6 +97,7 @@ impl WorkerSettings {
             slots: self.slots.or(less.slots),
             labels: self.labels.or(less.labels),
             dedicated: self.dedicated.or(less.dedicated),
+            temporary: self.temporary.or(less.temporary),
             common: self.common.with_fallback(less.common),
         }
     }
@@ -119,6 +125,8 @@ pub struct WorkerConfig {
     pub labels: BTreeMap<String, String>,
     /// See [`WorkerSettings::dedicated`].
     pub dedicated: bool,
+    /// See [`WorkerSettings::temporary`].
+    pub temporary: bool,
     /// See [`CommonSettings::containment`].
     pub containment: ProcessContainment,
     /// See [`CommonSettings::allow_actions`] and what follows it.
@@ -180,6 +188,7 @@ impl WorkerConfig {
             slots: check_nonzero("slots", slots)?,
             labels,
             dedicated,
+            temporary: settings.temporary.unwrap_or(false),
             containment: common.containment.unwrap_or_default(),
             owner: OwnerRules::resolve(common.clone())?,
             drain_ms: common.drain_ms()?,

@@ -91,6 +91,8 @@ pub struct WorkerOptions {
     pub labels: BTreeMap<String, String>,
     /// See [`config::WorkerSettings::dedicated`].
     pub dedicated: bool,
+    /// See [`config::WorkerSettings::temporary`].
+    pub temporary: bool,
     /// The node that it is part of.
     pub node: Option<NodeId>,
     /// Its folder, for the journal, the files of runs (`work`) and their output (`output`).
@@ -277,6 +279,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         prefetch: 0,
         pause_factor: rand::random_range(0.5..1.0),
         dedicated: options.dedicated,
+        temporary: options.temporary,
     };
     let engine = Engine::new(identity, journal.state().clone(), recovered, clock.time_since_boot());
     let (leave, left) = mpsc::channel(4);

@@ -272,6 +272,7 @@ impl StandaloneWorker {
             slots: config.slots,
             labels: config.labels.clone(),
             dedicated: config.dedicated,
+            temporary: config.temporary,
             node: None,
             dir: folder.dir.join("worker"),
             nodes,

@@ -110,6 +110,9 @@ pub(crate) struct Logs {
     /// The run as TASK:NUMBER; a task stands for its newest run
     #[arg(value_name = "RUN|ID|NAME")]
     pub(crate) run: String,
+    /// Of a task with --each-worker: the worker whose output to print
+    #[arg(long, value_name = "NAME")]
+    pub(crate) worker: Option<String>,
     /// Keep printing output until the run has ended
     #[arg(long, short)]
     pub(crate) follow: bool,

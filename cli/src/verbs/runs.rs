@@ -160,6 +160,10 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
         TaskOrRun::Run(run) => run,
         TaskOrRun::Task(task) => newest_run(cluster, &task).await?,
     };
+    let run = match &args.worker {
+        Some(worker) => child_on_worker(cluster, run, worker).await?,
+        None => run,
+    };
     let mut chunks = cluster.client.logs(LogsQuery {
         run,
         attempt: args.attempt,
@@ -195,13 +199,43 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
     }
 }
 
+/// Returns the children of a run: the one on a worker, or all if its name is empty.
+pub(super) async fn list_children(
+    cluster: &CommandContext,
+    parent: RunId,
+    worker: &str,
+) -> Result<Vec<v1::Run>, CliError> {
+    let request = v1::ListRunsRequest {
+        parent: Some(to_wire::run_id(parent)),
+        worker: worker.to_owned(),
+        ..Default::default()
+    };
+    Ok(cluster.client.list_all(request).await?)
+}
+
+async fn child_on_worker(cluster: &CommandContext, parent: RunId, worker: &str) -> Result<RunId, CliError> {
+    if worker.is_empty() {
+        return Err(CliError::Usage(
+            "--worker: is empty; expected the name of a worker".to_owned(),
+        ));
+    }
+    let child = list_children(cluster, parent, worker)
+        .await?
+        .pop()
+        .and_then(|child| child.id);
+    child.map(to_core_run_id).ok_or_else(|| {
+        output::print_message(&format!("schedcli: run {parent} has no child on worker {worker:?}"));
+        CliError::AlreadyReported(NOT_FOUND)
+    })
+}
+
 async fn newest_run(cluster: &CommandContext, task: &TaskRef) -> Result<RunId, CliError> {
     let task = cluster.client.task(task).await?.task.unwrap_or_default();
-    if task.runs_created == 0 {
+    if task.newest_run == 0 {
         output::print_message(&format!("schedcli: task {} has had no run yet", task.id));
         return Err(CliError::AlreadyReported(NOT_FOUND));
     }
-    Ok(RunId::new(TaskId(task.id), task.runs_created))
+    Ok(RunId::new(TaskId(task.id), task.newest_run))
 }
 
 pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<(), CliError> {
@@ -284,6 +318,7 @@ fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliErr
         let name = run.id.map(format_run_id).unwrap_or_default();
         // A run that never started has no output.
         let logs = match run.attempts_count {
+            0 if run.children.is_some() => format!("; workers: schedcli get {name}"),
             0 => String::new(),
             _ => format!("; output: schedcli logs {name}"),
         };

@@ -148,7 +148,14 @@ pub(super) async fn get(cluster: &CommandContext, args: &GetArgs) -> Result<(), 
         }
         TaskOrRun::Run(run) => {
             let details = RunDetails::new(cluster.client.run(run).await?);
-            cluster.print(&details, view::run_details)
+            let children = match details.run.children {
+                Some(_) if cluster.global.output.is_human_readable() => {
+                    super::runs::list_children(cluster, run, "").await?
+                }
+                _ => Vec::new(),
+            };
+            let children: Vec<RunView> = children.into_iter().map(RunView::new).collect();
+            cluster.print(&details, |details| view::run_details(details, &children))
         }
     }
 }

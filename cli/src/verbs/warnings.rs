@@ -132,7 +132,7 @@ impl WorkerRequirements {
             require: require.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
             ..Placement::default()
         };
-        is_served && placement.allows(&labels, worker.dedicated)
+        worker.state() != v1::WorkerState::Gone && is_served && placement.allows(&labels, worker.dedicated)
     }
 
     fn unmet_message(&self) -> String {

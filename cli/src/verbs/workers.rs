@@ -5,7 +5,7 @@ use crate::args::{WorkersArgs, WorkersVerb};
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::v1;
-use sched_document::view::{WorkerDrainView, WorkerView};
+use sched_document::view::{ForgottenWorkerView, WorkerDrainView, WorkerView};
 use std::time::Duration;
 
 /// Pause between two looks at a worker that is being drained.
@@ -24,6 +24,17 @@ pub(super) async fn run_workers_command(cluster: &CommandContext, args: &Workers
         Some(WorkersVerb::Undrain { worker }) => {
             cluster.client.undrain_worker(worker).await?;
             print_drain_state(cluster, worker, false)
+        }
+        Some(WorkersVerb::Forget { worker }) => {
+            let request = v1::ForgetWorkerRequest {
+                request: None,
+                worker: worker.clone(),
+            };
+            cluster.client.call(request).await?;
+            let worker = worker.clone();
+            cluster.print(&ForgottenWorkerView { worker }, |now| {
+                format!("{} forgotten\n", output::escape_controls(&now.worker))
+            })
         }
     }
 }

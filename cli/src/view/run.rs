@@ -9,6 +9,7 @@ fn format_run_state(run: &RunView) -> String {
     match (&run.pending, run.cancelling) {
         (Some(pending), _) => format!("{} ({pending})", run.state),
         (None, true) => format!("{} (cancelling)", run.state),
+        (None, false) if run.skipped => format!("{} (skipped)", run.state),
         (None, false) => run.state.to_string(),
     }
 }
@@ -102,14 +103,15 @@ pub(crate) fn format_wide_run_table(runs: &[RunView]) -> String {
     table.render()
 }
 
-/// Shows one run.
-pub(crate) fn run_details(details: &RunDetails) -> String {
+/// Shows one run, with its children.
+pub(crate) fn run_details(details: &RunDetails, children: &[RunView]) -> String {
     let run = &details.run;
     let params: Vec<_> = run.params.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let clock = |instant: Option<Instant>| time::format_instant(instant, &run.time_zone);
     let mut text = format_key_values(&[
         ("run", Some(run.run.clone())),
         ("name", run.name.clone()),
+        ("parent", run.parent.clone()),
         ("state", Some(format_run_state(run))),
         ("delayed until", clock(run.delayed_until)),
         ("scheduled", clock(Some(run.scheduled_at))),
@@ -141,6 +143,20 @@ pub(crate) fn run_details(details: &RunDetails) -> String {
             (run.stale_reports > 0).then(|| run.stale_reports.to_string()),
         ),
     ]);
+    if !children.is_empty() {
+        let mut table = Table::new(&["WORKER", "RUN", "STATE", "FOR", "REASON"]);
+        for child in children {
+            table.add_row([
+                or_dash(child.worker.as_deref()),
+                child.run.clone(),
+                format_run_state(child),
+                or_dash(format_run_duration(child).as_deref()),
+                time::localize_instants(&reason_or_progress(child), &run.time_zone),
+            ]);
+        }
+        text.push('\n');
+        text.push_str(&table.render());
+    }
     if !details.attempt_list.is_empty() {
         let mut table = Table::new(&["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"]);
         for attempt in &details.attempt_list {

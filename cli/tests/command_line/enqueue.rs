@@ -4,7 +4,7 @@ use crate::docs::flags_of_enqueue;
 use crate::fixture::Fixture;
 use crate::support::run_ok;
 use crate::verbs::{command_action, decode_action, enqueue_and_read_spec, http_action};
-use sched_core::task::{POLICIES, PolicyField};
+use sched_core::task::{POLICIES, PolicyField, PolicyValueKind};
 use sched_proto::action::{Action, ProcessLimits};
 
 #[tokio::test]
@@ -80,11 +80,18 @@ async fn containers_and_jobs_reach_the_cluster() {
 #[tokio::test]
 async fn every_policy_has_a_flag_that_reaches_the_cluster() {
     let cluster = Fixture::start();
-    let flag = |policy: &PolicyField| format!("--{} '{}' ", policy.name.replace('_', "-"), policy.example);
-    let flags = POLICIES.iter().map(flag).collect::<String>() + "--sample ok";
-    let spec = enqueue_and_read_spec(&cluster, &flags).await;
-    for policy in POLICIES {
-        assert_eq!(spec.policy.get(policy.name), Some(policy.example), "{}", policy.name);
+    let flag = |policy: &PolicyField| match policy.value_kind() {
+        PolicyValueKind::Flag => format!("--{} ", policy.name.replace('_', "-")),
+        _ => format!("--{} '{}' ", policy.name.replace('_', "-"), policy.example),
+    };
+    // The example of `overlap` queues, which `each_worker` excludes.
+    let (overlap, others): (Vec<_>, Vec<_>) = POLICIES.iter().partition(|policy| policy.name == "overlap");
+    for policies in [overlap, others] {
+        let flags = policies.iter().copied().map(flag).collect::<String>() + "--sample ok";
+        let spec = enqueue_and_read_spec(&cluster, &flags).await;
+        for policy in policies {
+            assert_eq!(spec.policy.get(policy.name), Some(policy.example), "{}", policy.name);
+        }
     }
 }
 

@@ -489,6 +489,7 @@ fn populate_task(task: &mut v1::Task) {
     task.periodic = true;
     task.last_scheduled_at_unix_ms = Some(BASE_TIME_MS);
     task.runs_created = 3;
+    task.newest_run = 3;
     task.live = vec![2];
     task.deferred = vec![3];
     task.finished = 1;
@@ -579,6 +580,7 @@ fn full_worker() -> v1::Worker {
         fault: "the worker's journal cannot be written".into(),
         queues: Vec::new(),
         dedicated: true,
+        temporary: true,
     }
 }
 

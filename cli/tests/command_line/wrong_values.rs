@@ -1,7 +1,7 @@
 //! For each flag that takes a value a wrong one, and what must be said about it. The flags are counted off the command line itself
 //! (`src/args/tests.rs`): one that is new and stands neither here nor among those that take any value fails a test.
 
-use sched_core::task::{POLICIES, PolicyField};
+use sched_core::task::{POLICIES, PolicyField, PolicyValueKind};
 
 /// A wrong value.
 #[derive(Clone, Debug)]
@@ -74,7 +74,11 @@ pub(crate) fn invalid_value_cases() -> Vec<InvalidValueCase> {
         right: policy.example,
         ..enqueue_case(policy.name.replace('_', "-").leak(), "--sample ok", "no such value", "")
     };
-    let mut rows: Vec<InvalidValueCase> = POLICIES.iter().map(of_policy).collect();
+    let mut rows: Vec<InvalidValueCase> = POLICIES
+        .iter()
+        .filter(|policy| policy.value_kind() != PolicyValueKind::Flag)
+        .map(of_policy)
+        .collect();
     rows.extend_from_slice(INVALID_VALUE_CASES);
     rows
 }

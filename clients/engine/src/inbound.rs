@@ -38,6 +38,7 @@ impl Engine {
             openings: self.journal.openings.clone(),
             cluster: String::new(),
             dedicated: self.identity.dedicated,
+            temporary: self.identity.temporary,
         };
         self.push_command(EngineCommand::Hello(Box::new(hello)));
     }

@@ -56,6 +56,8 @@ pub struct Identity {
     pub queues: BTreeSet<String>,
     /// Whether the worker takes only runs that require at least one of its labels.
     pub dedicated: bool,
+    /// Whether the cluster forgets the worker when its session ends, so that tasks for each worker do not wait for it.
+    pub temporary: bool,
     /// Factor for the pauses before it dials again, 0.5 to 1. Random, so that workers that lost the same leader do not dial in step.
     pub pause_factor: f64,
 }

@@ -152,6 +152,7 @@ impl Worker {
             prefetch: 0,
             pause_factor: 1.0,
             dedicated: false,
+            temporary: false,
         };
         let named = |name: &str| option(words, name).into_iter().map(token);
         let started = named("started").map(|token| Record::Started {

@@ -290,6 +290,7 @@ impl Worker {
             queues: self.queues,
             pause_factor: rand::random_range(0.5..1.0),
             dedicated: false,
+            temporary: false,
         })
     }
 }

@@ -57,6 +57,7 @@ fn job(number: u64, payload: &str) -> wire::Job {
         secrets: wire::Secrets::default(),
         try_number: 1,
         trace: Some(trace()),
+        worker: None,
     }
 }
 

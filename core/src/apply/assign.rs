@@ -75,7 +75,10 @@ fn assign_one<V: View>(
     item: AssignItem,
     session: &Session,
 ) -> Result<Option<AttemptToken>, HandlerError> {
-    let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state == RunState::Ready) else {
+    let Some(old) = ctx
+        .find_run(item.run)?
+        .filter(|run| run.state == RunState::Ready && !run.is_parent())
+    else {
         return Ok(None);
     };
     if !WorkerRequirements::from_run(&old).allows_session(session) {
@@ -104,7 +107,9 @@ fn assign_one<V: View>(
         RunState::Running { token, session: holder }
     };
     new.reason = String::new();
-    if old.attempts_count == 0 {
+    // The start of a parent stands for those of its children.
+    let is_first_start = old.attempts_count == 0 && old.child.is_none();
+    if is_first_start {
         let late_ms = ctx.now().millis_since(old.scheduled_at);
         ctx.meta.minute.count_run_start(late_ms);
     }
@@ -122,7 +127,7 @@ fn assign_one<V: View>(
         token,
         session: holder,
     });
-    if status.policy.heartbeat_url.is_some() && old.attempts_count == 0 {
+    if status.policy.heartbeat_url.is_some() && is_first_start {
         ctx.emit_effect(LeaderHint::Heartbeat {
             run: item.run,
             ended: false,

@@ -83,7 +83,10 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
         (Command::SetCalendar { namespace, name, .. } | Command::DeleteCalendar { namespace, name, .. }, _) => {
             format!("calendar {namespace}/{name}")
         }
-        (Command::DrainWorker { worker, .. } | Command::UndrainWorker { worker }, _) => format!("worker {worker}"),
+        (
+            Command::DrainWorker { worker, .. } | Command::UndrainWorker { worker } | Command::ForgetWorker { worker },
+            _,
+        ) => format!("worker {worker}"),
         // A worker that reconnects continues its session.
         (Command::SessionOpen { worker, .. }, Reply::Session { id, bound, .. }) if id.0 == *bound => {
             format!("worker {worker}")

@@ -1,5 +1,6 @@
 //! `Complete`, `Nack` and `NotStarted`: ends an attempt, if the worker that holds it reports its current token.
 
+use super::children::end_of_grace;
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::end_attempt;
 use super::session::update_reporting_session;
@@ -270,8 +271,13 @@ fn requeue<V: View>(
     let number = new.id.number;
     let others = status.live.iter().any(|live| *live != number);
     new.state = match (delay, old.state) {
+        (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
+        // Its worker may be gone.
+        (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
         // The lost run no longer counts towards limits, and other runs have taken its place.
-        (0, RunState::Lost { .. }) if others && status.policy.overlap != OverlapPolicy::Allow => RunState::Deferred,
+        (0, RunState::Lost { .. }) if others && status.policy.task_overlap() != OverlapPolicy::Allow => {
+            RunState::Deferred
+        }
         // The run still uses the group capacity it got when it became ready.
         (0, state) if state.uses_capacity() && status.pause.is_none() => RunState::Ready,
         (0, _) => ctx.state_for_due_run(status, &new)?,
@@ -288,6 +294,9 @@ fn requeue<V: View>(
 
 /// Updates the task's lists after a lost run has returned. The caller writes `status`.
 pub(super) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
+    if run.child.is_some() {
+        return;
+    }
     let number = run.id.number;
     status.lost.retain(|lost| *lost != number);
     let list = if run.state == RunState::Deferred {
@@ -397,6 +406,13 @@ fn mark_run_lost<V: View>(
 ) -> Result<(), StorageFault> {
     new.state = RunState::Lost { token };
     new.reason = format!("{reason}; the start was granted, the outcome is unknown");
+    if let Some(child) = &mut new.child {
+        // Its parent cannot wait for ever.
+        child.lost_until = Some(end_of_grace(status, ctx.now()));
+        ctx.set_run(new.id, Some(old), Some(&new))?;
+        ctx.release_deferred_child(status, &new)?;
+        return ctx.settle_parent_of(status, &new);
+    }
     ctx.set_run(new.id, Some(old), Some(&new))?;
     super::retry::insert_sorted(&mut status.lost, new.id.number);
     // So that a later success is notified as a recovery.

@@ -55,7 +55,9 @@ pub(super) fn dequeue_now<V: View>(
     }
     for number in status.live.clone() {
         let run = ctx.run(crate::ids::RunId { task: id, number })?;
-        if kill || run.state.current_attempt_and_session().is_none() {
+        if run.state == RunState::Expanded && !kill {
+            ctx.cancel_waiting_children(&mut status, &run, "task was dequeued")?;
+        } else if kill || run.state.current_attempt_and_session().is_none() {
             ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
         }
     }

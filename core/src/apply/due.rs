@@ -1,4 +1,4 @@
-//! `Due`: makes delayed runs ready, and stops runs that have not finished in time.
+//! `Due`: makes delayed runs ready, stops runs that have not finished in time, and ends children that have waited for their worker.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -12,7 +12,8 @@ use crate::time::Timestamp;
 /// Returns when `Due` concerns a run that has not ended.
 pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
     let of_state = match run.state {
-        RunState::Delayed { until } => Some(until),
+        RunState::Delayed { until } | RunState::Absent { until } => Some(until),
+        RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
         _ => None,
     };
     of_state.into_iter().chain(deadline(run)).min()
@@ -44,6 +45,19 @@ pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[R
             let old_status = ctx.status(id.task)?;
             let mut status = old_status.clone();
             ctx.stop_run(&mut status, &old, RunState::Failed, &reason)?;
+            ctx.set_status(id.task, Some(&old_status), Some(&status))?;
+            count += 1;
+            continue;
+        }
+        let is_lost = matches!(old.state, RunState::Lost { .. });
+        if (is_lost || matches!(old.state, RunState::Absent { .. })) && due_at(&old).is_some_and(|at| at <= ctx.now()) {
+            let old_status = ctx.status(id.task)?;
+            let mut status = old_status.clone();
+            if is_lost {
+                ctx.stop_run(&mut status, &old, RunState::Failed, "lost, and no result was reported")?;
+            } else {
+                ctx.end_wait_for_worker(&mut status, &old)?;
+            }
             ctx.set_status(id.task, Some(&old_status), Some(&status))?;
             count += 1;
             continue;

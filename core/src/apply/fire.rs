@@ -122,7 +122,7 @@ fn fire_task<V: View>(
                 continue;
             }
         };
-        if status.policy.overlap == OverlapPolicy::Replace && !status.live.is_empty() {
+        if status.policy.task_overlap() == OverlapPolicy::Replace && !status.live.is_empty() {
             ctx.stop_all_runs(id, &mut status, "replaced by a later run")?;
         }
         let place = if status.live.is_empty() {
@@ -162,7 +162,7 @@ fn apply_overlap_policy(
     let Some(oldest) = status.live.first() else {
         return Ok(InitialRunState::Ready);
     };
-    match status.policy.overlap {
+    match status.policy.task_overlap() {
         OverlapPolicy::Allow if occurrence.is_sequential() && !status.can_start_sequential_run() => {
             Ok(InitialRunState::Deferred)
         }

@@ -16,6 +16,9 @@ impl<V: View> ApplyContext<'_, V> {
         if status.pause.is_some() {
             return Ok(RunState::Paused);
         }
+        if let Some(until) = self.end_of_wait_for_worker(status, run)? {
+            return Ok(RunState::Absent { until });
+        }
         let Some(group) = &run.policy.group else {
             return Ok(RunState::Ready);
         };

@@ -22,8 +22,8 @@ pub(super) fn delete<V: View>(
     let mut runs = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let run = ctx.find_run(RunId::new(id, *number))?;
-        // The run may have been retried since the caller read it.
-        if let Some(run) = run.filter(|run| run.state.is_terminal()) {
+        // The run may have been retried since the caller read it. Children go with their parent.
+        if let Some(run) = run.filter(|run| run.state.is_terminal() && run.child.is_none()) {
             ctx.delete_run(&mut status, &run)?;
             runs += 1;
         }

@@ -51,8 +51,8 @@ pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; T
 }
 
 /// Returns the index entries of a run. One that has not ended is in the list of unfinished runs, in the list of its state, and in the waiting
-/// queue if `Due` concerns it.
-pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 3] {
+/// queue if `Due` concerns it. A child is in the lists of children instead of the first, and in none once it has ended.
+pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     let (policy, at) = (&run.policy, run.scheduled_at);
     let list = match run.state {
         RunState::Ready => Some(Key::Ready(ReadyPosition {
@@ -66,20 +66,30 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 3] {
             Some(Key::Blocked(&run.namespace, group, policy.priority, at, run.id))
         }
         // The task of a deferred or paused run lists it.
-        RunState::Delayed { .. } | RunState::Deferred | RunState::Paused => None,
+        RunState::Delayed { .. } | RunState::Deferred | RunState::Paused | RunState::Absent { .. } => None,
+        RunState::Expanded => Some(Key::Expanded(run.id)),
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
+        RunState::Finished | RunState::Failed | RunState::Terminated if run.child.is_some() => {
+            return Default::default();
+        }
         RunState::Finished | RunState::Failed | RunState::Terminated => {
             let outcome = run_outcome(run.state);
             return [
                 run.ended_at.map(|ended| Key::Ended(outcome, at, run.id, ended)),
                 Some(Key::EndedOfTask(run.id.task, outcome, run.id.number)),
                 None,
+                None,
             ];
         }
     };
+    let worker = run.required_worker();
+    let is_lost = matches!(run.state, RunState::Lost { .. });
     [
-        Some(Key::Unfinished(at, run.id)),
+        Some(worker.map_or(Key::Unfinished(at, run.id), |_| Key::UnfinishedChild(run.id))),
+        worker
+            .filter(|_| !is_lost)
+            .map(|worker| Key::WorkerChild(worker, run.id)),
         list,
         due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id))),
     ]
@@ -240,28 +250,34 @@ impl<V: View> ApplyContext<'_, V> {
             Some(run) => self.put(&Key::Run(id), Kind::Run, run),
             None => self.delete(&Key::Run(id)),
         }
-        if let Some(run) = old {
-            *self.run_counter_mut(run.state) -= 1;
+        if let Some(counter) = old.and_then(|run| self.run_counter_mut(run)) {
+            *counter -= 1;
         }
-        if let Some(run) = new {
-            *self.run_counter_mut(run.state) += 1;
+        if let Some(counter) = new.and_then(|run| self.run_counter_mut(run)) {
+            *counter += 1;
         }
         if old.map(|run| run.state) != new.map(|run| run.state) {
             self.emit_effect(LeaderHint::RunChanged { run: id });
         }
+        self.update_child_counts(old, new)?;
         self.update_group(old, new)
     }
 
-    fn run_counter_mut(&mut self, state: RunState) -> &mut u64 {
-        match state {
+    /// Returns the counter of a run. Children count until they end, and their parent before and after them.
+    fn run_counter_mut(&mut self, run: &Run) -> Option<&mut u64> {
+        Some(match run.state {
+            RunState::Expanded => return None,
+            RunState::Finished | RunState::Failed | RunState::Terminated if run.child.is_some() => return None,
             RunState::Ready => &mut self.meta.ready,
-            RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {
-                &mut self.meta.delayed
-            }
+            RunState::Delayed { .. }
+            | RunState::Deferred
+            | RunState::Blocked
+            | RunState::Paused
+            | RunState::Absent { .. } => &mut self.meta.delayed,
             RunState::Assigned { .. } | RunState::Running { .. } => &mut self.meta.running,
             RunState::Lost { .. } => &mut self.meta.lost,
             RunState::Finished => &mut self.meta.finished,
             RunState::Failed | RunState::Terminated => &mut self.meta.failed,
-        }
+        })
     }
 }

@@ -11,6 +11,7 @@ mod authorize;
 mod backfill;
 mod calendar;
 mod cancel;
+mod children;
 mod clock;
 mod complete;
 mod configure;
@@ -199,6 +200,7 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
             position,
             openings,
             dedicated,
+            temporary,
         } => {
             let session = crate::session::Session {
                 worker: worker.clone(),
@@ -216,6 +218,7 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
                 principal: item.principal,
                 namespaces: ctx.caller.rights.namespaces.clone(),
                 dedicated: *dedicated,
+                temporary: *temporary,
             };
             session::open(ctx, session, openings, held)
         }
@@ -227,6 +230,8 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         Command::SessionClose { session, bound, kept } => session::close(ctx, *session, *bound, kept),
         Command::DrainWorker { worker, note } => worker::drain(ctx, &by, worker, note),
         Command::UndrainWorker { worker } => worker::undrain(ctx, worker),
+        Command::ForgetWorker { worker } => worker::forget(ctx, worker),
+        Command::Expand { run, workers } => children::expand(ctx, *run, workers),
         Command::Backfill {
             task,
             generation,

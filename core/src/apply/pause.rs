@@ -74,14 +74,16 @@ pub(super) fn resume<V: View>(
     Ok(task_reply(id, task.spec.name, &status))
 }
 
-/// Gives the due runs of a task the state that fits its pause. [`crate::limits::LIVE_RUNS_MAX`] limits their number.
+/// Gives the due runs of a task the state that fits its pause. [`crate::limits::LIVE_RUNS_MAX`] and
+/// [`crate::limits::UNFINISHED_CHILDREN_MAX`] limit their number.
 fn pause_or_resume_runs<V: View>(
     ctx: &mut ApplyContext<'_, V>,
     task: TaskId,
     status: &TaskStatus,
 ) -> Result<(), HandlerError> {
-    for number in &status.live {
-        let old = ctx.run(RunId::new(task, *number))?;
+    let live = status.live.iter().map(|number| RunId::new(task, *number));
+    for id in live.chain(ctx.unfinished_children_of_task(task)?) {
+        let old = ctx.run(id)?;
         let changes = match old.state {
             RunState::Ready | RunState::Blocked => status.pause.is_some(),
             RunState::Paused => status.pause.is_none(),

@@ -50,7 +50,11 @@ pub(super) fn resolve_lost_run<V: View>(
             new.reason = reason;
             new.stopping = None;
             new.tries_before = Some(new.tries);
-            new.state = if old.state.uses_capacity() {
+            new.state = if new.child.is_some() && old.state.uses_capacity() {
+                ctx.state_for_due_run(&status, &new)?
+            } else if new.child.is_some() {
+                ctx.state_for_new_child(&status, &new)?
+            } else if old.state.uses_capacity() {
                 // It keeps its place.
                 status.pause.as_ref().map_or(RunState::Ready, |_| RunState::Paused)
             } else {

@@ -4,12 +4,15 @@ use super::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
 use super::runs::InitialRunState;
 use crate::command::Reply;
 use crate::ids::RunId;
-use crate::run::RunState;
+use crate::run::{Run, RunState};
 use crate::tables::View;
 use crate::task::TaskState;
 
 pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
     let old_run = ctx.run(id)?;
+    if let Some(parent) = old_run.parent() {
+        return Err(wrong_run_state(&old_run, &format!("it is a child; retry its parent, run {parent}")).into());
+    }
     if !matches!(old_run.state, RunState::Failed | RunState::Terminated) {
         let expected = "only a FAILED or TERMINATED run can be retried; use `resolve` for a LOST one";
         return Err(wrong_run_state(&old_run, expected).into());
@@ -21,12 +24,7 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
     let place = ctx.manual_run_state(id.task, &old)?;
     let mut status = old.clone();
     let mut run = old_run.clone();
-    run.tries_before = Some(run.tries);
-    run.losses = 0;
-    run.snoozes = 0;
-    run.snoozed_since = None;
-    run.ended_at = None;
-    run.reason = "retried by an operator".into();
+    begin_new_round(&mut run);
     run.state = match place {
         InitialRunState::Ready => {
             insert_sorted(&mut status.live, id.number);
@@ -46,6 +44,16 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
         run: Some(id),
         task: id.task,
     })
+}
+
+/// Gives an ended run all its tries again.
+pub(super) fn begin_new_round(run: &mut Run) {
+    run.tries_before = Some(run.tries);
+    run.losses = 0;
+    run.snoozes = 0;
+    run.snoozed_since = None;
+    run.ended_at = None;
+    run.reason = "retried by an operator".into();
 }
 
 pub(super) fn insert_sorted(numbers: &mut Vec<u64>, number: u64) {

@@ -41,6 +41,7 @@ impl<V: View> ApplyContext<'_, V> {
         place: InitialRunState,
     ) -> Result<RunId, StorageFault> {
         status.runs_created += 1;
+        status.newest_run = status.runs_created;
         let id = RunId::new(task, status.runs_created);
         let state = match place {
             InitialRunState::Ready => {
@@ -53,35 +54,11 @@ impl<V: View> ApplyContext<'_, V> {
             }
         };
         let mut run = Run {
-            id,
-            generation: status.generation,
-            occurrence: new.occurrence,
-            scheduled_at: new.scheduled_at,
-            policy: status.policy.run.clone(),
-            namespace: status.namespace.clone(),
             params: new.params,
             state,
-            stopping: None,
-            tries: 0,
-            tries_before: None,
-            followed_try: None,
-            losses: 0,
-            attempts_count: 0,
-            attempts: Vec::new(),
-            assigned_at: None,
-            started_at: None,
-            ran_ms: None,
-            ended_at: None,
-            exit_code: None,
-            reason: String::new(),
-            output_tail: Vec::new(),
-            stale_reports: 0,
-            snoozes: 0,
-            snoozed_since: None,
-            queue: status.queue.clone(),
-            result: Vec::new(),
             by: self.by.clone(),
             trace: self.trace,
+            ..Run::new(id, status, new.occurrence, new.scheduled_at)
         };
         if place == InitialRunState::Ready {
             self.release_run(status, &mut run)?;
@@ -129,7 +106,7 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(InitialRunState::Ready);
         }
         let busy = |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
-        match status.policy.overlap {
+        match status.policy.task_overlap() {
             OverlapPolicy::Allow => Ok(InitialRunState::Ready),
             OverlapPolicy::Skip => {
                 Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into())
@@ -152,6 +129,10 @@ impl<V: View> ApplyContext<'_, V> {
         reason: String,
     ) -> Result<(), StorageFault> {
         debug_assert!(state.is_terminal());
+        if old.child.is_some() {
+            self.end_child(status, Some(old), new, state, reason)?;
+            return self.settle_parent_of(status, old);
+        }
         new.state = state;
         new.stopping = None;
         new.reason = reason;
@@ -284,7 +265,7 @@ impl<V: View> ApplyContext<'_, V> {
         };
         // Most runs end like the one before, which saves a scan.
         let run = match self.find_run(RunId::new(task, oldest.number))? {
-            Some(run) if run.state.is_terminal() && run_outcome(run.state) == outcome => run,
+            Some(run) if run.child.is_none() && run.state.is_terminal() && run_outcome(run.state) == outcome => run,
             _ => match self.ended_run_numbers(task, outcome, oldest.number, 1)?.pop() {
                 Some(number) => self.ended_run(RunId::new(task, number))?,
                 None => return Ok(false),
@@ -319,9 +300,10 @@ impl<V: View> ApplyContext<'_, V> {
         run.ok_or_else(|| StorageFault::Inconsistent(format!("ended run {id} has no record")))
     }
 
-    /// Deletes the record of an ended run. The caller writes `status`.
+    /// Deletes the record of an ended run, with its children. The caller writes `status`.
     pub(super) fn delete_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         self.set_run(run.id, Some(run), None)?;
+        self.delete_children(run);
         match run_outcome(run.state) {
             RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
             RunOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
@@ -338,6 +320,9 @@ impl<V: View> ApplyContext<'_, V> {
         end: RunState,
         reason: &str,
     ) -> Result<(), StorageFault> {
+        if old.state == RunState::Expanded {
+            return self.stop_parent(status, old, end, reason);
+        }
         let Some((token, session)) = old.state.current_attempt_and_session() else {
             return self.end_run(status, old, old.clone(), end, reason.to_owned());
         };

@@ -8,7 +8,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::run::{Run, RunState};
-use crate::session::{HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
+use crate::session::{AbsentWorker, HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
 use crate::tables::{Key, Table, View, decode_run};
 use crate::{lease, limits};
 use std::collections::BTreeSet;
@@ -26,6 +26,7 @@ pub(super) fn open<V: View>(
     held: &[(RunId, AttemptToken)],
 ) -> Result<Reply, HandlerError> {
     let (bound, journal) = (session.bound, session.journal);
+    let worker = session.worker.clone();
     let current: Option<SessionId> = ctx.get(&Key::Journal(journal), Kind::JournalEntry)?;
     let rebound = match current {
         Some(id) => ctx
@@ -45,7 +46,7 @@ pub(super) fn open<V: View>(
             check_journal(&live, &session, openings)?;
             if live.worker != session.worker {
                 delete_worker_name(ctx, id, &live.worker)?;
-                ctx.put(&Key::Worker(&session.worker), Kind::WorkerEntry, &id);
+                ctx.update_children_of_worker(&live.worker)?;
             }
             let opened_at = live.opened_at;
             ctx.meta.slots = ctx.meta.slots + session.user_slots() - live.user_slots();
@@ -57,11 +58,14 @@ pub(super) fn open<V: View>(
             ctx.meta.sessions += 1;
             ctx.meta.slots += session.user_slots();
             ctx.put(&Key::Session(id), Kind::Session, &session);
-            ctx.put(&Key::Worker(&session.worker), Kind::WorkerEntry, &id);
             ctx.put(&Key::Journal(journal), Kind::JournalEntry, &id);
             id
         }
     };
+    // Also when it is reopened: a worker with another journal may have had the name meanwhile.
+    ctx.put(&Key::Worker(&worker), Kind::WorkerEntry, &id);
+    ctx.delete(&Key::Absent(&worker));
+    ctx.update_children_of_worker(&worker)?;
     let mut dispositions = Vec::with_capacity(held.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX));
     for (run, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
         let disposition = decide_held_attempt_action(ctx.find_run(*run)?.as_ref(), *token, id, journal);
@@ -291,6 +295,7 @@ fn close_or_remove<V: View>(
     } else {
         remove(ctx, id, &session)?;
     }
+    ctx.update_children_of_worker(&session.worker)?;
     Ok(stays)
 }
 
@@ -331,16 +336,27 @@ fn remove<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, session: &Sessi
     ctx.meta.slots -= session.user_slots();
     ctx.delete(&Key::Session(id));
     ctx.delete(&Key::Journal(session.journal));
-    delete_worker_name(ctx, id, &session.worker)?;
+    if delete_worker_name(ctx, id, &session.worker)? && session.is_remembered() {
+        let absent = AbsentWorker {
+            since: session.silence.map_or(ctx.now(), |silence| silence.since),
+            session: session.clone(),
+        };
+        ctx.put(&Key::Absent(&session.worker), Kind::Absent, &absent);
+    }
     ctx.emit_effect(LeaderHint::SessionEnded { session: id });
     Ok(())
 }
 
-/// Removes the name of a session, unless a newer session has it.
-fn delete_worker_name<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, worker: &str) -> Result<(), StorageFault> {
+/// Removes the name of a session, unless a newer session has it. Returns whether it was removed.
+fn delete_worker_name<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    id: SessionId,
+    worker: &str,
+) -> Result<bool, StorageFault> {
     let worker = Key::Worker(worker);
-    if ctx.get::<SessionId>(&worker, Kind::WorkerEntry)? == Some(id) {
+    let is_own = ctx.get::<SessionId>(&worker, Kind::WorkerEntry)? == Some(id);
+    if is_own {
         ctx.delete(&worker);
     }
-    Ok(())
+    Ok(is_own)
 }

@@ -178,6 +178,7 @@ impl State {
             position: None,
             openings: Vec::new(),
             dedicated: false,
+            temporary: false,
         };
         match self.apply_one(open).0 {
             Reply::Session {

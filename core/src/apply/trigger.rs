@@ -40,7 +40,7 @@ pub(super) fn trigger_now<V: View>(
     reject_if_task_terminated(id, &old)?;
     let place = ctx.manual_run_state(id, &old)?;
     let mut status = old.clone();
-    if status.policy.overlap == OverlapPolicy::Replace {
+    if status.policy.task_overlap() == OverlapPolicy::Replace {
         ctx.stop_all_runs(id, &mut status, "replaced by a manual run")?;
     }
     // Cancelling may have ended the conflicting runs immediately.

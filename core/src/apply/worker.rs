@@ -1,4 +1,4 @@
-//! `DrainWorker` and `UndrainWorker`: stops and resumes the assignment of runs to a worker.
+//! `DrainWorker`, `UndrainWorker` and `ForgetWorker`: stops and resumes the assignment of runs to a worker, and forgets an absent one.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
@@ -6,7 +6,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::SessionId;
 use crate::limits;
-use crate::session::DrainedWorker;
+use crate::session::{AbsentWorker, DrainedWorker};
 use crate::tables::{Key, Table, View};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
@@ -42,6 +42,7 @@ pub(super) fn drain<V: View>(
         note: note.to_owned(),
     };
     ctx.put(&Key::Drained(worker), Kind::Drained, &record);
+    ctx.update_children_of_worker(worker)?;
     ctx.emit_effect(LeaderHint::WorkerDrained {
         worker: worker.to_owned(),
         drained: true,
@@ -56,11 +57,28 @@ pub(super) fn undrain<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> R
         return Ok(Reply::Done);
     }
     ctx.delete(&Key::Drained(worker));
+    ctx.update_children_of_worker(worker)?;
     ctx.emit_effect(LeaderHint::WorkerDrained {
         worker: worker.to_owned(),
         drained: false,
     });
     Ok(Reply::Done)
+}
+
+/// Forgets an absent worker, so that its waiting children are skipped and it gets no others. A drain of its name stays.
+pub(super) fn forget<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> Result<Reply, HandlerError> {
+    require_worker(ctx, worker)?;
+    if !is_absent(ctx, worker)? {
+        let expected = "only a worker that is GONE can be forgotten; stop it first";
+        return Err(Rejection::wrong_state(format!("worker {worker:?}"), "in a session", expected).into());
+    }
+    ctx.delete(&Key::Absent(worker));
+    ctx.update_children_of_worker(worker)?;
+    Ok(Reply::Done)
+}
+
+fn is_absent<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
+    Ok(ctx.get::<AbsentWorker>(&Key::Absent(worker), Kind::Absent)?.is_some())
 }
 
 /// Whether an operator has drained the worker.
@@ -74,6 +92,7 @@ pub(super) fn is_drained<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Re
 fn require_worker<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<(), HandlerError> {
     match ctx.get::<SessionId>(&Key::Worker(worker), Kind::WorkerEntry)? {
         Some(_) => Ok(()),
+        None if is_absent(ctx, worker)? => Ok(()),
         None => Err(Rejection::not_found(format!("worker {worker:?}")).into()),
     }
 }

@@ -17,6 +17,8 @@ pub struct WorkerRequirements {
     pub placement: Placement,
     /// Worker to avoid if another one is available.
     pub avoid: Option<String>,
+    /// The only worker that may take the run, if that is a child.
+    pub worker: Option<String>,
 }
 
 impl WorkerRequirements {
@@ -24,6 +26,7 @@ impl WorkerRequirements {
     pub fn from_run(run: &Run) -> Self {
         Self {
             avoid: run.worker_to_avoid().map(str::to_owned),
+            worker: run.required_worker().map(str::to_owned),
             ..Self::for_new_run(&run.namespace, run.queue.as_deref(), &run.policy.placement)
         }
     }
@@ -35,17 +38,20 @@ impl WorkerRequirements {
             queue: queue.map(str::to_owned),
             placement: placement.clone(),
             avoid: None,
+            worker: None,
         }
     }
 
-    /// Whether a worker with these queues, labels and namespaces may take the run.
+    /// Whether a worker with this name and these queues, labels and namespaces may take the run.
     pub fn allows_worker(
         &self,
+        worker: &str,
         queues: &BTreeSet<String>,
         (labels, is_dedicated): (&BTreeMap<String, String>, bool),
         namespaces: &AllowList,
     ) -> bool {
-        serves_queue(queues, self.queue.as_deref())
+        self.worker.as_deref().is_none_or(|required| required == worker)
+            && serves_queue(queues, self.queue.as_deref())
             && self.placement.allows(labels, is_dedicated)
             && namespaces.allows(&self.namespace)
     }
@@ -53,6 +59,7 @@ impl WorkerRequirements {
     /// Whether the worker of a session may take the run.
     pub fn allows_session(&self, session: &Session) -> bool {
         self.allows_worker(
+            &session.worker,
             &session.queues,
             (&session.labels, session.dedicated),
             &session.namespaces,

@@ -74,6 +74,12 @@ pub enum Key<'a> {
     Running(SessionId, RunId),
     /// A lost run.
     Lost(RunId),
+    /// A parent whose children have not all ended.
+    Expanded(RunId),
+    /// A child that has not ended.
+    UnfinishedChild(RunId),
+    /// A child that has not ended and is not LOST, by worker.
+    WorkerChild(&'a str, RunId),
     /// A run that has not ended, by due time.
     Unfinished(Timestamp, RunId),
     /// An ended run in the finished or failed index, by due time. The end time follows.
@@ -104,6 +110,8 @@ pub enum Key<'a> {
     Journal(u128),
     /// A drained worker.
     Drained(&'a str),
+    /// A remembered worker without a session.
+    Absent(&'a str),
     /// A remembered reply, by request key and its owner, see [`crate::access::Principal::request_key_owner_id`].
     Request(&'a RequestKey, u64),
     /// Expiry of a reply under a caller's key, by namespace, key and owner.
@@ -220,6 +228,9 @@ fn push_task_list_prefix(out: &mut Vec<u8>, list: TaskList, namespace: Option<&s
 const TAG_RUNNING: u8 = 1;
 const TAG_LOST: u8 = 2;
 const TAG_UNFINISHED: u8 = 3;
+const TAG_EXPANDED: u8 = 4;
+const TAG_UNFINISHED_CHILD: u8 = 5;
+const TAG_WORKER_CHILD: u8 = 6;
 const TAG_ENDED: u8 = 1;
 const TAG_ENDED_OF_TASK: u8 = 2;
 const TAG_ENDED_TASK: u8 = 3;
@@ -233,6 +244,7 @@ const TAG_SESSION: u8 = 1;
 const TAG_WORKER: u8 = 2;
 const TAG_DRAINED: u8 = 3;
 const TAG_JOURNAL: u8 = 4;
+const TAG_ABSENT: u8 = 5;
 const TAG_CLIENT_REQUEST: u8 = 1;
 const TAG_CALLER_REQUEST: u8 = 2;
 const TAG_CALLER_REQUEST_EXPIRY: u8 = 3;
@@ -263,12 +275,13 @@ impl Key<'_> {
             Key::Waiting(..) => Table::Waiting,
             Key::Ready(..) => Table::Ready,
             Key::Running(..) | Key::Lost(_) | Key::Unfinished(..) => Table::Running,
+            Key::Expanded(_) | Key::UnfinishedChild(_) | Key::WorkerChild(..) => Table::Running,
             Key::Ended(..) | Key::EndedOfTask(..) | Key::EndedTask(..) | Key::Expiry(..) => Table::Ended,
             Key::Ledger(..) => Table::Ledger,
             Key::Name(..) => Table::Names,
             Key::Label(..) => Table::Labels,
             Key::Group(..) | Key::Blocked(..) | Key::Dependent(..) => Table::Groups,
-            Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) => Table::Sessions,
+            Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) | Key::Absent(_) => Table::Sessions,
             Key::Request(..) | Key::CallerKeyExpiry(..) | Key::KeyCount(_) => Table::Requests,
             Key::Meta | Key::Config => Table::Meta,
             Key::Calendar(..) | Key::CalendarCount(_) | Key::CalendarUse(..) => Table::Calendars,
@@ -315,6 +328,18 @@ impl Key<'_> {
             }
             Key::Lost(id) => {
                 out.push(TAG_LOST);
+                push_run_id(&mut out, id);
+            }
+            Key::Expanded(id) => {
+                out.push(TAG_EXPANDED);
+                push_run_id(&mut out, id);
+            }
+            Key::UnfinishedChild(id) => {
+                out.push(TAG_UNFINISHED_CHILD);
+                push_run_id(&mut out, id);
+            }
+            Key::WorkerChild(worker, id) => {
+                push_tagged_texts(&mut out, TAG_WORKER_CHILD, &[worker]);
                 push_run_id(&mut out, id);
             }
             Key::Unfinished(due, id) => {
@@ -378,6 +403,7 @@ impl Key<'_> {
                 out.extend_from_slice(&journal.to_be_bytes());
             }
             Key::Drained(worker) => push_tagged_texts(&mut out, TAG_DRAINED, &[worker]),
+            Key::Absent(worker) => push_tagged_texts(&mut out, TAG_ABSENT, &[worker]),
             Key::Request(RequestKey::Client { expires_at, nonce }, owner) => {
                 out.push(TAG_CLIENT_REQUEST);
                 out.extend_from_slice(&encode_time(*expires_at));
@@ -491,6 +517,28 @@ impl Key<'_> {
     /// Returns the range of all drained workers.
     pub fn drained_workers_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_DRAINED], vec![TAG_DRAINED + 1])
+    }
+
+    /// Returns the range of all remembered workers without a session.
+    pub fn absent_workers_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_ABSENT], vec![TAG_ABSENT + 1])
+    }
+
+    /// Returns the range of all parents whose children have not all ended.
+    pub fn expanded_runs_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_EXPANDED], vec![TAG_EXPANDED + 1])
+    }
+
+    /// Returns the range of a task's children with these numbers that have not ended.
+    pub fn unfinished_children_range(task: TaskId, numbers: std::ops::Range<u64>) -> (Vec<u8>, Vec<u8>) {
+        let key = |number| Key::UnfinishedChild(RunId::new(task, number)).encode();
+        (key(numbers.start), key(numbers.end))
+    }
+
+    /// Returns the range of a worker's children: those of one task, or all.
+    pub fn worker_children_range(worker: &str, task: Option<TaskId>) -> (Vec<u8>, Vec<u8>) {
+        let key = |other, number| Key::WorkerChild(worker, RunId::new(task.unwrap_or(TaskId(other)), number)).encode();
+        (key(0, 0), key(u64::MAX, u64::MAX))
     }
 
     /// Returns the range of the runs of all sessions.

@@ -44,6 +44,10 @@ pub struct Policy {
     pub notify: Vec<NotifyRule>,
     /// Address of a monitoring service that is notified when each run starts and ends. It raises an alarm when a notification is missing.
     pub heartbeat_url: Option<String>,
+    /// Maximum number of children that run at once.
+    pub parallel: Option<u32>,
+    /// Number of failed or LOST children after which a run starts no others.
+    pub stop_after: Option<u32>,
     /// Policies that each run copies.
     pub run: RunPolicy,
 }
@@ -59,6 +63,8 @@ pub struct RunPolicy {
     pub placement: Placement,
     /// Longest time from when the run is scheduled to its end, in milliseconds.
     pub finish_within_ms: Option<u64>,
+    /// Whether the run gets a child on each suitable worker ([`crate::children`]).
+    pub each_worker: bool,
 }
 
 impl Default for Policy {
@@ -76,12 +82,23 @@ impl Default for Policy {
             retention: Retention::default(),
             notify: Vec::new(),
             heartbeat_url: None,
+            parallel: None,
+            stop_after: None,
             run: RunPolicy::default(),
         }
     }
 }
 
 impl Policy {
+    /// Returns the overlap policy for the runs that the task lists. With `each_worker`, `overlap` holds for the children on each worker instead.
+    pub fn task_overlap(&self) -> OverlapPolicy {
+        if self.run.each_worker {
+            OverlapPolicy::Allow
+        } else {
+            self.overlap
+        }
+    }
+
     /// Returns how late an occurrence may come due, in milliseconds; older ones are missed.
     pub fn late_ms_max(&self) -> u64 {
         // A run that could no longer finish in time is not started.
@@ -153,6 +170,12 @@ pub static POLICIES: &[PolicyField] = &[
         "Only on workers with this label; may be repeated"),
     policy!("prefer" "K=V" "disk=ssd" |policy| PolicyValue::Labels(&mut policy.run.placement.prefer),
         "Prefer workers with this label; may be repeated"),
+    policy!("each_worker" "" "true" |policy| PolicyValue::Flag(&mut policy.run.each_worker),
+        "Run on every worker that matches `policy.require`, not on one of them; `policy.overlap` then holds for each worker"),
+    policy!("parallel" "N" "2" |policy| PolicyValue::Workers(&mut policy.parallel),
+        "With `policy.each_worker`: at most this many workers at once, in the order of their names [default: all]"),
+    policy!("stop_after" "N" "1" |policy| PolicyValue::Workers(&mut policy.stop_after),
+        "With `policy.each_worker`: start on no more workers once this many have failed [default: never stop]"),
     policy!("keep_finished" "N" "50" |policy| PolicyValue::Number(&mut policy.retention.finished_max, 0..=KEPT_RUNS_MAX),
         "Number of finished runs to keep"),
     policy!("keep_failed" "N" "50" |policy| PolicyValue::Number(&mut policy.retention.failed_max, 0..=KEPT_RUNS_MAX),
@@ -177,6 +200,8 @@ pub enum PolicyValueKind {
     Text,
     /// A number.
     Number,
+    /// True or false.
+    Flag,
     /// One of these words, each with its meaning.
     Word(Vec<(&'static str, &'static str)>),
     /// A list of texts.
@@ -352,6 +377,21 @@ impl TaskSpec {
                 "needs several missed runs: `policy.missed` all:N",
             ));
         }
+        if let Some(name) = ["parallel", "stop_after"]
+            .into_iter()
+            .find(|name| asks_for(name) && !policy.run.each_worker)
+        {
+            return Err(invalid(name, "needs `policy.each_worker`"));
+        }
+        if policy.run.each_worker && matches!(policy.overlap, OverlapPolicy::QueueOne | OverlapPolicy::QueueAll) {
+            if asks_for("overlap") {
+                return Err(invalid(
+                    "overlap",
+                    "cannot queue with `policy.each_worker`; expected skip, allow or replace",
+                ));
+            }
+            policy.overlap = OverlapPolicy::Skip;
+        }
         Ok(policy)
     }
 
@@ -495,6 +535,9 @@ mod tests {
         for pairs in [
             [("delivery", "at-most-once"), ("tries", "2")],
             [("missed", "latest"), ("catch_up_every", "1m")],
+            [("each_worker", "true"), ("overlap", "queue-one")],
+            [("each_worker", "false"), ("parallel", "2")],
+            [("tries", "1"), ("stop_after", "1")],
         ] {
             assert!(settled(get, &pairs, 1).is_err(), "{pairs:?}");
         }

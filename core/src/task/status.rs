@@ -60,6 +60,7 @@ impl TaskStatus {
             pause: None,
             last_scheduled: None,
             runs_created: 0,
+            newest_run: 0,
             live: Vec::new(),
             deferred: Vec::new(),
             lost: Vec::new(),
@@ -102,7 +103,7 @@ impl TaskStatus {
 
     /// Whether the next run of a backfill or catch-up may start. If runs may overlap, it waits only for runs of that kind.
     pub fn can_start_sequential_run(&self) -> bool {
-        match self.policy.overlap {
+        match self.policy.task_overlap() {
             OverlapPolicy::Allow => self.turn.is_none(),
             OverlapPolicy::Skip | OverlapPolicy::QueueOne | OverlapPolicy::QueueAll | OverlapPolicy::Replace => {
                 self.live.is_empty()

@@ -6,7 +6,8 @@ use super::{
 };
 use crate::lease;
 use crate::limits::{
-    CATCH_UP_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_URL_BYTES_MAX, TASK_NOTIFICATIONS_MAX,
+    CATCH_UP_MAX, CHILDREN_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_URL_BYTES_MAX,
+    TASK_NOTIFICATIONS_MAX,
 };
 use crate::schedule::{format_duration, parse_duration};
 use crate::text::{is_http_url, is_mail_address, is_valid_name, truncate_for_message};
@@ -22,6 +23,10 @@ pub(super) enum PolicyValue<'a> {
     Limit(&'a mut Option<u64>),
     /// A whole number in a range.
     Number(&'a mut u32, RangeInclusive<u32>),
+    /// True or false. False counts as absent, so that it cannot be a default of the cluster.
+    Flag(&'a mut bool),
+    /// A number of workers.
+    Workers(&'a mut Option<u32>),
     /// A priority.
     Priority(&'a mut i8),
     /// A factor, stored in hundredths.
@@ -44,7 +49,10 @@ const NONE_KEYWORD: &str = "none";
 impl PolicyValue<'_> {
     pub(super) fn value_kind(&self) -> PolicyValueKind {
         match self {
-            PolicyValue::Number(..) | PolicyValue::Priority(_) | PolicyValue::Factor(_) => PolicyValueKind::Number,
+            PolicyValue::Flag(_) => PolicyValueKind::Flag,
+            PolicyValue::Number(..) | PolicyValue::Workers(_) | PolicyValue::Priority(_) | PolicyValue::Factor(_) => {
+                PolicyValueKind::Number
+            }
             PolicyValue::Overlap(_) => PolicyValueKind::Word(keywords_with_help::<OverlapPolicy>()),
             PolicyValue::Delivery(_) => PolicyValueKind::Word(keywords_with_help::<DeliveryGuarantee>()),
             PolicyValue::Labels(_) => PolicyValueKind::Map,
@@ -64,6 +72,8 @@ impl PolicyValue<'_> {
             PolicyValue::Duration(ms) => format_duration(*ms),
             PolicyValue::Limit(limit) => limit.map_or_else(|| NONE_KEYWORD.to_owned(), format_duration),
             PolicyValue::Number(number, _) => number.to_string(),
+            PolicyValue::Flag(flag) => return flag.then(|| flag.to_string()).into_iter().collect(),
+            PolicyValue::Workers(count) => return count.iter().map(u32::to_string).collect(),
             PolicyValue::Priority(priority) => priority.to_string(),
             PolicyValue::Factor(percent) => (f64::from(*percent) / 100.0).to_string(),
             PolicyValue::Missed(MissedRunPolicy::Skip) => "skip".to_owned(),
@@ -104,6 +114,8 @@ impl PolicyValue<'_> {
                 *limit = Some(ms.ok_or_else(|| not("a duration above 0, or none"))?);
             }
             PolicyValue::Number(number, range) => *number = parse_in_range(text, &range)?,
+            PolicyValue::Flag(flag) => *flag = text.parse().map_err(|_| not("true or false"))?,
+            PolicyValue::Workers(count) => *count = Some(parse_in_range(text, &(1..=CHILDREN_MAX as u32))?),
             PolicyValue::Priority(priority) => *priority = parse_in_range(text, &PRIORITIES)?,
             PolicyValue::Factor(percent) => match text.parse::<f64>() {
                 // Within this range the cast is exact to the hundredth.

@@ -119,6 +119,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             note: String::new(),
         },
         Call::UndrainWorker => Command::UndrainWorker { worker: name },
+        Call::ForgetWorker => Command::ForgetWorker { worker: name },
         Call::ResetClock => Command::ResetClock { to: Timestamp::MAX },
         Call::CreateToken => access(AccessChange::CreateToken(NewToken {
             name,
@@ -158,6 +159,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             position: None,
             openings: Vec::new(),
             dedicated: false,
+            temporary: false,
         },
         Call::Upgrade => Command::Upgrade { level: 9, now: false },
         Call::Internal => Command::Due { runs: Vec::new() },

@@ -188,6 +188,7 @@ pub(super) fn commands() -> Vec<Command> {
             position: Some(POSITION),
             openings: vec![7, 8],
             dedicated: false,
+            temporary: false,
         },
         Command::SessionExpire {
             session: SESSION,
@@ -204,6 +205,11 @@ pub(super) fn commands() -> Vec<Command> {
             note: "disk".into(),
         },
         Command::UndrainWorker { worker: "w".into() },
+        Command::ForgetWorker { worker: "w".into() },
+        Command::Expand {
+            run: RUN,
+            workers: ["w".into()].into(),
+        },
         Command::Retain {
             expired: vec![TaskId(1)],
             oldest: vec![TaskId(2)],

@@ -16,6 +16,7 @@ use sched_core::access::{
     NewToken, Principal, Refusal, Rights, Role, Secret, TokenExchangeTerms,
 };
 use sched_core::call::Call;
+use sched_core::children::{Child, Children};
 use sched_core::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::command::{
     AccessChange, AssignItem, CalendarSkippedRange, FireItem, LostRunOutcome, MissedRange, Reply, SpoolAction, SpoolOp,
@@ -145,6 +146,7 @@ fn status() -> TaskStatus {
         }),
         last_scheduled: Some(t(1000)),
         runs_created: 3,
+        newest_run: 3,
         live: vec![2, 3],
         deferred: vec![4],
         lost: vec![1, 2],
@@ -234,6 +236,22 @@ fn run() -> Run {
         result: b"done".to_vec(),
         by: "alice".into(),
         trace: Some(TRACE),
+        child: Some(Child {
+            parent: 1,
+            worker: "w".into(),
+            is_skipped: true,
+            lost_until: Some(t(7)),
+        }),
+        children: Some(Children {
+            first: 2,
+            total: 15,
+            finished: 1,
+            failed: 2,
+            cancelled: 3,
+            skipped: 4,
+            lost: 5,
+            is_stopped: true,
+        }),
     }
 }
 
@@ -407,8 +425,13 @@ fn encodings_match_the_golden_files() {
         principal: Principal::Token(7),
         namespaces: AllowList::from_names(["default"]),
         dedicated: true,
+        temporary: true,
     };
     assert_golden(Kind::Session, &session);
+    assert_golden(
+        Kind::Absent,
+        &sched_core::session::AbsentWorker { since: t(2), session },
+    );
     let reply = StoredReply {
         call: Call::Move,
         content: 5,

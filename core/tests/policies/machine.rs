@@ -71,6 +71,7 @@ impl Machine {
             position: None,
             openings: Vec::new(),
             dedicated: false,
+            temporary: false,
         };
         if let Reply::Session { id, .. } = machine.apply(0, open) {
             machine.session = id;

@@ -16,13 +16,14 @@ mod workers;
 use rng::Rng;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::Checker;
+use sched_core::children::select_workers;
 use sched_core::codec::{Kind, decode, encode};
 use sched_core::command::{
     AssignItem, CalendarSkippedRange, FireItem, LostRunOutcome, MissedRange, SpoolOp, SpoolReleaseItem,
 };
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
-use sched_core::run::Run;
+use sched_core::run::{Run, RunState};
 use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
 use sched_core::tables::{
     Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, decode_task, decode_u64, read_record,
@@ -114,8 +115,18 @@ impl World {
         };
         let mut policy = PolicySpec::default();
         let mut set = |name: &str, text: String| policy.set(name, &text).expect(name);
-        let overlaps = ["allow", "skip", "queue-one", "queue-all", "replace"];
-        set("overlap", self.rng.one_of(overlaps).to_owned());
+        if self.rng.one_in(3) {
+            set("each_worker", "true".to_owned());
+            set("overlap", self.rng.one_of(["allow", "skip", "replace"]).to_owned());
+            for name in ["parallel", "stop_after"] {
+                if self.rng.one_in(2) {
+                    set(name, (1 + self.rng.below(2)).to_string());
+                }
+            }
+        } else {
+            let overlaps = ["allow", "skip", "queue-one", "queue-all", "replace"];
+            set("overlap", self.rng.one_of(overlaps).to_owned());
+        }
         // Also those that are new.
         for policy in POLICIES.iter().filter(|policy| parse_duration(policy.example).is_ok()) {
             if policy.name != "lease" && self.rng.one_in(2) {
@@ -233,15 +244,13 @@ impl World {
     }
 
     fn assign(&mut self) -> Command {
-        let ready: Vec<RunId> = self
-            .runs()
-            .iter()
-            .filter(|run| !run.state.is_terminal())
-            .map(|run| run.id)
-            .collect();
         let mut items = Vec::new();
-        for run in ready {
-            if let Some(session) = self.rng.pick(&self.sessions.clone())
+        for run in self.runs().iter().filter(|run| !run.state.is_terminal()) {
+            let own = run.required_worker().filter(|_| !self.rng.one_in(5));
+            let own = own
+                .and_then(|name| read_record(&self.tables, &Key::Worker(name), Kind::WorkerEntry).expect("readable"));
+            let run = run.id;
+            if let Some(session) = own.or_else(|| self.rng.pick(&self.sessions.clone()))
                 && !self.rng.one_in(3)
             {
                 let prefetch = self.rng.one_in(4);
@@ -249,6 +258,22 @@ impl World {
             }
         }
         Command::Assign { items }
+    }
+
+    /// Expands a ready parent most of the time. Its workers are the suitable ones, or any.
+    fn expand(&mut self) -> Command {
+        let mut parents = self.runs();
+        parents.retain(|run| run.is_parent() && run.state == RunState::Ready);
+        let any = (0..4)
+            .filter(|_| !self.rng.one_in(4))
+            .map(|n| format!("w{n}"))
+            .collect();
+        let (run, workers) = match self.rng.pick(&parents) {
+            Some(parent) if self.rng.one_in(3) => (parent.id, select_workers(&self.tables, &parent).expect("readable")),
+            Some(parent) => (parent.id, any),
+            None => (self.run_id(), any),
+        };
+        Command::Expand { run, workers }
     }
 
     fn drain(&mut self) -> Command {
@@ -289,7 +314,8 @@ impl World {
     }
 
     fn command(&mut self) -> Command {
-        match self.rng.below(47) {
+        match self.rng.below(51) {
+            47..=50 => self.expand(),
             40..=42 => self.calendar(),
             43 => self.search_result_command(),
             46 if self.rng.below(2) == 0 => Command::Beat,
@@ -503,8 +529,8 @@ fn step(tables: &mut MemTables, checker: &mut Checker, entries: &[(LogPosition, 
     outcomes
 }
 
-/// Returns the number of revoked tokens.
-fn run_seed(seed: u64, steps: u64) -> usize {
+/// Returns the numbers of revoked tokens and of started children.
+fn run_seed(seed: u64, steps: u64) -> (usize, usize) {
     let mut world = World {
         rng: Rng(seed),
         now: 1_000_000,
@@ -517,6 +543,7 @@ fn run_seed(seed: u64, steps: u64) -> usize {
     let mut checker = Checker::default();
     let (mut batching, mut batching_checker) = (MemTables::new(), Checker::default());
     let mut batch = Vec::new();
+    let mut children = BTreeSet::new();
     for _ in 0..steps {
         world.now += world.rng.below(400) as i64;
         world.index += 1;
@@ -556,6 +583,11 @@ fn run_seed(seed: u64, steps: u64) -> usize {
         if world.rng.one_in(7) {
             step(&mut batching, &mut batching_checker, &std::mem::take(&mut batch));
             assert!(batching == world.tables, "{place}: replicas differ");
+            let started = world
+                .runs()
+                .into_iter()
+                .filter(|run| run.child.is_some() && run.attempts_count > 0);
+            children.extend(started.map(|run| run.id));
             assert!(
                 checker == batching_checker && checker == Checker::read(&world.tables).expect("readable"),
                 "{place}: the incremental checker differs from one that reads the tables"
@@ -576,7 +608,7 @@ fn run_seed(seed: u64, steps: u64) -> usize {
         "seed {seed}: only {} tasks",
         meta.last_task
     );
-    world.revoked.len()
+    (world.revoked.len(), children.len())
 }
 
 /// All tables except `Meta`, whose time changes with every entry.
@@ -599,12 +631,14 @@ fn random_commands_keep_every_invariant() {
             (1..=most).chain(fresh..fresh + most / 2).collect()
         }
     };
-    let mut revoked = 0;
+    let (mut revoked, mut children) = (0, 0);
     for seed in &seeds {
         println!("seed {seed}");
-        revoked += run_seed(*seed, 400);
+        let counts = run_seed(*seed, 400);
+        (revoked, children) = (revoked + counts.0, children + counts.1);
     }
     assert!(revoked > 0 || seeds.len() == 1, "no token was revoked");
+    assert!(children > 0 || seeds.len() == 1, "no child was started");
 }
 
 #[test]

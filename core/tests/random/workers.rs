@@ -102,18 +102,21 @@ impl World {
             slots: 4,
             labels: BTreeMap::from([("l".to_owned(), self.rng.below(2).to_string())]),
             held,
-            queues: [format!("q{}", self.rng.below(2))].into(),
+            queues: (0..2).map(|_| format!("q{}", self.rng.below(2))).collect(),
             position: self.position(),
             openings: (0..self.rng.below(3)).map(|_| self.rng.below(3)).collect(),
             dedicated: self.rng.one_in(5),
+            temporary: self.rng.one_in(5),
         }
     }
 }
 
-/// Drains or undrains a worker, which may not exist.
+/// Drains, undrains or forgets a worker, which may not exist.
 pub(crate) fn drain_or_undrain_command(rng: &mut Rng) -> Command {
     let (worker, note) = (format!("w{}", rng.below(4)), String::new());
-    if rng.one_in(2) {
+    if rng.one_in(5) {
+        Command::ForgetWorker { worker }
+    } else if rng.one_in(3) {
         Command::DrainWorker { worker, note }
     } else {
         Command::UndrainWorker { worker }

@@ -359,6 +359,7 @@ impl ScriptRunner {
                 position: position(line),
                 openings: parse_openings(line),
                 dedicated: line.options.contains_key("dedicated"),
+                temporary: line.options.contains_key("temporary"),
             },
             "expire" => {
                 let (session, bound) = self.session_and_open_token(line, word(0));
@@ -396,6 +397,14 @@ impl ScriptRunner {
                 note: "disk".into(),
             },
             "undrain-worker" => Command::UndrainWorker { worker: word(0).into() },
+            "forget-worker" => Command::ForgetWorker { worker: word(0).into() },
+            // The workers are those that the leader would select.
+            "expand" => {
+                let run = run_id(word(0));
+                let parent: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
+                let workers = sched_core::children::select_workers(&self.tables, &parent).expect("readable");
+                Command::Expand { run, workers }
+            }
             "close" => {
                 let (session, bound) = self.session_and_open_token(line, word(0));
                 let kept = line.list("keep").map(run_id).collect();
@@ -504,7 +513,10 @@ impl ScriptRunner {
             let run: Run = decode(Kind::Run, &value).expect("run");
             let _ = writeln!(
                 out,
-                "  run {id} {} at={} tries={} losses={} stale={}{}{}",
+                "  run {id}{} {} at={} tries={} losses={} stale={}{}{}",
+                run.required_worker()
+                    .map(|worker| format!(" for {worker}"))
+                    .unwrap_or_default(),
                 show_state(run.state),
                 run.scheduled_at.as_millis(),
                 run.tries,

@@ -19,6 +19,7 @@ pub(super) fn show_state(state: RunState) -> String {
         RunState::Deferred => format!("{word} deferred"),
         RunState::Paused => format!("{word} paused"),
         RunState::Blocked => format!("{word} blocked"),
+        RunState::Absent { until } => format!("{word} absent until={}", until.as_millis()),
         RunState::Delayed { until } => format!("{word} until={}", until.as_millis()),
         RunState::Assigned { token, session } | RunState::Running { token, session } => {
             format!("{word} token={token} session={session}")

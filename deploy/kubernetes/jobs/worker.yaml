@@ -37,5 +37,8 @@ spec:
             - name: SCHED_KUBERNETES
               value: sched-jobs
             # A worker only watches its Jobs.
+            # Each pod has a new name, so tasks for each worker must not wait for the old ones.
+            - name: SCHED_TEMPORARY
+              value: "true"
             - name: SCHED_SLOTS
               value: "100"

@@ -2,7 +2,8 @@
 
 use super::{InstantOrAge, Label, RequestScope};
 use clap::{Args, ValueEnum};
-use sched_core::Rejection;
+use sched_core::{Rejection, RunId};
+use sched_proto::convert::to_wire;
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -30,6 +31,9 @@ pub struct ListRuns {
     /// Only runs for the workers of this queue
     #[arg(long, value_name = "Q")]
     queue: Option<String>,
+    /// Only the children of this run for each worker: 42:3
+    #[arg(long, value_name = "RUN")]
+    parent: Option<String>,
 }
 
 /// A run's state. The aliases are words that people try.
@@ -53,9 +57,12 @@ impl ListRuns {
     /// Returns the message for the first page.
     ///
     /// # Errors
-    /// A time is invalid.
+    /// A time or the parent is invalid.
     pub fn to_message(&self, scope: &RequestScope<'_>) -> Result<v1::ListRunsRequest, Rejection> {
+        let parent = self.parent.as_deref().map(str::parse::<RunId>).transpose();
+        let parent = parent.map_err(|error| Rejection::invalid("parent", error.to_string()))?;
         Ok(v1::ListRunsRequest {
+            parent: parent.map(to_wire::run_id),
             task: self.task.as_deref().and_then(|task| scope.parse_task_ref(task)),
             namespace: scope.namespace_filter(self.task.as_deref()),
             states: self.state.iter().map(|state| *state as i32).collect(),

@@ -78,6 +78,12 @@ pub struct WorkerDrainView {
     pub drained: bool,
 }
 
+/// A worker that the cluster has forgotten.
+#[derive(Serialize, JsonSchema, Debug)]
+pub struct ForgottenWorkerView {
+    pub worker: String,
+}
+
 /// A secret after a change.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct ChangedSecretView {

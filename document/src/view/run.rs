@@ -39,7 +39,7 @@ pub struct RunView {
     pub task: u64,
     pub name: Option<String>,
     pub state: State<v1::RunState>,
-    /// Why a pending run does not run: `ready`, `delayed`, `deferred`, `blocked` or `paused`.
+    /// Why a pending run does not run: `ready`, `delayed`, `deferred`, `blocked`, `paused` or `absent`.
     pub pending: Option<String>,
     pub delayed_until: Option<Instant>,
     /// The zone of its task's times, by its IANA name.
@@ -81,6 +81,23 @@ pub struct RunView {
     pub usual_ms: Option<u64>,
     /// Last line of the output, if it failed.
     pub last_line: Option<String>,
+    /// Of a child: the run whose work it does on one worker.
+    pub parent: Option<String>,
+    /// Of a run for each worker: numbers of its children.
+    pub children: Option<ChildrenView>,
+    /// It is a child that was left out on purpose.
+    pub skipped: bool,
+}
+
+/// Numbers of a run's children. Those that are in none of the others wait or run.
+#[derive(Serialize, JsonSchema, Debug, PartialEq)]
+pub struct ChildrenView {
+    pub total: u32,
+    pub finished: u32,
+    pub failed: u32,
+    pub cancelled: u32,
+    pub skipped: u32,
+    pub lost: u32,
 }
 
 /// Progress of a run.
@@ -138,12 +155,18 @@ impl RunView {
             usual_ms,
             last_line,
             usage,
+            parent,
+            children,
+            skipped,
         } = run;
         let id = id.unwrap_or_default();
         let is_alive = matches!(state, v1::RunState::Assigned | v1::RunState::Running);
         // The worker reports neither value while the attempt is in progress.
         let started = if is_alive {
-            attempts.last().map(|attempt| attempt.assigned_at_unix_ms)
+            attempts
+                .last()
+                .map(|attempt| attempt.assigned_at_unix_ms)
+                .or(started_at_unix_ms)
         } else {
             started_at_unix_ms
         };
@@ -187,6 +210,16 @@ impl RunView {
             snoozes,
             usual_ms,
             last_line: Some(last_line).filter(|line| !line.is_empty()),
+            parent: parent.map(format_run_id),
+            children: children.map(|children| ChildrenView {
+                total: children.total,
+                finished: children.finished,
+                failed: children.failed,
+                cancelled: children.cancelled,
+                skipped: children.skipped,
+                lost: children.lost,
+            }),
+            skipped,
         }
     }
 }

@@ -152,6 +152,7 @@ impl TaskView {
             pause,
             last_scheduled_at_unix_ms,
             runs_created,
+            newest_run: _,
             live,
             deferred,
             finished,

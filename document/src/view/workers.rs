@@ -21,6 +21,8 @@ pub struct WorkerView {
     pub labels: BTreeMap<String, String>,
     /// It takes only runs that require at least one of its labels.
     pub dedicated: bool,
+    /// The cluster forgets it when it is gone.
+    pub temporary: bool,
     pub session: Option<String>,
     pub last_contact_ms: Option<u64>,
     /// Its fault, if it has one.
@@ -43,6 +45,7 @@ impl WorkerView {
             fault,
             queues: _,
             dedicated,
+            temporary,
         } = worker;
 
         let drain = drain.as_ref();
@@ -57,6 +60,7 @@ impl WorkerView {
             node: node.map(|node| node.to_string()),
             labels: labels.into_iter().collect(),
             dedicated,
+            temporary,
             session: Some(session).filter(|session| !session.is_empty()),
             last_contact_ms,
             fault: Some(fault).filter(|fault| !fault.is_empty()),

@@ -82,6 +82,7 @@ fn setup_commands() -> Vec<Command> {
             position: None,
             openings: vec![1],
             dedicated: false,
+            temporary: false,
         },
         submit("b", Schedule::Now, "at-most-once"),
         submit("c", Schedule::Manual, "at-least-once"),
@@ -149,6 +150,11 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::Retry { run: run(1) },
         Command::Cancel { run: run(2) },
         Command::CancelAll { task: a.clone() },
+        Command::Expand {
+            run: RunId::new(TaskId(1), 1),
+            workers: ["w".into()].into(),
+        },
+        Command::ForgetWorker { worker: "w".into() },
         Command::Pause {
             task: a.clone(),
             until: Some(timestamp(NOW * 9)),

@@ -23,10 +23,10 @@ use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::check_params_not_redacted;
 use sched_proto::v1::{
     BackfillReply, BackfillRequest, CancelAllReply, CancelAllRequest, CancelRequest, ClearSpoolReply,
-    ClearSpoolRequest, DequeueRequest, DrainWorkerReply, DrainWorkerRequest, MoveRequest, PauseRequest,
-    ResetClockReply, ResetClockRequest, ResolveRequest, ResumeRequest, RetryRequest, RunReply, ShutdownReply,
-    ShutdownRequest, StartReply, StartRequest, TaskReply, TriggerRequest, UndrainWorkerReply, UndrainWorkerRequest,
-    move_request,
+    ClearSpoolRequest, DequeueRequest, DrainWorkerReply, DrainWorkerRequest, ForgetWorkerReply, ForgetWorkerRequest,
+    MoveRequest, PauseRequest, ResetClockReply, ResetClockRequest, ResolveRequest, ResumeRequest, RetryRequest,
+    RunReply, ShutdownReply, ShutdownRequest, StartReply, StartRequest, TaskReply, TriggerRequest, UndrainWorkerReply,
+    UndrainWorkerRequest, move_request,
 };
 use sched_raft::ProposeError;
 
@@ -209,6 +209,17 @@ pub(super) async fn undrain_worker(
     validate::validate_name("worker", &call.worker)?;
     propose(api, &asked, Command::UndrainWorker { worker: call.worker }).await?;
     Ok(UndrainWorkerReply {})
+}
+
+pub(super) async fn forget_worker(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: ForgetWorkerRequest,
+) -> Result<ForgetWorkerReply, ApiError> {
+    let asked = RequestContext::from_request(caller, &mut call)?;
+    validate::validate_name("worker", &call.worker)?;
+    propose(api, &asked, Command::ForgetWorker { worker: call.worker }).await?;
+    Ok(ForgetWorkerReply {})
 }
 
 /// Clears the spool in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues

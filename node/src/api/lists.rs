@@ -1,6 +1,6 @@
 //! Paged lists. Each page reads a bounded number of records, however few match the filters or are in a namespace of the caller.
 
-use super::reads::{progress, read_barrier, resolve_task};
+use super::reads::{find_run, progress, read_barrier, resolve_task};
 use super::task_lists::Filter;
 use super::{ApiContext, redact};
 use crate::auth::Caller;
@@ -157,12 +157,19 @@ struct RunFilter {
     /// Worker of the newest attempt; empty for any.
     worker: String,
     queue: Option<String>,
+    /// Lists the children of this run.
+    parent: Option<RunId>,
 }
 
 impl RunFilter {
+    /// Whether the list has children. Usually their parent stands for them, but it has no worker and is never LOST.
+    fn includes_children(&self) -> bool {
+        self.parent.is_some() || !self.worker.is_empty() || self.states == [RunState::Lost]
+    }
+
     fn matches(&self, run: &Run) -> bool {
-        let worker = || run.attempts.last().map(|attempt| attempt.worker.as_str());
-        (self.worker.is_empty() || worker() == Some(self.worker.as_str()))
+        (run.child.is_none() || self.includes_children())
+            && (self.worker.is_empty() || run.worker() == Some(self.worker.as_str()))
             && (self.states.is_empty() || self.states.contains(&to_wire::run_state(run.state)))
             && (self.queue.is_none() || self.queue == run.queue)
             && !self.is_before_range(run.scheduled_at)
@@ -238,14 +245,18 @@ fn scan_latest_runs(
     Ok(found)
 }
 
-/// Returns the runs between two positions that a worker has, or had when it was lost.
+/// Returns the runs between two positions that a worker has, or had when it was lost, and the parents of such runs.
 fn scan_runs_held_by_worker(
     view: &impl View,
     (oldest, below): (&[u8], &[u8]),
 ) -> Result<Vec<(Position, RunId)>, StorageFault> {
     let (prefix, _) = Key::unfinished_runs_range();
     let mut found = Vec::new();
-    for (from, to) in [Key::running_runs_range(), Key::lost_runs_range()] {
+    for (from, to) in [
+        Key::running_runs_range(),
+        Key::lost_runs_range(),
+        Key::expanded_runs_range(),
+    ] {
         for (key, _) in view.scan(Table::Running, &from, &to, READS_PER_PAGE_MAX)? {
             let id = decode_run_id(&key)?;
             if let Some(run) = state::read_run(view, id)? {
@@ -283,6 +294,11 @@ pub(super) async fn list_runs(
         tasks: Filter::new(call.namespace, call.labels, "")?,
         worker: call.worker,
         queue: call.queue,
+        parent: call
+            .parent
+            .map(|parent| from_wire::run_id(Some(parent)))
+            .transpose()
+            .map_err(|e| status::from_reject(&e))?,
     };
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor());
@@ -292,6 +308,17 @@ pub(super) async fn list_runs(
     let access = caller.authorize(&view, Call::ListRuns)?;
     filter.tasks.check_access(&access, Call::ListRuns)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
+    let parent = filter.parent.map(|id| find_run(&view, &access, id)).transpose()?;
+    if parent
+        .as_ref()
+        .zip(task)
+        .is_some_and(|(parent, task)| parent.id.task != task)
+    {
+        return Err(status::invalid_field(
+            "parent",
+            "is a run of another task; omit the task",
+        ));
+    }
     let term = api.leadership.term();
     let sessions = api.replica.view();
     let shown = move |run: &Run, task: &RunTaskInfo| {
@@ -303,6 +330,10 @@ pub(super) async fn list_runs(
             .can_access_namespace(&run.namespace)
             .then(|| redact::redact_run(&access, shown))
     };
+    if let Some(parent) = parent {
+        let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
+        return offload(move || list_children(&view, &parent, &filter, first, limit, shown).or_stop()).await;
+    }
     match task {
         Some(id) => {
             let below = parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX);
@@ -318,6 +349,40 @@ pub(super) async fn list_runs(
             offload(move || list_all_runs(&view, &filter, below, limit, shown).or_stop()).await
         }
     }
+}
+
+/// Returns children of a run, in ascending order, from a run number on.
+fn list_children(
+    view: &impl View,
+    parent: &Run,
+    filter: &RunFilter,
+    first: u64,
+    limit: usize,
+    shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
+) -> Result<ListRunsReply, StorageFault> {
+    let mut tasks = HashMap::new();
+    let of_task = cached_task_info(view, &mut tasks, parent.id.task, &filter.tasks)?;
+    let (mut page, mut cursor) = (Page::new(limit), String::new());
+    for number in parent
+        .children
+        .unwrap_or_default()
+        .numbers()
+        .filter(|number| *number >= first)
+    {
+        if page.is_full() {
+            cursor = number.to_string();
+            break;
+        }
+        if let Some(run) = state::read_run(view, RunId::new(parent.id.task, number))?.filter(|run| filter.matches(run))
+            && let Some(shown) = of_task.and_then(|of_task| shown(&run, of_task))
+        {
+            page.push(shown);
+        }
+    }
+    Ok(ListRunsReply {
+        runs: page.items,
+        cursor,
+    })
 }
 
 /// Returns runs of one task, in descending order, below a run number. `shown` leaves out those that the caller may not see.
@@ -346,7 +411,17 @@ fn list_task_runs(
             let id = decode_run_id(&key)?;
             below = id.number;
             page.read += 1;
-            if let Some(run) = state::read_run(view, id)?.filter(|run| filter.matches(run))
+            let run = state::read_run(view, id)?;
+            if let Some(parent) = run
+                .as_ref()
+                .and_then(Run::parent)
+                .filter(|_| !filter.includes_children())
+                && let Some(children) = state::read_run(view, parent)?.and_then(|parent| parent.children)
+            {
+                below = children.first;
+                continue 'pages;
+            }
+            if let Some(run) = run.filter(|run| filter.matches(run))
                 && let Some(of_task) = of_task
                 && let Some(shown) = shown(&run, of_task)
             {

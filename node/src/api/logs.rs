@@ -10,7 +10,6 @@ use futures::Stream;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::ids::RunId;
-use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use sched_core::run::Run;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::LOGS_CHUNK_BYTES_MAX;
@@ -58,6 +57,12 @@ pub(super) async fn stream_attempt_output(
     let access = caller.authorize(&view, Call::Logs)?;
     let run = find_run(&view, &access, id)?;
     drop(view);
+    if run.is_parent() && run.attempts_count == 0 {
+        let problem = format!(
+            "{id} has a child on each worker, and only those have output; name a child, or use `schedcli logs {id} --worker NAME`"
+        );
+        return Err(status::invalid_field("run", problem));
+    }
     if call.attempt > run.attempts_count {
         let text = format!(
             "attempt {} of run {id}, which has had {}",
@@ -239,13 +244,16 @@ impl Reader {
             let newest = attempt == run.attempts_count;
             // An attempt has ended if its run no longer has a holder.
             let live = newest && run.state.current_attempt_and_session().is_some();
+            let bytes_max = run.output_tail_bytes_max();
             match self.request_output(&run, attempt, offset, wait && live).await {
                 Ok(chunk) => match chunk.status() {
                     OutputStatus::Ok => return Ok(OutputPiece::Chunk(chunk)),
                     OutputStatus::NotFound if live && !wait => return Ok(OutputPiece::Nothing),
                     // The attempt is about to start, or has no output.
                     OutputStatus::NotFound if live => self.wait_for_change().await?,
-                    OutputStatus::NotFound => return Ok(piece_from_record(newest.then_some(run.output_tail))),
+                    OutputStatus::NotFound => {
+                        return Ok(piece_from_record(newest.then_some(run.output_tail), bytes_max));
+                    }
                     OutputStatus::Busy => sleep(RETRY_DELAY).await,
                     OutputStatus::Failed | OutputStatus::Unspecified => {
                         let text = format!("the worker cannot read the output of run {}: {}", self.id, chunk.reason);
@@ -254,7 +262,7 @@ impl Reader {
                 },
                 Err(OutputError::Busy) => sleep(RETRY_DELAY).await,
                 Err(OutputError::Unreachable) if !live && newest => {
-                    return Ok(piece_from_record(Some(run.output_tail)));
+                    return Ok(piece_from_record(Some(run.output_tail), bytes_max));
                 }
                 Err(OutputError::Unreachable) if live && wait && absent < WORKER_RECONNECT_TIMEOUT => {
                     sleep(RETRY_DELAY).await;
@@ -327,15 +335,16 @@ fn attempt_worker(run: &Run, attempt: u32) -> Option<&str> {
 }
 
 /// Returns the output from the run's record, which has only the tail of the newest attempt: all of it, if it is short.
-fn piece_from_record(tail: Option<Vec<u8>>) -> OutputPiece {
+fn piece_from_record(tail: Option<Vec<u8>>, bytes_max: usize) -> OutputPiece {
     let output = Bytes::from(tail.unwrap_or_default());
-    let tail_only = output.is_empty() || output.len() >= OUTPUT_TAIL_BYTES_MAX;
+    let tail_only = output.is_empty() || output.len() >= bytes_max;
     OutputPiece::Record { output, tail_only }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 
     #[test]
     fn a_short_output_in_the_record_is_complete() {
@@ -347,7 +356,7 @@ mod tests {
             (None, true),
         ] {
             let len = tail.as_ref().map_or(0, Vec::len);
-            let OutputPiece::Record { output, tail_only } = piece_from_record(tail) else {
+            let OutputPiece::Record { output, tail_only } = piece_from_record(tail, OUTPUT_TAIL_BYTES_MAX) else {
                 panic!("{len} bytes are not from the record")
             };
             assert_eq!((output.len(), tail_only), (len, expected));

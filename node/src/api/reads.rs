@@ -12,11 +12,12 @@ use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
+use sched_core::children::find_worker_absence;
 use sched_core::codec::Kind;
 use sched_core::explain::{self, NextOccurrenceFacts};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::LEDGER_LINES_MAX;
-use sched_core::run::{LedgerLine, Run};
+use sched_core::run::{LedgerLine, Run, RunState};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{Key, Table, View, decode_record};
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
@@ -79,7 +80,8 @@ pub(super) fn task_to_wire(
         shown.waiting = true;
         for number in &status.live {
             let run = state::read_run(view, RunId::new(id, *number))?;
-            shown.waiting &= run.is_none_or(|run| run.state.current_attempt_and_session().is_none());
+            shown.waiting &= run
+                .is_none_or(|run| run.state.current_attempt_and_session().is_none() && run.state != RunState::Expanded);
         }
     }
     Ok(shown)
@@ -102,14 +104,18 @@ pub(super) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
     )
 }
 
-/// Returns a run in wire form. If its worker is silent, its reason says since when.
+/// Returns a run in wire form. If its worker is silent or absent, its reason says since when.
 pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
     let session = run
         .state
         .current_attempt_and_session()
         .and_then(|(_, id)| state::session(view, id).or_stop());
-    if let Some(no_contact) = session.and_then(|session| session.no_contact_message()) {
+    let note = match run.state {
+        RunState::Absent { .. } => find_worker_absence(view, run).or_stop().map(|absence| absence.reason),
+        _ => session.and_then(|session| session.no_contact_message()),
+    };
+    if let Some(no_contact) = note {
         let separator = if shown.reason.is_empty() { "" } else { "; " };
         shown.reason = format!("{no_contact}{separator}{}", shown.reason);
     }
@@ -334,7 +340,7 @@ fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> R
         }
         WaitTarget::Task(id) => {
             let (task, status) = task_and_status(view, id)?;
-            let newest = RunId::new(id, status.runs_created);
+            let newest = RunId::new(id, status.newest_run);
             let run = state::read_run(view, newest).or_stop();
             Ok(WaitReply {
                 ended: status.state.is_ended(),

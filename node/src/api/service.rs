@@ -95,6 +95,7 @@ serve! {
         workers(WorkersRequest) -> WorkersReply = workers::list;
         drain_worker(DrainWorkerRequest) -> DrainWorkerReply = changes::drain_worker;
         undrain_worker(UndrainWorkerRequest) -> UndrainWorkerReply = changes::undrain_worker;
+        forget_worker(ForgetWorkerRequest) -> ForgetWorkerReply = changes::forget_worker;
         set_calendar(SetCalendarRequest) -> SetCalendarReply = calendars::set;
         delete_calendar(DeleteCalendarRequest) -> DeleteCalendarReply = calendars::delete;
         get_calendar(GetCalendarRequest) -> GetCalendarReply = calendars::get;

@@ -242,7 +242,7 @@ fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirem
     let Command::Submit { spec, policy, .. } = &item.command else {
         return None;
     };
-    let is_ready = spec.schedule == Schedule::Now && policy.run.group.is_none();
+    let is_ready = spec.schedule == Schedule::Now && policy.run.group.is_none() && !policy.run.each_worker;
     is_ready
         .then(|| WorkerRequirements::for_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
 }

@@ -11,14 +11,13 @@ use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::next_after_pause;
-use sched_core::run::{self, Run};
+use sched_core::run;
 use sched_core::schedule::{Calendars, NextOccurrence, Occurrences, Recurrence};
 use sched_core::tables::{
-    Key, Table, View, WaitingEntry, decode_due_time, decode_ended_run_key, decode_record, decode_run,
-    decode_waiting_queue_key, scan_waiting_queue,
+    Key, Table, View, WaitingEntry, decode_due_time, decode_ended_run_key, decode_run, decode_waiting_queue_key,
+    scan_waiting_queue,
 };
 use sched_core::task::{NextRun, RunOutcome, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
@@ -128,9 +127,12 @@ impl TimelineRows {
         let mut past = Self::default();
         past.order.push((task, None));
         past.rows.insert(task, Row::default());
-        let (first, end) = Key::task_runs_range(task, 0);
-        for (key, value) in view.scan_back(Table::Runs, &first, &end, RUNS_AND_OCCURRENCES_PER_TASK_MAX)? {
-            let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
+        let mut below = u64::MAX;
+        for _ in 0..RUNS_AND_OCCURRENCES_PER_TASK_MAX {
+            let Some(run) = state::run_before(view, RunId::new(task, below))? else {
+                break;
+            };
+            below = run.id.number;
             if run.scheduled_at < from || run.scheduled_at >= to {
                 continue;
             }

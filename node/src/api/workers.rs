@@ -8,6 +8,7 @@ use crate::leader::registry::SessionContact;
 use crate::shared::StopOnFault;
 use crate::state;
 use sched_core::call::Call;
+use sched_core::children::absent_workers;
 use sched_core::ids::SessionId;
 use sched_core::session::{ANY_QUEUE, DrainedWorker, NODE_QUEUE, Session};
 use sched_proto::limits::CURSOR_BYTES_MAX;
@@ -26,6 +27,16 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
     caller.authorize(&view, Call::Workers)?;
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
     let mut sessions = Vec::new();
+    for absent in absent_workers(&view).or_stop() {
+        let worker = Worker {
+            state: WorkerState::Gone.into(),
+            session: String::new(),
+            slots: 0,
+            last_contact_ms: u64::try_from(api.clock.now().millis_since(absent.since)).ok(),
+            ..session_to_worker(SessionId::default(), absent.session, None)
+        };
+        found.insert(worker.name.clone(), worker);
+    }
     for (id, session) in state::sessions(&view).or_stop() {
         let contact = api
             .leadership
@@ -103,6 +114,7 @@ fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionCon
         running: 0,
         labels: session.labels.into_iter().collect(),
         dedicated: session.dedicated,
+        temporary: session.temporary,
         last_contact_ms: contact.map(|contact| u64::try_from(contact.ago.as_millis()).unwrap_or(u64::MAX)),
         drain: None,
         fault: String::new(),

@@ -7,7 +7,7 @@ use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use prost::Message as _;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
-use sched_core::run::RunState;
+use sched_core::run::{PARENT_CLASS, RunState};
 use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
 use sched_proto::convert::worker::attempt_to_wire;
@@ -28,6 +28,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, mut
                 tracing::debug!(missed, term = term.number, "effects missed, rescanning all duties");
                 term.ticker.request_full_scan();
                 term.drain.notify_one();
+                term.expand.notify_one();
                 term.notify.notify_one();
                 resend_assigned_runs(&shared, &term).or_stop();
             }
@@ -45,6 +46,8 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
             LeaderHint::Due { priority, at } => term.ticker.notify_due(*priority, *at),
             LeaderHint::WakeTicker => term.ticker.request_full_scan(),
             LeaderHint::WakeDrain => term.drain.notify_one(),
+            LeaderHint::RunReady(place) if place.class == PARENT_CLASS => term.expand.notify_one(),
+            LeaderHint::WakeDispatcher => term.expand.notify_one(),
             LeaderHint::StartAttempt { run, token, session } => {
                 shared.counters.assigned.add(1);
                 let view = view.get_or_insert_with(|| shared.replica.shared_view());
@@ -79,7 +82,6 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
             // Handled by watchers, `dispatcher`, `events`, `heartbeats` and `traces`.
             LeaderHint::AccessChanged
             | LeaderHint::RunReady(_)
-            | LeaderHint::WakeDispatcher
             | LeaderHint::AttemptEnded { .. }
             | LeaderHint::WorkerDrained { .. }
             | LeaderHint::RunChanged { .. }

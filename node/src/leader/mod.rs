@@ -9,6 +9,7 @@ pub(crate) mod clocks;
 pub(crate) mod disk_guard;
 mod dispatcher;
 mod effects;
+mod expander;
 mod janitor;
 mod keys;
 mod leases;
@@ -67,6 +68,7 @@ pub(crate) struct LeaderTerm {
     pub(crate) registry: WorkerRegistry,
     ticker: ticker::TickerWaker,
     drain: Notify,
+    expand: Notify,
     notify: Notify,
     reports: reports::Queue,
     /// Set while this node's clock, or the state's time, is too far from the majority's clocks. Nothing is fired meanwhile.
@@ -219,6 +221,7 @@ impl LeaderJobs {
             registry: WorkerRegistry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
             ticker: ticker::TickerWaker::default(),
             drain: Notify::new(),
+            expand: Notify::new(),
             notify: Notify::new(),
             reports,
             // Nothing is fired until a majority's clocks are known.
@@ -240,6 +243,7 @@ impl LeaderJobs {
         tasks.spawn(traces::run(shared.clone(), term.clone(), closed));
         tasks.spawn(ticker::run(shared.clone(), term.clone()));
         tasks.spawn(dispatcher::run(shared.clone(), term.clone(), dispatch, queue));
+        tasks.spawn(expander::run(shared.clone(), term.clone()));
         tasks.spawn(spool_release::run(shared.clone(), term.clone()));
         tasks.spawn(leases::confirm_heartbeats(shared.clone(), term.clone()));
         tasks.spawn(leases::expire_sessions(shared.clone(), term.clone()));

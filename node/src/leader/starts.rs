@@ -71,6 +71,11 @@ impl AssignedAttempt {
         } else {
             DeliveryGuarantee::AtLeastOnce
         };
+        let parent = run
+            .parent()
+            .map(|parent| state::read_run(view, parent))
+            .transpose()?
+            .flatten();
         let trace = traces::attempt_trace_context(shared, &run, &task);
         Ok(Some(Run {
             attempt: Some(attempt_to_wire(id, token)),
@@ -81,7 +86,8 @@ impl AssignedAttempt {
             action: task.spec.action.bytes.into(),
             // The policies at the time of the assignment: the task may have changed since.
             time_limit_ms: attempt.time_limit_ms,
-            params: trigger_params(&run.params),
+            params: trigger_params(&parent.as_ref().unwrap_or(&run).params),
+            worker: run.required_worker().unwrap_or_default().to_owned(),
             delivery: delivery_to_wire(delivery).into(),
             lease_ms: attempt.lease_ms,
             can_be_followed: attempt.can_be_followed,

@@ -246,6 +246,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         }),
         last_scheduled_at_unix_ms: status.last_scheduled.map(Timestamp::as_millis),
         runs_created: status.runs_created,
+        newest_run: status.newest_run,
         live: status.live.clone(),
         deferred: status.deferred.clone(),
         finished: status.finished,
@@ -305,11 +306,14 @@ pub fn lost_run_outcome(resolution: LostRunOutcome) -> v1::Resolution {
 /// A run's state. [`run`] adds why it is pending.
 pub fn run_state(state: RunState) -> v1::RunState {
     match state {
-        RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {
-            v1::RunState::Pending
-        }
+        RunState::Ready
+        | RunState::Delayed { .. }
+        | RunState::Deferred
+        | RunState::Blocked
+        | RunState::Paused
+        | RunState::Absent { .. } => v1::RunState::Pending,
         RunState::Assigned { .. } => v1::RunState::Assigned,
-        RunState::Running { .. } => v1::RunState::Running,
+        RunState::Running { .. } | RunState::Expanded => v1::RunState::Running,
         RunState::Lost { .. } => v1::RunState::Lost,
         RunState::Finished => v1::RunState::Finished,
         RunState::Failed => v1::RunState::Failed,
@@ -352,14 +356,19 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         RunState::Deferred => (v1::Pending::Deferred, None),
         RunState::Blocked => (v1::Pending::Blocked, None),
         RunState::Paused => (v1::Pending::Paused, None),
+        RunState::Absent { until } => (v1::Pending::Absent, Some(until)),
         _ => (v1::Pending::Unspecified, None),
     };
     let attempt_began = run.attempts.last().map(|attempt| attempt.assigned_at);
     let (started_at, ran_ms, exit_code) = match run.state {
-        RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {
-            (None, None, None)
-        }
+        RunState::Ready
+        | RunState::Delayed { .. }
+        | RunState::Deferred
+        | RunState::Blocked
+        | RunState::Paused
+        | RunState::Absent { .. } => (None, None, None),
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => (attempt_began, None, None),
+        RunState::Expanded => (run.started_at, None, None),
         RunState::Finished | RunState::Failed | RunState::Terminated => {
             (run.started_at.or(attempt_began), run.ran_ms, run.exit_code)
         }
@@ -379,7 +388,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         ran_ms,
         ended_at_unix_ms: run.ended_at.map(Timestamp::as_millis),
         late_ms: run.assigned_at.map(|at| at.millis_since(run.scheduled_at)),
-        worker: run.attempts.last().map(|last| last.worker.clone()).unwrap_or_default(),
+        worker: run.worker().unwrap_or_default().to_owned(),
         attempts_count: run.attempts_count,
         attempts: run.attempts.iter().map(attempt).collect(),
         exit_code,
@@ -398,6 +407,16 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         progress: None,
         queue: run.queue.clone(),
         usual_ms: task.usual_ms,
+        parent: run.parent().map(run_id),
+        children: run.children.map(|children| v1::Children {
+            total: children.total,
+            finished: children.finished,
+            failed: children.failed,
+            cancelled: children.cancelled,
+            skipped: children.skipped,
+            lost: children.lost,
+        }),
+        skipped: run.is_skipped(),
         last_line: match run.state {
             RunState::Failed => last_line(&run.output_tail),
             _ => String::new(),
@@ -416,6 +435,12 @@ fn last_line(output: &[u8]) -> String {
 
 /// Returns the reason for a run's state. The reason of a ready run is derived here, because nothing changes its record while it waits.
 fn run_state_reason(run: &Run) -> String {
+    if let Some(children) = run
+        .children
+        .filter(|_| run.state == RunState::Expanded && run.reason.is_empty())
+    {
+        return children.summary();
+    }
     let wanted = sched_core::explain::describe_worker_requirements(run);
     if run.state == RunState::Ready && !wanted.is_empty() && run.reason.is_empty() {
         return format!("waiting for a worker{wanted}");

@@ -91,6 +91,8 @@ pub struct Job {
     pub try_number: u32,
     /// Trace to which the attempt belongs.
     pub trace: Option<TraceContext>,
+    /// Name of the worker, if the task runs on each one.
+    pub worker: Option<String>,
 }
 
 /// Values of secrets by name. They stay in memory, and no debug output contains them.
@@ -182,6 +184,7 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         secrets: job.secrets.0.clone().into_iter().collect(),
         try_number: job.try_number,
         traceparent: traceparent(job.trace),
+        worker: job.worker.clone().unwrap_or_default(),
     }
 }
 
@@ -218,6 +221,7 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         run: id,
         token,
         namespace: run.namespace,
+        worker: Some(run.worker).filter(|name| !name.is_empty()),
         task_name: Some(run.task_name).filter(|name| !name.is_empty()),
         scheduled_at: Timestamp::from_millis(run.scheduled_at_ms),
         attempt_number: run.attempt_number,
@@ -351,6 +355,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
             .collect::<Result<_, _>>()?,
         queues: hello.queues.into_iter().collect(),
         dedicated: hello.dedicated,
+        temporary: hello.temporary,
     })
 }
 

@@ -204,6 +204,7 @@ impl SimWorker {
             prefetch: self.prefetch,
             pause_factor: 0.5 + f64::from(u32::try_from(chance.next_below(500)).unwrap_or(0)) / 1000.0,
             dedicated: false,
+            temporary: false,
         };
         let mut nodes = self.nodes.clone();
         let first = chance.next_below(nodes.len() as u64);

@@ -243,6 +243,14 @@ impl Client {
                 duration_ms *= 2;
             }
         }
+        if self.chance.chance_permille(120) {
+            policy.push(Param::new("each_worker", "true"));
+            for name in ["parallel", "stop_after"] {
+                if self.chance.chance_permille(400) {
+                    policy.push(Param::new(name, "1"));
+                }
+            }
+        }
         let periodic = self.recurring_task_count();
         let form = wanted.unwrap_or_else(|| match self.chance.next_below(10) {
             0..4 => Form::Now(NowSchedule {}),

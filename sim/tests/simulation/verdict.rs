@@ -257,6 +257,7 @@ fn check_occurrences(
 ) -> Result<(), StorageFault> {
     let mut times: Vec<i64> = read_runs(view, id)?
         .iter()
+        .filter(|run| run.child.is_none())
         .map(|run| run.scheduled_at.as_millis())
         .collect();
     times.sort_unstable();
@@ -295,7 +296,7 @@ fn check_one_shot_task(
         return Ok(());
     }
     let mark = &told.mark;
-    match (status.next, status.runs_created) {
+    match (status.next, status.newest_run) {
         (NextRun::At(at), 0) if at.as_millis() < env.now_ms() - PROGRESS_TIMEOUT_MS => {
             env.record_finding(format!("{mark} ({id}) was due at {at} and has no run"));
         }
@@ -307,7 +308,7 @@ fn check_one_shot_task(
         _ => {}
     }
     for run in read_runs(view, id)? {
-        if run.state == RunState::Finished && !recorder.has_started(run.id) {
+        if run.state == RunState::Finished && !run.is_parent() && !recorder.has_started(run.id) {
             let run: RunId = run.id;
             env.record_finding(format!("{mark}: run {run} is finished and never started"));
         }

@@ -105,6 +105,46 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
     });
 }
 
+#[test]
+fn a_run_for_each_of_a_thousand_workers_starts_on_all_within_two_seconds() {
+    const START_TIME_MAX: Duration = Duration::from_secs(2);
+    let workers = sched_core::limits::CHILDREN_MAX;
+    let plan = Plan::nodes(3).with_option("--slots", "0");
+    scenario(plan, Duration::from_secs(400), async |cluster| {
+        // In steps, because one process computes the handshakes of all.
+        let mut fleet = Fleet::start(cluster, 0, 1);
+        for _ in 0..workers / 10 {
+            fleet.add_workers(cluster, 10, 1);
+            fleet.wait_until_connected(EVENT_TIMEOUT).await?;
+        }
+        let mut task = task(Form::Now(sched_proto::v1::NowSchedule {}), sample(1000, 0));
+        task.policy.push(sched_proto::v1::Param::new("each_worker", "true"));
+        let (client, submissions) = (cluster.client()?, [submission(task)?]);
+        let since = Instant::now();
+        for accepted in client.submit_many(&submissions).await? {
+            accepted?;
+        }
+        eventually("all workers have started", EVENT_TIMEOUT, async || {
+            let started = fleet.stats().runs.len();
+            ensure!(started == workers, "{started} of {workers}");
+            Ok(())
+        })
+        .await?;
+        let took = since.elapsed();
+        println!("{workers} children started within {:.0} ms of the submission", ms(took));
+        let parent = cluster.wait_for_state("1:1", "FINISHED", EVENT_TIMEOUT).await?;
+        ensure!(parent["children"]["finished"] == workers, "{parent}");
+        ensure!(
+            fleet.stats().runs.values().all(|runs| *runs == 1),
+            "a worker got two runs"
+        );
+        ensure!(took < START_TIME_MAX, "the last child started after {took:?}");
+        // This many children are deleted as a range.
+        cluster.cli_ok(&["delete-history", "1", "--yes"]).await?;
+        cluster.cli_fails(&["get", "1:1001"], 4, &["1:1001"]).await
+    });
+}
+
 fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }

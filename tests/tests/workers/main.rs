@@ -1,5 +1,6 @@
 //! Workers and their processes: failover, drains, cleanup of processes, copied or damaged data folders, and Jobs of Kubernetes.
 
+mod each_worker;
 mod escape;
 mod escapees;
 mod folders;

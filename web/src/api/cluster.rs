@@ -8,8 +8,9 @@ use sched_core::Rejection;
 use sched_core::text::truncate_for_message;
 use sched_document::request::{RequestScope, Time};
 use sched_document::view::{
-    CalendarSummary, CalendarView, ChangedCalendarView, ClearedSpoolView, ClockView, ClusterCheckView, NodeView,
-    SchedulerState, SettingView, SpoolView, StatusView, WorkerDrainView, WorkerView, format_instant, parse_epoch_day,
+    CalendarSummary, CalendarView, ChangedCalendarView, ClearedSpoolView, ClockView, ClusterCheckView,
+    ForgottenWorkerView, NodeView, SchedulerState, SettingView, SpoolView, StatusView, WorkerDrainView, WorkerView,
+    format_instant, parse_epoch_day,
 };
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{self, ReplaceMember};
@@ -40,6 +41,8 @@ pub(super) fn routes() -> Vec<Route> {
             "Stops assigning runs to a worker"),
         route!(POST "/workers/{worker}/undrain" [UndrainWorker] undrain => WorkerDrainView,
             "Assigns runs to a worker again"),
+        route!(DELETE "/workers/{worker}" [ForgetWorker] forget_worker => ForgottenWorkerView,
+            "Forgets a worker that is gone, so that tasks for each worker no longer wait for it"),
         route!(GET "/spool" [ShowSpool] list_spool(query: Page) => SpoolView,
             "Lists operations that are not in the queue yet")
         .with_paged_response("operations"),
@@ -164,6 +167,16 @@ async fn undrain(input: &ParsedRequest) -> HandlerResult {
     };
     input.call_grpc(request).await?;
     Ok(json_response(&WorkerDrainView { worker, drained: false }))
+}
+
+async fn forget_worker(input: &ParsedRequest) -> HandlerResult {
+    let worker = input.path_param("worker").to_owned();
+    let request = v1::ForgetWorkerRequest {
+        request: None,
+        worker: worker.clone(),
+    };
+    input.call_grpc(request).await?;
+    Ok(json_response(&ForgottenWorkerView { worker }))
 }
 
 async fn list_spool(input: &ParsedRequest, page: Page) -> HandlerResult {

@@ -42,6 +42,8 @@ struct Page {
     no_output: &'static str,
     facts: Vec<DetailRow>,
     result: String,
+    /// Its children, by worker.
+    children: Vec<DetailRow>,
     success: String,
     differences: Vec<DetailRow>,
 }
@@ -93,7 +95,9 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
         is_tail: true,
         ..OutputExcerpt::default()
     });
-    let success = success.into_iter().find(|success| success.id != run.id);
+    let success = success
+        .into_iter()
+        .find(|success| success.id != run.id && run.parent.is_none());
     let differences = success
         .as_ref()
         .map(|success| diff_with_last_success(visit, &run, success))
@@ -117,7 +121,12 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
             _ => lines,
         },
         buttons: buttons(visit, &run),
-        neighbours: neighbour_links(visit, id, newest.first(), success.as_ref()),
+        // The numbers next to a parent or a child are those of children.
+        neighbours: match run.parent {
+            Some(parent) => format!("parent: {}", run_link(visit, parent)),
+            None if run.children.is_some() => String::new(),
+            None => neighbour_links(visit, id, newest.first(), success.as_ref()),
+        },
         output_links: output_links(&run, attempt, &output, &file),
         has_output: !output.data.is_empty() || (!is_over && has_worker),
         is_end: from.is_none(),
@@ -132,6 +141,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
             _ => "The worker that has the output does not answer.",
         },
         facts: build_detail_rows(visit, &run),
+        children: fetch_child_rows(visit, &run).await?,
         result,
         success: success
             .and_then(|success| success.id)
@@ -146,6 +156,35 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
 fn run_link(visit: &PageRequest, run: v1::RunId) -> String {
     let run = format_run_id(run);
     link(&format!("{}runs/{run}", visit.up), &run)
+}
+
+/// Returns a row for each child of a run.
+async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<DetailRow>, Problem> {
+    let mut request = v1::ListRunsRequest {
+        parent: run.id,
+        limit: sched_proto::limits::PAGE_ITEMS_MAX,
+        ..v1::ListRunsRequest::default()
+    };
+    let mut rows = Vec::new();
+    if run.children.is_none() {
+        return Ok(rows);
+    }
+    loop {
+        let page = visit.read_local(request.clone()).await?;
+        rows.extend(page.runs.iter().map(|child| {
+            let (link, state) = (run_link(visit, child.id.unwrap_or_default()), child.state());
+            let state = format!(
+                "<span class=\"state {}\">{}</span>",
+                run_state_class(state),
+                State(state)
+            );
+            detail_row(&child.worker, format!("{link} {state} {}", escape(&child.reason)))
+        }));
+        if page.cursor.is_empty() {
+            return Ok(rows);
+        }
+        request.cursor = page.cursor;
+    }
 }
 
 /// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
@@ -211,7 +250,9 @@ fn buttons(visit: &PageRequest, run: &v1::Run) -> Vec<Button> {
         is_retry: value == "retry",
     };
     match run.state() {
-        RunState::Failed | RunState::Terminated if visit.is_allowed(Call::Retry) => vec![button("retry", "Retry")],
+        RunState::Failed | RunState::Terminated if visit.is_allowed(Call::Retry) && run.parent.is_none() => {
+            vec![button("retry", "Retry")]
+        }
         RunState::Pending | RunState::Assigned | RunState::Running
             if visit.is_allowed(Call::Cancel) && !run.cancelling =>
         {

@@ -395,6 +395,7 @@ pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
         ("SCHED_ATTEMPT_TOKEN".to_owned(), job.token.to_string()),
         ("SCHED_SCHEDULED_AT".to_owned(), job.scheduled_at.to_string()),
     ];
+    identity.extend(job.worker.clone().map(|name| ("SCHED_WORKER".to_owned(), name)));
     identity.extend(
         job.params
             .iter()

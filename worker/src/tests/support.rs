@@ -78,6 +78,7 @@ pub(crate) fn job(n: u64, action: Action) -> Job {
         secrets: Secrets::default(),
         try_number: 1,
         trace: None,
+        worker: None,
     }
 }
 
@@ -304,6 +305,7 @@ pub(crate) fn worker_options(slots: u32, dir: &Path, nodes: watch::Receiver<Vec<
         tracer: Tracer::default(),
         node_tasks: None,
         dedicated: false,
+        temporary: false,
     }
 }
 

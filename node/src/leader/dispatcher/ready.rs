@@ -9,6 +9,7 @@ use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::WorkerRequirements;
+use sched_core::run::PARENT_CLASS;
 use sched_core::tables::{Key, ReadyPosition, Table, View, decode_ready_list_key};
 use sched_core::{StorageFault, Timestamp};
 use std::cmp::Reverse;
@@ -45,8 +46,10 @@ pub(super) struct PlannedAssignment {
 #[derive(Default)]
 pub(super) struct ReadyList {
     parts: BTreeMap<PartitionId, ReadyListPartition>,
-    /// Parts with known demands, by queue.
+    /// Parts with known demands, by queue, except those of children.
     by_queue: BTreeMap<String, BTreeSet<PartitionId>>,
+    /// Parts of children, by worker. There can be as many as workers.
+    by_worker: BTreeMap<String, BTreeSet<PartitionId>>,
     /// Parts whose first run may fit a free slot.
     changed: BTreeSet<PartitionId>,
     /// Parts whose first run cannot be prefetched, and waits for a slot of a worker that prefetches. Later runs must not take its place.
@@ -78,8 +81,11 @@ fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> 
 }
 
 impl ReadyList {
-    /// Notes a run that has become ready.
+    /// Notes a run that has become ready. Parents are left to the expander.
     pub(super) fn add(&mut self, place: ReadyPosition) {
+        if place.class == PARENT_CLASS {
+            return;
+        }
         let (id, head) = ((place.class, place.priority), (place.due, place.run));
         let part = self
             .parts
@@ -113,7 +119,10 @@ impl ReadyList {
             let served = slots
                 .session_queues(session)
                 .filter_map(|queue| self.by_queue.get(queue));
-            for id in served.flatten() {
+            let own = slots
+                .session_worker(session)
+                .and_then(|worker| self.by_worker.get(worker));
+            for id in served.chain(own).flatten() {
                 let demands = self.parts.get(id).and_then(|part| part.demands.as_ref());
                 if demands.is_some_and(|demands| slots.matches_demands(session, demands)) {
                     self.changed.insert(*id);
@@ -221,8 +230,11 @@ impl ReadyList {
             let first = part.head.1;
             let run = state::read_run(view, first)?;
             let run = run.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {first} has no record")))?;
-            let queue = run.queue.clone().unwrap_or_default();
-            self.by_queue.entry(queue).or_default().insert(id);
+            let parts = match run.required_worker() {
+                Some(worker) => self.by_worker.entry(worker.to_owned()),
+                None => self.by_queue.entry(run.queue.clone().unwrap_or_default()),
+            };
+            parts.or_default().insert(id);
             part.demands = Some(WorkerRequirements::from_run(&run));
         }
         Ok(page)
@@ -244,11 +256,14 @@ impl ReadyList {
         let Some(demands) = self.parts.get_mut(&id).and_then(|part| part.demands.take()) else {
             return;
         };
-        let queue = demands.queue.unwrap_or_default();
-        if let Some(parts) = self.by_queue.get_mut(&queue) {
+        let (index, name) = match demands.worker {
+            Some(worker) => (&mut self.by_worker, worker),
+            None => (&mut self.by_queue, demands.queue.unwrap_or_default()),
+        };
+        if let Some(parts) = index.get_mut(&name) {
             parts.remove(&id);
             if parts.is_empty() {
-                self.by_queue.remove(&queue);
+                index.remove(&name);
             }
         }
     }

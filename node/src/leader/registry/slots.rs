@@ -34,7 +34,12 @@ impl SessionEntry {
     }
 
     pub(super) fn meets_requirements(&self, demands: &WorkerRequirements) -> bool {
-        demands.allows_worker(&self.queues, (&self.labels, self.dedicated), &self.namespaces)
+        demands.allows_worker(
+            &self.worker,
+            &self.queues,
+            (&self.labels, self.dedicated),
+            &self.namespaces,
+        )
     }
 
     fn rank(&self, id: SessionId) -> Option<AssignmentRank> {
@@ -133,12 +138,24 @@ impl Slots<'_> {
         demands: &WorkerRequirements,
         is_full: bool,
     ) -> impl Iterator<Item = (SessionId, &SessionEntry)> {
-        let ranks = self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default());
+        // The worker of a child is found by its name.
+        let (named, ranks) = match &demands.worker {
+            Some(worker) => (self.0.by_name.get(worker), None),
+            None => (
+                None,
+                self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default()),
+            ),
+        };
+        let named = named
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.0.sessions.get(id)?.rank(*id));
         let ranks = ranks
             .into_iter()
             .flat_map(move |ranks| ranks.range((is_full, 0, SessionId::default())..));
-        let ranks = ranks.take_while(move |rank| rank.0 == is_full);
-        let entries = ranks.filter_map(|&(.., id)| Some((id, self.0.sessions.get(&id)?)));
+        let ranks = ranks.take_while(move |rank| rank.0 == is_full).copied();
+        let ranks = ranks.chain(named.filter(move |rank| rank.0 == is_full));
+        let entries = ranks.filter_map(|(.., id)| Some((id, self.0.sessions.get(&id)?)));
         entries.filter(|(_, entry)| entry.meets_requirements(demands))
     }
 
@@ -159,6 +176,11 @@ impl Slots<'_> {
     /// Returns the queues of a worker, with the empty name for runs without one.
     pub(in crate::leader) fn session_queues(&self, id: SessionId) -> impl Iterator<Item = &str> {
         self.0.sessions.get(&id).into_iter().flat_map(SessionEntry::queue_names)
+    }
+
+    /// Returns the name of a session's worker.
+    pub(in crate::leader) fn session_worker(&self, id: SessionId) -> Option<&str> {
+        self.0.sessions.get(&id).map(|entry| entry.worker.as_str())
     }
 
     /// Whether a run has a slot of this worker.

@@ -137,6 +137,7 @@ fn worker_choice_respects_namespace_queue_and_labels() {
         let [namespace, queue, require, prefer, avoid] = row;
         let named = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let demands = WorkerRequirements {
+            worker: None,
             namespace: namespace.to_owned(),
             queue: named(queue),
             placement: Placement {

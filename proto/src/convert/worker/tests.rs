@@ -46,6 +46,7 @@ fn jobs() -> Vec<Job> {
             secrets: [("db".to_owned(), Bytes::from("canary"))].into_iter().collect(),
             try_number: 2,
             trace: (i == 0).then(|| TraceContext::new(b"caller", true)),
+            worker: Some("web1".into()),
         })
         .collect()
 }
@@ -149,6 +150,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
         position: Some(position),
         openings: vec![5, 6],
         dedicated: false,
+        temporary: false,
     };
     assert_eq!(session_open_from_wire(hello.clone()), Ok(expected));
 

@@ -1,0 +1,434 @@
+//! `Expand`, and the life cycle of child runs ([`crate::children`]).
+//!
+//! One command creates all children of a parent, so a change of leader cannot leave some of them out. The parent ends in the same step as
+//! its last child. A child whose worker cannot take it is [`RunState::Absent`]; each change of a worker updates its waiting children.
+
+use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
+use super::retry::begin_new_round;
+use crate::children::{Child, Children, find_worker_absence, parallel_group_name};
+use crate::codec::Kind;
+use crate::command::{LeaderHint, Reply};
+use crate::error::StorageFault;
+use crate::ids::{RunId, TaskId};
+use crate::limits;
+use crate::run::{Run, RunState};
+use crate::tables::{Key, Table, View, decode_run};
+use crate::task::{ConcurrencyGroup, OverlapPolicy, TaskStatus};
+use crate::time::Timestamp;
+use std::collections::BTreeSet;
+
+/// Children of a parent that are deleted one by one. More are deleted as a range, which is one change but slows later reads.
+const CHILDREN_DELETED_SINGLY_MAX: u32 = 64;
+
+/// Creates the children of a ready parent. One that is retried keeps its workers, and revives the children that have not finished.
+pub(super) fn expand<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    id: RunId,
+    workers: &BTreeSet<String>,
+) -> Result<Reply, HandlerError> {
+    ctx.reject_if_shut_down()?;
+    ctx.require_entry_capacity()?;
+    let old = ctx.run(id)?;
+    if old.state != RunState::Ready || !old.is_parent() {
+        return Err(wrong_run_state(&old, "only a ready run for each worker gets children").into());
+    }
+    let old_status = ctx.status(id.task)?;
+    let mut status = old_status.clone();
+    let count = old
+        .children
+        .map_or(workers.len(), |children| (children.total - children.finished) as usize);
+    let unfinished = ctx.unfinished_children_of_task(id.task)?.len();
+    let problem = if count == 0 && old.children.is_none() {
+        Some("no worker matches the task".to_owned())
+    } else if count > limits::CHILDREN_MAX {
+        Some(format!(
+            "more than {} workers match the task; select fewer with labels",
+            limits::CHILDREN_MAX
+        ))
+    } else if unfinished + count > limits::UNFINISHED_CHILDREN_MAX {
+        Some(format!(
+            "the task would have more than {} unfinished children",
+            limits::UNFINISHED_CHILDREN_MAX
+        ))
+    } else {
+        None
+    };
+    match problem {
+        Some(reason) => ctx.end_run(&mut status, &old, old.clone(), RunState::Failed, reason)?,
+        None => ctx.start_children(&mut status, &old, workers)?,
+    }
+    ctx.set_status(id.task, Some(&old_status), Some(&status))?;
+    Ok(Reply::Done)
+}
+
+/// Returns the end of a child's wait that begins now.
+pub(super) fn end_of_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
+    now.plus_millis(i64::try_from(status.policy.grace_ms).unwrap_or(i64::MAX))
+}
+
+fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Run {
+    let id = RunId::new(parent.id.task, number);
+    let mut run = Run::new(id, status, parent.occurrence.clone(), parent.scheduled_at);
+    // The parent has the place in the task's group, the deadline, and the parameters.
+    run.policy.group = status.policy.parallel.map(|limit| ConcurrencyGroup {
+        name: parallel_group_name(id.task),
+        limit,
+    });
+    run.policy.each_worker = false;
+    run.policy.finish_within_ms = None;
+    run.policy
+        .placement
+        .require
+        .clone_from(&parent.policy.placement.require);
+    run.policy.placement.prefer.clear();
+    run.queue.clone_from(&parent.queue);
+    run.by.clone_from(&parent.by);
+    run.trace = parent.trace;
+    run.child = Some(Child {
+        parent: parent.id.number,
+        worker: worker.to_owned(),
+        is_skipped: false,
+        lost_until: None,
+    });
+    run
+}
+
+/// All methods that take `status` leave it to the caller to write it.
+impl<V: View> ApplyContext<'_, V> {
+    fn start_children(
+        &mut self,
+        status: &mut TaskStatus,
+        old: &Run,
+        workers: &BTreeSet<String>,
+    ) -> Result<(), StorageFault> {
+        let (id, now) = (old.id, self.now());
+        let mut children = old.children.unwrap_or(Children {
+            first: status.runs_created + 1,
+            total: workers.len() as u32,
+            ..Children::default()
+        });
+        children.is_stopped = false;
+        let mut parent = old.clone();
+        parent.state = RunState::Expanded;
+        parent.children = Some(children);
+        parent.reason = String::new();
+        parent.started_at = Some(now);
+        parent.assigned_at.get_or_insert(now);
+        self.set_run(id, Some(old), Some(&parent))?;
+        if old.children.is_some() {
+            for number in children.numbers() {
+                let ended = self.listed_run(RunId::new(id.task, number))?;
+                if let Some(worker) = ended.required_worker().filter(|_| ended.state != RunState::Finished) {
+                    let fresh = new_child(status, &parent, number, worker);
+                    let mut run = ended.clone();
+                    begin_new_round(&mut run);
+                    (run.policy, run.queue, run.child) = (fresh.policy, fresh.queue, fresh.child);
+                    self.start_child(status, Some(&ended), run)?;
+                }
+            }
+        } else {
+            status.runs_created += u64::from(children.total);
+            self.meta.minute.count_run_start(now.millis_since(parent.scheduled_at));
+            if status.policy.heartbeat_url.is_some() {
+                self.emit_effect(LeaderHint::Heartbeat { run: id, ended: false });
+            }
+            for (number, worker) in children.numbers().zip(workers) {
+                self.start_child(status, None, new_child(status, &parent, number, worker))?;
+            }
+        }
+        self.settle_parent(status, id)
+    }
+
+    /// Writes a new or revived child, under the overlap policy for its worker.
+    fn start_child(&mut self, status: &mut TaskStatus, old: Option<&Run>, mut run: Run) -> Result<(), StorageFault> {
+        let is_occurrence = old.is_none() && !run.occurrence.is_sequential();
+        let overlap = status.policy.overlap;
+        for id in self.children_on_same_worker(&run)? {
+            // The end of another one may have ended its parent.
+            let Some(other) = self
+                .find_run(id)?
+                .filter(|other| is_occurrence && !other.state.is_terminal())
+            else {
+                continue;
+            };
+            if matches!(other.state, RunState::Absent { .. }) {
+                self.end_wait_for_worker(status, &other)?;
+            } else if overlap == OverlapPolicy::Replace {
+                self.stop_run(status, &other, RunState::Terminated, "replaced by a later run")?;
+            }
+        }
+        let skips_overlap = is_occurrence && !matches!(overlap, OverlapPolicy::Allow | OverlapPolicy::Replace);
+        let absence = find_worker_absence(&*self.staged, &run)?.filter(|absence| absence.skips_child);
+        let skip_reason = match (absence, self.children_on_same_worker(&run)?.first()) {
+            (Some(absence), _) => Some(absence.reason),
+            (None, Some(other)) if skips_overlap => Some(format!(
+                "run {other} has not ended on this worker, and the overlap policy is skip"
+            )),
+            (None, _) => None,
+        };
+        if let Some(reason) = skip_reason {
+            return self.skip_child(status, old, run, reason);
+        }
+        run.state = self.state_for_new_child(status, &run)?;
+        self.set_run(run.id, old, Some(&run))
+    }
+
+    /// Returns the state of a child that begins to wait for its worker: a new one, or one that was LOST or had ended.
+    pub(super) fn state_for_new_child(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
+        if status.policy.overlap != OverlapPolicy::Allow && !self.children_on_same_worker(run)?.is_empty() {
+            return Ok(RunState::Deferred);
+        }
+        self.state_for_due_run(status, run)
+    }
+
+    /// Returns until when a child waits for its worker, if that cannot take it now. A child that is to be skipped does not wait.
+    pub(super) fn end_of_wait_for_worker(
+        &self,
+        status: &TaskStatus,
+        run: &Run,
+    ) -> Result<Option<Timestamp>, StorageFault> {
+        let absence = find_worker_absence(&*self.staged, run)?;
+        Ok(absence.map(|absence| match absence.skips_child {
+            true => self.now(),
+            false => end_of_grace(status, self.now()),
+        }))
+    }
+
+    /// Ends the wait of a child for its absent worker.
+    pub(super) fn end_wait_for_worker(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
+        let mut new = old.clone();
+        match find_worker_absence(&*self.staged, old)? {
+            Some(absence) if absence.skips_child => self.skip_child(status, Some(old), new, absence.reason)?,
+            Some(absence) => self.end_child(status, Some(old), new, RunState::Failed, absence.reason)?,
+            // The worker has more children than its return has updated.
+            None => {
+                new.state = self.state_for_due_run(status, old)?;
+                self.set_run(old.id, Some(old), Some(&new))?;
+            }
+        }
+        self.settle_parent_of(status, old)
+    }
+
+    /// Updates the waiting children of a worker that has come, gone, or was drained or undrained.
+    pub(super) fn update_children_of_worker(&mut self, worker: &str) -> Result<(), StorageFault> {
+        for id in self.scan_run_ids(Key::worker_children_range(worker, None))? {
+            let (old, Some(status)) = (self.listed_run(id)?, self.find_status(id.task)?) else {
+                return Err(StorageFault::Inconsistent(format!("child {id} has no task")));
+            };
+            let state = match (old.state, self.end_of_wait_for_worker(&status, &old)?) {
+                (RunState::Ready | RunState::Blocked, Some(until)) => RunState::Absent { until },
+                (RunState::Absent { until: earlier }, Some(until)) if until < earlier => RunState::Absent { until },
+                (RunState::Absent { .. }, None) => self.state_for_due_run(&status, &old)?,
+                _ => continue,
+            };
+            self.set_run(id, Some(&old), Some(&Run { state, ..old.clone() }))?;
+        }
+        Ok(())
+    }
+
+    fn skip_child(
+        &mut self,
+        status: &TaskStatus,
+        old: Option<&Run>,
+        mut new: Run,
+        reason: String,
+    ) -> Result<(), StorageFault> {
+        if let Some(child) = &mut new.child {
+            child.is_skipped = true;
+        }
+        self.end_child(status, old, new, RunState::Terminated, format!("skipped: {reason}"))
+    }
+
+    /// Ends a child. The caller settles its parent.
+    pub(super) fn end_child(
+        &mut self,
+        status: &TaskStatus,
+        old: Option<&Run>,
+        mut new: Run,
+        state: RunState,
+        reason: String,
+    ) -> Result<(), StorageFault> {
+        (new.state, new.stopping, new.reason, new.ended_at) = (state, None, reason, Some(self.now()));
+        let excess = new.output_tail.len().saturating_sub(new.output_tail_bytes_max());
+        new.output_tail.drain(..excess);
+        self.set_run(new.id, old, Some(&new))?;
+        self.emit_effect(LeaderHint::RunClosed { run: new.id, state });
+        self.release_deferred_child(status, &new)
+    }
+
+    /// Releases the next child that waits for one that has ended or is LOST.
+    pub(super) fn release_deferred_child(&mut self, status: &TaskStatus, ended: &Run) -> Result<(), StorageFault> {
+        let mut next = None;
+        for id in self.children_on_same_worker(ended)? {
+            let run = self.listed_run(id)?;
+            if run.state != RunState::Deferred {
+                return Ok(());
+            }
+            next.get_or_insert(run);
+        }
+        let Some(old) = next else { return Ok(()) };
+        let state = self.state_for_due_run(status, &old)?;
+        self.set_run(old.id, Some(&old), Some(&Run { state, ..old.clone() }))
+    }
+
+    /// Stops the children of a parent, which then ends in the state `end`.
+    pub(super) fn stop_parent(
+        &mut self,
+        status: &mut TaskStatus,
+        old: &Run,
+        end: RunState,
+        reason: &str,
+    ) -> Result<(), StorageFault> {
+        if old.stopping.is_none() {
+            let mut new = old.clone();
+            (new.stopping, new.reason) = (Some(end), reason.to_owned());
+            self.set_run(old.id, Some(old), Some(&new))?;
+        }
+        for id in self.unfinished_children(old)? {
+            let child = self.listed_run(id)?;
+            match child.state.current_attempt_and_session() {
+                Some(_) => self.stop_run(status, &child, end, reason)?,
+                None => self.end_child(status, Some(&child), child.clone(), end, reason.to_owned())?,
+            }
+        }
+        self.settle_parent(status, old.id)
+    }
+
+    /// Cancels the children that are not with a worker, and not LOST. Ends the parent if it has no others.
+    pub(super) fn cancel_waiting_children(
+        &mut self,
+        status: &mut TaskStatus,
+        parent: &Run,
+        reason: &str,
+    ) -> Result<(), StorageFault> {
+        for id in self.unfinished_children(parent)? {
+            let child = self.listed_run(id)?;
+            if child.state.current_attempt_and_session().is_none() && !matches!(child.state, RunState::Lost { .. }) {
+                self.end_child(
+                    status,
+                    Some(&child),
+                    child.clone(),
+                    RunState::Terminated,
+                    reason.to_owned(),
+                )?;
+            }
+        }
+        self.settle_parent(status, parent.id)
+    }
+
+    /// Settles the parent of a child that has ended or is LOST.
+    pub(super) fn settle_parent_of(&mut self, status: &mut TaskStatus, child: &Run) -> Result<(), StorageFault> {
+        child
+            .parent()
+            .map_or(Ok(()), |parent| self.settle_parent(status, parent))
+    }
+
+    /// Ends a parent whose children have all ended, or applies the policy `stop_after`.
+    fn settle_parent(&mut self, status: &mut TaskStatus, id: RunId) -> Result<(), StorageFault> {
+        let old = self.listed_run(id)?;
+        let Some(mut children) = old.children else {
+            return Ok(());
+        };
+        let mut new = old.clone();
+        if children.have_ended() {
+            new.ran_ms = old
+                .started_at
+                .and_then(|at| u64::try_from(self.now().millis_since(at)).ok());
+            let (state, reason) = match old.stopping {
+                Some(end) if children.outcome() != RunState::Finished => {
+                    (end, format!("{}; {}", old.reason, children.summary()))
+                }
+                _ => (children.outcome(), children.summary()),
+            };
+            return self.end_run(status, &old, new, state, reason);
+        }
+        // A job that takes its machine down must not go on to the next one.
+        let failures = children.failed + children.lost;
+        if children.is_stopped || status.policy.stop_after.is_none_or(|limit| failures < limit) {
+            return Ok(());
+        }
+        children.is_stopped = true;
+        new.children = Some(children);
+        self.set_run(id, Some(&old), Some(&new))?;
+        let workers = if failures == 1 { "worker" } else { "workers" };
+        self.cancel_waiting_children(
+            status,
+            &new,
+            &format!("cancelled after failures on {failures} {workers}"),
+        )
+    }
+
+    /// Updates the counts of the parent after a change of a child.
+    pub(super) fn update_child_counts(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+        let is_counted = |run: &Run| Children::default().count_mut(run).is_some();
+        let Some(id) = old
+            .into_iter()
+            .chain(new)
+            .find(|run| is_counted(run))
+            .and_then(Run::parent)
+        else {
+            return Ok(());
+        };
+        let mut parent = self.listed_run(id)?;
+        if let Some(children) = &mut parent.children {
+            if let Some(count) = old.and_then(|run| children.count_mut(run)) {
+                *count -= 1;
+            }
+            if let Some(count) = new.and_then(|run| children.count_mut(run)) {
+                *count += 1;
+            }
+        }
+        // No index entry depends on the counts.
+        self.put(&Key::Run(id), Kind::Run, &parent);
+        Ok(())
+    }
+
+    /// Deletes the children of an ended parent. They have no index entries.
+    pub(super) fn delete_children(&mut self, parent: &Run) {
+        let Some(children) = parent.children else { return };
+        let (key, numbers) = (
+            |number| Key::Run(RunId::new(parent.id.task, number)),
+            children.numbers(),
+        );
+        if children.total > CHILDREN_DELETED_SINGLY_MAX {
+            self.staged
+                .delete_range(Table::Runs, key(numbers.start).encode(), key(numbers.end).encode());
+        } else {
+            numbers.for_each(|number| self.delete(&key(number)));
+        }
+    }
+
+    /// Returns the children of a task that have not ended.
+    pub(super) fn unfinished_children_of_task(&self, task: TaskId) -> Result<Vec<RunId>, StorageFault> {
+        self.scan_run_ids(Key::unfinished_children_range(task, 0..u64::MAX))
+    }
+
+    fn unfinished_children(&self, parent: &Run) -> Result<Vec<RunId>, StorageFault> {
+        self.scan_run_ids(Key::unfinished_children_range(
+            parent.id.task,
+            parent.children.unwrap_or_default().numbers(),
+        ))
+    }
+
+    /// Returns the other children of the same task and worker that have not ended and are not LOST.
+    fn children_on_same_worker(&self, run: &Run) -> Result<Vec<RunId>, StorageFault> {
+        let worker = run.required_worker().unwrap_or_default();
+        let mut others = self.scan_run_ids(Key::worker_children_range(worker, Some(run.id.task)))?;
+        others.retain(|id| *id != run.id);
+        Ok(others)
+    }
+
+    fn scan_run_ids(&self, (from, to): (Vec<u8>, Vec<u8>)) -> Result<Vec<RunId>, StorageFault> {
+        let keys = self
+            .staged
+            .scan(Table::Running, &from, &to, limits::UNFINISHED_CHILDREN_MAX)?;
+        let ids: Option<Vec<RunId>> = keys.iter().map(|(key, _)| decode_run(key)).collect();
+        ids.ok_or_else(|| StorageFault::Inconsistent("invalid key of a child".into()))
+    }
+
+    /// Returns a run that an index or another run names.
+    fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
+        let run = self.find_run(id)?;
+        run.ok_or_else(|| StorageFault::Inconsistent(format!("parent or child {id} has no record")))
+    }
+}
