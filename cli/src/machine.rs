@@ -172,7 +172,7 @@ impl TimerState {
 /// Checks that this user can switch an original off and on.
 pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
     let path = match origin {
-        Origin::CronLine { path, .. } => PathBuf::from(path),
+        Origin::CronLine { path, .. } => read_crontab(path).map(|_| PathBuf::from(path))?,
         Origin::Timer { unit, .. } => resolve("etc/systemd/system").join(format!("{unit}.new")),
     };
     let check = || -> io::Result<()> {
@@ -217,11 +217,15 @@ pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
     match origin {
         Origin::CronLine { .. } if is_switched_off(origin, task)? => Ok(()),
         Origin::CronLine {
-            path, number, command, ..
-        } => match mark_line(&read_crontab(path)?, *number, command, &take_over_marker(task)) {
-            Some(marked) => replace_file(Path::new(path), &marked, 0o600),
-            None => Err(CliError::File(format!("{path}:{number}: has changed meanwhile"))),
-        },
+            path, numbers, command, ..
+        } => {
+            let mut crontab = read_crontab(path)?;
+            for number in numbers {
+                let marked = mark_line(&crontab, *number, command, &take_over_marker(task));
+                crontab = marked.ok_or_else(|| CliError::File(format!("{path}:{number}: has changed meanwhile")))?;
+            }
+            replace_file(Path::new(path), &crontab, 0o600)
+        }
         Origin::Timer { unit, .. } => {
             write_drop_in(unit, DROP_IN_TEXT)?;
             // A service that requires its timer would otherwise be stopped with it.

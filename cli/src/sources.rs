@@ -26,7 +26,7 @@ pub(crate) fn read(system: SourceSystem, paths: &[PathBuf]) -> Result<Vec<File>,
         }
     }
     let mut left = TOTAL_FILE_BYTES_MAX;
-    found.iter().map(|path| read_file(path, &mut left)).collect()
+    found.iter().map(|path| read_file(system, path, &mut left)).collect()
 }
 
 /// Adds the files below a folder, in the order of their names. Links to folders are not followed, so that there are no cycles.
@@ -41,7 +41,7 @@ fn walk(system: SourceSystem, folder: &Path, depth: usize, found: &mut Vec<PathB
             if depth > 1 {
                 walk(system, &path, depth - 1, found)?;
             }
-        } else if path.is_file() && matches_source_system(system, &path) {
+        } else if (path.is_file() || is_empty_unit(system, &path)) && matches_source_system(system, &path) {
             if found.len() == FILES_MAX {
                 return Err(path_error(
                     folder,
@@ -60,8 +60,17 @@ fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     let is_hidden = path
         .file_name()
         .is_some_and(|name| name.to_string_lossy().starts_with('.'));
+    let folder_ending = path.parent().and_then(Path::extension);
     let endings: &[&str] = match system {
         SourceSystem::Crontab => return !is_hidden,
+        // Links in such a folder name other units that start with a unit.
+        SourceSystem::Systemd
+            if ["wants", "requires", "upholds"]
+                .iter()
+                .any(|of| folder_ending == Some(of.as_ref())) =>
+        {
+            return !is_hidden;
+        }
         SourceSystem::Systemd => &["timer", "service", "conf"],
         SourceSystem::Kubernetes => &["yaml", "yml", "json"],
         SourceSystem::Dkron => &["json"],
@@ -70,11 +79,23 @@ fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     !is_hidden && endings.contains(&ending)
 }
 
-fn read_file(path: &Path, left: &mut u64) -> Result<File, CliError> {
+/// Whether a path is a link to `/dev/null`, which masks a unit, or to a file that is missing, as in a copy of another machine's `/etc`.
+fn is_empty_unit(system: SourceSystem, path: &Path) -> bool {
+    let is_empty = || {
+        path.canonicalize()
+            .ok()
+            .is_none_or(|target| target == Path::new("/dev/null"))
+    };
+    system == SourceSystem::Systemd && path.is_symlink() && is_empty()
+}
+
+fn read_file(system: SourceSystem, path: &Path, left: &mut u64) -> Result<File, CliError> {
     let failed = |error: std::io::Error| path_error(path, &error.to_string());
     let is_stdin = path.as_os_str() == "-";
     let source: Box<dyn Read> = if is_stdin {
         Box::new(std::io::stdin())
+    } else if is_empty_unit(system, path) {
+        Box::new(std::io::empty())
     } else {
         // A pipe or a device may never end.
         if !std::fs::metadata(path).map_err(failed)?.is_file() {
@@ -90,14 +111,16 @@ fn read_file(path: &Path, left: &mut u64) -> Result<File, CliError> {
             &format!("with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"),
         )
     })?;
-    let text = String::from_utf8(decode_text_with_bom(&bytes).into_owned());
-    let text = text.ok().filter(|text| !text.contains('\0'));
+    // A comment may have any encoding. The importers refuse jobs that would run with replaced bytes.
+    let text = String::from_utf8_lossy(&decode_text_with_bom(&bytes)).into_owned();
+    let text = Some(text).filter(|text| !text.contains('\0'));
     // `crontab -l` prints the crontab of the calling user.
     let owner = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
     Ok(File {
         path: path.display().to_string(),
         text: text.ok_or_else(|| path_error(path, "is not UTF-8 text"))?,
-        owner: owner.filter(|_| is_stdin),
+        owner: owner.filter(|_| is_stdin && system == SourceSystem::Crontab),
+        has_users: None,
     })
 }
 
@@ -119,6 +142,20 @@ mod tests {
             let files = read(SourceSystem::Crontab, std::slice::from_ref(&path)).expect("readable");
             assert_eq!(files[0].text, "é", "{bytes:?}");
         }
+    }
+
+    #[test]
+    fn masked_units_and_dangling_links_are_empty_files() {
+        let folder = tempfile::tempdir().expect("a folder");
+        std::fs::create_dir(folder.path().join("a.service.wants")).expect("a folder");
+        for (link, target) in [("a.timer", "/dev/null"), ("a.service.wants/b.mount", "/absent")] {
+            std::os::unix::fs::symlink(target, folder.path().join(link)).expect("a link");
+        }
+        let files = read(SourceSystem::Systemd, &[folder.path().to_owned()]).expect("readable");
+        assert_eq!(
+            files.iter().map(|file| file.text.as_str()).collect::<Vec<_>>(),
+            ["", ""]
+        );
     }
 
     #[test]

@@ -12,7 +12,7 @@ use sched_core::schedule::{Recurrence, Schedule};
 use sched_core::task::TaskSpec;
 use sched_core::text::shortened_to;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Starts and boots that are kept, and occurrences that are examined: a month of a hundred jobs that run every minute.
 const EVENTS_MAX: usize = 5_000_000;
@@ -73,7 +73,7 @@ struct Starts {
 
 /// A comparison while its log is read.
 pub struct LogComparer<'a> {
-    jobs: &'a [Job],
+    jobs: Vec<&'a Job>,
     context: &'a Context<'a>,
     parser: LineParser,
     /// By the key of their jobs.
@@ -112,8 +112,13 @@ impl<'a> LogComparer<'a> {
             _ => None,
         };
         let keys = jobs.iter().filter_map(log_key);
+        // Lines that share a task count once.
+        let mut names = BTreeSet::new();
         Self {
-            jobs,
+            jobs: jobs
+                .iter()
+                .filter(|job| job.task.is_none() || names.insert(&job.name))
+                .collect(),
             context,
             parser: LineParser::new(zone, context.now),
             starts: keys.map(|key| (key, Starts::default())).collect(),

@@ -1,227 +1,467 @@
 //! Crontabs: of the system, with a user in each line, and of users.
 
-use crate::Dialect;
-use crate::expression::Context;
-use crate::plan::{File, Job, JobDraft, make_names_unique, short_hash};
+mod anacron;
+
+use crate::expression::{Context, Expression, ScheduleForm};
+use crate::origin::Origin;
+use crate::plan::{File, Job, JobDraft, check_names, short_hash};
+use crate::{Dialect, shell};
 use sched_proto::action::{Action, CommandAction};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-/// Words of a command in the name of its task: enough for `php artisan queue:restart`.
-const NAME_WORDS_MAX: usize = 3;
-/// Characters of each of these words.
-const NAME_WORD_CHARS_MAX: usize = 24;
+/// The longest command that Debian's cron accepts, in bytes.
+const DEBIAN_COMMAND_BYTES_MAX: usize = 998;
+/// Lines that can share a task. The work grows with the square of their number.
+const SHARED_LINES_MAX: usize = 32;
+/// Words after a schedule that show that a crontab names users.
+const COMMON_USERS: [&str; 8] = [
+    "root", "www-data", "nobody", "apache", "daemon", "ubuntu", "admin", "deploy",
+];
+/// Words after a schedule that show that it names none.
+const COMMON_PROGRAMS: [&str; 30] = [
+    "bash",
+    "bundle",
+    "cat",
+    "cd",
+    "certbot",
+    "chronic",
+    "cronic",
+    "curl",
+    "date",
+    "docker",
+    "echo",
+    "env",
+    "export",
+    "find",
+    "flock",
+    "if",
+    "nice",
+    "npm",
+    "perl",
+    "php",
+    "python",
+    "python3",
+    "rm",
+    "rsync",
+    "run-parts",
+    "sh",
+    "sleep",
+    "sudo",
+    "test",
+    "wget",
+];
+/// Variables that change the mail of a cron.
+const MAIL_VARIABLES: [&str; 4] = ["MAILFROM", "MAILSUBJECT", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"];
+/// Parts of a command whose effect depends on other schedulers of the machine.
+const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
+    (
+        &["/run/systemd/system"],
+        "tests for systemd: on a machine with systemd, a timer usually does its work; import that timer instead",
+    ),
+    (
+        &["anacron"],
+        "depends on anacron: where that is installed, the jobs are in /etc/anacrontab; import either that file or this job",
+    ),
+    (
+        &[
+            "/etc/cron.hourly",
+            "/etc/cron.daily",
+            "/etc/cron.weekly",
+            "/etc/cron.monthly",
+        ],
+        "many scripts in this folder end at once on a machine with systemd, since timers do their work; import the timers too",
+    ),
+];
 
-/// Reads crontabs as the cron of `dialect` reads them.
+type Variables = BTreeMap<String, String>;
+
+/// Reads crontabs as the cron of `dialect` reads them, and files named `anacrontab` as anacron does.
 pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) -> Vec<Job> {
-    let jobs = files
-        .iter()
-        .flat_map(|file| Crontab::new(file, dialect, context).into_jobs());
-    make_names_unique(jobs.collect(), |job| &job.schedule, context)
+    let jobs = files.iter().flat_map(|file| match file.name() {
+        "anacrontab" => anacron::read_jobs(file, context),
+        _ => Crontab::new(file, dialect, context).into_jobs(),
+    });
+    check_names(jobs.collect(), context)
 }
 
-/// A crontab while it is read, with the settings of the lines above.
+/// The line of a job, with what the lines above say.
+struct Line<'a> {
+    number: usize,
+    schedule: String,
+    /// The text after the schedule.
+    rest: &'a str,
+    variables: Rc<Variables>,
+    /// The comment directly above, unless it is a drawing of the fields.
+    description: String,
+}
+
+fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
+    let (mut lines, mut variables, mut comment) = (Vec::new(), Rc::new(Variables::new()), Vec::new());
+    for (index, line) in text.lines().map(str::trim_start).enumerate() {
+        if let Some(text) = line.strip_prefix('#') {
+            comment.push(text.trim());
+            continue;
+        }
+        if let Some((name, value)) = parse_variable(line) {
+            Rc::make_mut(&mut variables).insert(name.to_owned(), value.to_owned());
+        } else if !line.is_empty() {
+            // In cronie, a `-` keeps the run out of the log.
+            let line = line
+                .strip_prefix('-')
+                .filter(|_| dialect == Dialect::Cronie)
+                .unwrap_or(line);
+            let (schedule, rest) = split_words(line, if line.starts_with('@') { 1 } else { 5 });
+            let is_drawing = comment.iter().any(|line| line.contains('|') || line.contains("* "));
+            lines.push(Line {
+                number: index + 1,
+                schedule: schedule.split_whitespace().collect::<Vec<_>>().join(" "),
+                rest,
+                variables: variables.clone(),
+                description: if is_drawing { String::new() } else { comment.join(" ") },
+            });
+        }
+        comment.clear();
+    }
+    lines
+}
+
+fn is_user_name(word: &str) -> bool {
+    word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+        && word.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
+/// Guesses whether the lines of a file name users.
+fn guess_has_users(file: &File, lines: &[Line<'_>]) -> bool {
+    let words = || lines.iter().map(|line| split_words(line.rest, 1));
+    let is_program = |(word, rest): (&str, &str)| {
+        !is_user_name(word) || COMMON_PROGRAMS.contains(&word) || !rest.starts_with(|c: char| !"->|&".contains(c))
+    };
+    words().any(|(word, _)| COMMON_USERS.contains(&word)) || (file.name() == "crontab" && !words().any(is_program))
+}
+
 struct Crontab<'a> {
     file: &'a File,
     dialect: Dialect,
     context: &'a Context<'a>,
+    lines: Vec<Line<'a>>,
     /// Whether a user stands before each command.
     has_users: bool,
-    variables: BTreeMap<String, String>,
-    /// The comment directly above.
-    comment: Vec<&'a str>,
+    /// Whose crontab it is.
+    owner: Option<&'a str>,
+    /// Differences of all its jobs.
+    differences: Vec<String>,
 }
 
 impl<'a> Crontab<'a> {
     fn new(file: &'a File, dialect: Dialect, context: &'a Context<'a>) -> Self {
-        let is_of_system = file.name() == "crontab" || file.folder() == "cron.d";
+        let lines = read_lines(&file.text, dialect);
+        let is_in_spool = matches!(file.folder(), "crontabs" | "cron" | "tabs");
+        let is_of_system = file.folder() == "cron.d" || file.path == "/etc/crontab";
+        let known = file.has_users.or((dialect == Dialect::Busybox).then_some(false));
+        let by_path = (is_of_system || file.folder() == "crontabs").then_some(is_of_system);
+        let has_users = known.or(by_path).unwrap_or_else(|| guess_has_users(file, &lines));
+        let name = file.name();
+        let names_owner = is_user_name(name) && !name.contains("cron") && (is_in_spool || !name.contains('.'));
+        let owner = file.owner.as_deref().or(names_owner.then_some(name));
+        let mut differences = Vec::new();
+        let form = match (has_users, owner) {
+            (true, _) if known.or(by_path).is_some() => None,
+            (true, _) => Some("its file is read with a user in each line; --user NAME reads it as the crontab of a user".to_owned()),
+            (false, Some(_)) if file.has_users.is_some() || is_in_spool => None,
+            (false, Some(owner)) => Some(format!(
+                "its file is read as the crontab of {owner}; --user names another user, and --user-column reads one from each line"
+            )),
+            (false, None) => Some(
+                "its file is read as the crontab of an unknown user; --user names the user, and --user-column reads one from each line"
+                    .to_owned(),
+            ),
+        };
+        differences.extend(form);
+        if file.text.contains("\r\n") && dialect != Dialect::Busybox {
+            let what =
+                "its lines end with a carriage return, which is part of commands and values there; here it is removed";
+            differences.push(what.to_owned());
+        }
+        let last = file.text.rsplit('\n').next().unwrap_or_default().trim();
+        if !last.is_empty() && !last.starts_with('#') && dialect != Dialect::Busybox {
+            let what = "may not run there: the last line of its file has no line break, so the cron ignores that line or the file";
+            differences.push(what.to_owned());
+        }
         Self {
             file,
             dialect,
             context,
-            has_users: is_of_system && dialect != Dialect::Busybox,
-            variables: BTreeMap::new(),
-            comment: Vec::new(),
+            lines,
+            has_users,
+            owner,
+            differences,
         }
-    }
-
-    /// Returns whose crontab it is.
-    fn owner(&self) -> Option<&str> {
-        let is_of_user = matches!(self.file.folder(), "crontabs" | "cron" | "tabs");
-        self.file.owner.as_deref().or(is_of_user.then(|| self.file.name()))
     }
 
     /// Why the cron does not read the file at all.
     fn ignore_reason(&self) -> Option<&'static str> {
         let name = self.file.name();
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+        let is_copy = ["~", ".rpmsave", ".rpmorig", ".rpmnew"]
+            .iter()
+            .any(|end| name.ends_with(end));
         match self.dialect {
             Dialect::Debian if self.file.folder() == "cron.d" && !name.chars().all(is_plain) => Some(
                 "is in a file that the cron there ignores: its name has other characters than letters, digits, - and _",
             ),
-            Dialect::Cronie if name.starts_with('.') || name.ends_with('~') => {
+            Dialect::Cronie if name.starts_with(['.', '#']) || is_copy => {
                 Some("is in a file that the cron there ignores, because of its name")
             }
             _ => None,
         }
     }
 
-    fn into_jobs(mut self) -> Vec<Job> {
-        let (mut jobs, mut refused) = (Vec::new(), None);
-        for (number, line) in self.file.text.lines().enumerate() {
-            let line = line.trim_start();
-            if let Some(comment) = line.strip_prefix('#') {
-                self.comment.push(comment.trim());
-            } else if line.is_empty() {
-                self.comment.clear();
-            } else if let Some((name, value)) = parse_variable(line) {
-                self.variables.insert(name.to_owned(), value.to_owned());
-                self.comment.clear();
-            } else {
-                let job = self.parse_job(number + 1, line);
-                if job.is_invalid {
-                    refused.get_or_insert(number + 1);
-                }
-                jobs.push(job);
-                self.comment.clear();
-            }
+    fn into_jobs(self) -> Vec<Job> {
+        if matches!(
+            self.file.folder(),
+            "cron.hourly" | "cron.daily" | "cron.weekly" | "cron.monthly"
+        ) {
+            let draft = JobDraft {
+                source: self.file.path.clone(),
+                name: self.file.name().to_owned(),
+                ..JobDraft::default()
+            };
+            return vec![draft.into_skipped_job("is a script; import the line of a crontab that runs its folder")];
+        }
+        // A line has no name, so what it does is its identity. Its schedule may change.
+        let mut by_identity = BTreeMap::<String, Vec<&Line<'_>>>::new();
+        for line in &self.lines {
+            let (user, command) = self.split_user(line);
+            let words: Vec<&str> = std::iter::once(user).chain(command.split_whitespace()).collect();
+            by_identity.entry(words.join(" ")).or_default().push(line);
+        }
+        let mut jobs = BTreeMap::new();
+        for (identity, lines) in &by_identity {
+            jobs.extend(self.convert_lines(identity, lines));
         }
         let ignored = self.ignore_reason().map(str::to_owned);
         // Debian's cron takes all lines of a file or none.
-        let broken = refused.filter(|_| self.dialect == Dialect::Debian);
-        let broken =
-            broken.map(|line| format!("does not run there: the cron ignores the whole file, because of line {line}"));
+        let broken = jobs
+            .iter()
+            .find(|(_, job)| job.is_invalid && self.dialect == Dialect::Debian);
+        let broken = broken
+            .map(|(line, _)| format!("does not run there: the cron ignores the whole file, because of line {line}"));
         if let Some(why) = ignored.or(broken) {
-            for job in jobs.iter_mut().filter(|job| job.task.is_some()) {
-                job.task = None;
-                (job.there, job.here) = (Vec::new(), Vec::new());
-                (job.differences, job.left_out) = (Vec::new(), vec![why.clone()]);
+            let imported = jobs.values_mut().filter(|job| job.task.is_some());
+            imported.for_each(|job| job.skip(why.clone()));
+        }
+        jobs.into_values().collect()
+    }
+
+    /// Returns the user of a line, which may be empty, and its command.
+    fn split_user(&self, line: &Line<'a>) -> (&'a str, &'a str) {
+        match self.has_users {
+            true => split_words(line.rest, 1),
+            false => (self.owner.unwrap_or_default(), line.rest),
+        }
+    }
+
+    /// Converts the lines with the same user and command. They share one task with all their schedules, so that a new one renames none.
+    fn convert_lines(&self, identity: &str, lines: &[&Line<'a>]) -> Vec<(usize, Job)> {
+        let (command, _) = split_command_and_stdin(self.split_user(lines[0]).1, self.dialect);
+        let file_name = match self.file.name() {
+            "-" | "" => self.owner.filter(|_| !self.has_users).unwrap_or("crontab"),
+            name => name,
+        };
+        let name = format!(
+            "{file_name}-{}-{}",
+            shell::name_from_command(&command),
+            short_hash(identity)
+        );
+        let (mut jobs, mut repeats) = (Vec::new(), BTreeMap::new());
+        let mut tasks = BTreeMap::<_, Vec<&Line<'_>>>::new();
+        for line in lines {
+            let alone = self.convert_line(line, &name, &[line]);
+            if alone.task.is_none() {
+                jobs.push((line.number, alone));
+                continue;
+            }
+            // Blanks within quotes are not part of the identity.
+            let variant = (&line.variables, self.split_user(line).1.trim_end());
+            // A line that is repeated starts its command once more.
+            let repeat = repeats.entry((variant, &line.schedule)).or_insert(0);
+            *repeat += 1;
+            tasks.entry((variant, *repeat)).or_default().push(line);
+        }
+        let variants: BTreeSet<_> = tasks.keys().map(|(variant, _)| *variant).collect();
+        for ((variant, repeat), mut twins) in tasks {
+            let mut name = name.clone();
+            if variants.len() > 1 {
+                name = format!("{name}-{}", short_hash(&format!("{variant:?}")));
+            }
+            if repeat > 1 {
+                name = format!("{name}-{repeat}");
+            }
+            twins.sort_by_key(|line| &line.schedule);
+            for chunk in twins.chunks(SHARED_LINES_MAX) {
+                for line in chunk {
+                    let mut job = self.convert_line(line, &name, chunk);
+                    if variants.len() > 1 {
+                        let what = "another line has the same command with other variables, so its name changes with its variables";
+                        job.differences.push(what.to_owned());
+                    }
+                    jobs.push((line.number, job));
+                }
             }
         }
         jobs
     }
 
-    /// Reads a job.
-    fn parse_job(&self, number: usize, line: &str) -> Job {
+    /// Converts a line into a job whose task has the schedules of `twins`.
+    fn convert_line(&self, line: &Line<'a>, name: &str, twins: &[&Line<'_>]) -> Job {
+        let mut descriptions = twins.iter().map(|twin| &twin.description);
         let mut draft = JobDraft {
-            source: format!("{}:{number}", self.file.path),
-            description: self.description(),
+            source: format!("{}:{}", self.file.path, line.number),
+            name: name.to_owned(),
+            schedule: line.schedule.clone(),
+            description: descriptions.find(|text| !text.is_empty()).cloned().unwrap_or_default(),
+            differences: self.differences.clone(),
             ..JobDraft::default()
         };
-        // In cronie, a `-` keeps the run out of the log.
-        let line = match self.dialect {
-            Dialect::Cronie => line.strip_prefix('-').unwrap_or(line),
-            _ => line,
-        };
-        let fields = if line.starts_with('@') { 1 } else { 5 };
-        let (schedule, rest) = split_words(line, fields);
-        let (user, command) = match self.has_users {
-            true => split_words(rest, 1),
-            false => (self.owner().unwrap_or_default(), rest),
-        };
-        draft.origin = Some(crate::Origin::CronLine {
+        let (user, text) = self.split_user(line);
+        // With `-n`, cronie sends a mail only after a failure, as a task does.
+        let text = text
+            .strip_prefix("-n ")
+            .filter(|_| self.dialect == Dialect::Cronie)
+            .unwrap_or(text);
+        draft.origin = Some(Origin::CronLine {
             path: self.file.path.clone(),
-            number,
+            numbers: twins.iter().map(|twin| twin.number).collect(),
             user: user.to_owned(),
-            command: command.to_owned(),
+            command: text.trim_start().to_owned(),
         });
-        draft.schedule = schedule.split_whitespace().collect::<Vec<_>>().join(" ");
-        // A line has no name, so what it does is its identity. Its schedule may change.
-        let identity: Vec<&str> = std::iter::once(user).chain(command.split_whitespace()).collect();
-        let (command, stdin) = match self.dialect {
-            Dialect::Busybox => (command.to_owned(), String::new()),
-            _ => split_command_and_stdin(command),
-        };
-        draft.name = format!(
-            "{}-{}-{}",
-            self.file_name(),
-            name_from_command(&command),
-            short_hash(&identity.join(" "))
-        );
+        let (command, stdin) = split_command_and_stdin(text.trim_start(), self.dialect);
+        let hint = "--user NAME reads a crontab whose lines name no user";
+        if self.has_users && !user.is_empty() && (!is_user_name(user) || command.is_empty()) {
+            return draft.into_invalid_job(format!(
+                "needs a user and a command after its schedule, and has {user:?}; {hint}"
+            ));
+        }
+        if self.has_users && COMMON_PROGRAMS.contains(&user) {
+            draft.differences.push(format!("{user} is read as its user; {hint}"));
+        }
         if command.is_empty() {
-            return draft.into_invalid_job("has no command");
+            return draft.into_invalid_job("is neither a variable nor a schedule with a command");
+        }
+        if command.starts_with('-') {
+            return draft.into_skipped_job(format!(
+                "has the option {}, which is not understood",
+                split_words(&command, 1).0
+            ));
+        }
+        if self.dialect == Dialect::Debian && text.len() > DEBIAN_COMMAND_BYTES_MAX {
+            return draft.into_invalid_job(format!("has a command of more than {DEBIAN_COMMAND_BYTES_MAX} bytes"));
         }
         if draft.schedule == "@reboot" {
             return draft.into_skipped_job("starts when the machine does; a cluster does not start");
         }
-        // Runs start side by side, and those that the machine sleeps through are lost.
-        draft.set_policy("overlap", "allow");
+        // Runs that the machine sleeps through are lost. Only BusyBox looks whether the last one has ended.
+        let is_busybox = self.dialect == Dialect::Busybox;
+        draft.set_policy("overlap", if is_busybox { "skip" } else { "allow" });
         draft.set_policy("missed", "skip");
-        draft.set_policy("delivery", "at-most-once");
-        let mail_to = self.variables.get("MAILTO").map(String::as_str).unwrap_or_default();
-        for address in mail_to.split(',').map(str::trim).filter(|address| !address.is_empty()) {
-            draft.mail_on_failure(address);
-        }
-        if let Some(minutes) = self.dialect_variable("RANDOM_DELAY", Dialect::Cronie)
-            && let Ok(minutes @ 1..) = minutes.parse::<u32>()
-        {
-            draft.jitter_ms = u64::from(minutes) * 60_000;
-            let what = "the random delay is one for all jobs there, until the cron restarts; here each run has its own";
-            draft.differences.push(what.to_owned());
-        }
-        let text = match self.dialect_variable("CRON_TZ", Dialect::Cronie) {
-            Some(zone) => format!("CRON_TZ={zone} {}", draft.schedule),
-            None => draft.schedule.clone(),
+        let of_cronie = |name: &str| {
+            let value = line.variables.get(name);
+            value.filter(|value| self.dialect == Dialect::Cronie && !value.is_empty())
         };
-        if text.contains('~') && self.dialect == Dialect::Cronie {
+        convert_random_delay(of_cronie("RANDOM_DELAY"), &mut draft);
+        if line.schedule.contains('~') && self.dialect == Dialect::Cronie {
             let what = "the random number is drawn again whenever the cron there reads the file; here it stays";
             draft.differences.push(what.to_owned());
         }
-        let action = self.action(&command, stdin, user);
-        let expression = crate::translate_expression(self.dialect, &text, self.context);
-        draft.finish("crontab", expression, action, self.context)
-    }
-
-    /// Returns a variable that only one cron knows.
-    fn dialect_variable(&self, name: &str, dialect: Dialect) -> Option<&str> {
-        let value = self.variables.get(name).filter(|_| self.dialect == dialect);
-        value.map(String::as_str).filter(|value| !value.is_empty())
-    }
-
-    /// Returns the comment above a job, unless it is a drawing of the fields.
-    fn description(&self) -> String {
-        let text = self.comment.join(" ");
-        let is_drawing = self
-            .comment
+        let zone = of_cronie("CRON_TZ")
+            .map(|zone| format!("CRON_TZ={zone} "))
+            .unwrap_or_default();
+        let parts = twins
             .iter()
-            .any(|line| line.contains('|') || line.contains("* "));
-        if is_drawing { String::new() } else { text }
+            .map(|twin| self.dialect.read(&format!("{zone}{}", twin.schedule), self.context));
+        let expression = parts.collect::<Result<Vec<_>, _>>().and_then(|parts| {
+            let mut clocks = parts.iter().filter_map(|part| match &part.form {
+                ScheduleForm::Cron(_, clock) => Some(clock),
+                ScheduleForm::Other(_) => None,
+            });
+            if clocks.next().is_some_and(|first| clocks.any(|clock| clock != first)) {
+                let what = "its lines treat a change of the clock differently there; here one rule holds for all";
+                draft.differences.push(what.to_owned());
+            }
+            Expression::new(parts, self.context)
+        });
+        let mut action = convert_command(&command, user, self.environment(line, &mut draft), &mut draft);
+        action.stdin = stdin.into();
+        draft.finish("crontab", expression, Action::Command(action), self.context)
     }
 
-    fn file_name(&self) -> String {
-        let name = self.file.name();
-        let owner = self.owner().unwrap_or("crontab");
-        if name == "-" || name.is_empty() {
-            owner.to_owned()
-        } else {
-            name.to_owned()
-        }
-    }
-
-    /// Returns the action: the shell, with the variables and in the folder that the cron gives it.
-    fn action(&self, command: &str, stdin: String, user: &str) -> Action {
-        let mut env = self.variables.clone();
-        env.remove("MAILTO");
-        let shell = env.get("SHELL").map_or("/bin/sh", String::as_str).to_owned();
+    /// Returns the variables that the cron gives a job.
+    fn environment(&self, line: &Line<'_>, draft: &mut JobDraft) -> Variables {
+        let mut env = Variables::clone(&line.variables);
+        env.retain(|name, _| {
+            let is_set = match self.dialect {
+                Dialect::Busybox => matches!(name.as_str(), "MAILTO" | "SHELL" | "PATH"),
+                _ => name != "LOGNAME",
+            };
+            if !is_set {
+                draft
+                    .left_out
+                    .push(format!("variable {name}, which the cron there ignores"));
+            }
+            is_set
+        });
         if self.dialect != Dialect::Busybox {
             env.entry("PATH".to_owned())
                 .or_insert_with(|| "/usr/bin:/bin".to_owned());
         }
-        let dir = env.get("HOME").cloned();
-        // Without an argument, `cd` goes to the home of the user.
-        let command = match dir {
-            None if !command.starts_with("cd ") => format!("cd; {command}"),
-            _ => command.to_owned(),
-        };
-        Action::Command(CommandAction {
-            argv: vec![shell, "-c".to_owned(), command],
-            env,
-            dir,
-            stdin: stdin.into(),
-            user: Some(user.to_owned()).filter(|user| !user.is_empty()),
-            // Services that a job restarts stay.
-            keep_processes: true,
-            ..CommandAction::default()
-        })
+        env
+    }
+}
+
+fn convert_random_delay(minutes: Option<&String>, draft: &mut JobDraft) {
+    match minutes.map(|minutes| (minutes, minutes.parse::<u32>())) {
+        None | Some((_, Ok(0))) => {}
+        Some((_, Ok(minutes))) => {
+            draft.jitter_ms = u64::from(minutes) * 60_000;
+            let what = "the random delay is one for all jobs there, until the cron restarts; here each run has its own";
+            draft.differences.push(what.to_owned());
+        }
+        Some((text, Err(_))) => draft.left_out.push(format!("RANDOM_DELAY={text}")),
+    }
+}
+
+/// Returns the shell that runs a command, and carries over who hears of its failure.
+fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDraft) -> CommandAction {
+    draft.start_once();
+    let addresses = env.get("MAILTO").into_iter().flat_map(|list| list.split(','));
+    for address in addresses.map(str::trim).filter(|address| !address.is_empty()) {
+        draft.mail_on_failure(address);
+    }
+    let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));
+    draft
+        .left_out
+        .extend(of_mail.map(|name| format!("the effect of {name} on mails")));
+    let of_machine = MACHINE_DIFFERENCES
+        .iter()
+        .filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
+    draft.differences.extend(of_machine.map(|(_, what)| (*what).to_owned()));
+    draft.differences.extend(shell::exit_code_differences(command));
+    let dir = env.get("HOME").cloned();
+    // A named user starts in its home. Without an argument, `cd` goes to that of any other.
+    let command = match dir.is_none() && user.is_empty() {
+        true => format!("cd; {command}"),
+        false => command.to_owned(),
+    };
+    let shell = env.get("SHELL").map_or("/bin/sh", String::as_str).to_owned();
+    CommandAction {
+        argv: vec![shell, "-c".to_owned(), command],
+        env,
+        dir,
+        user: Some(user.to_owned()).filter(|user| !user.is_empty()),
+        // Services that a job restarts stay.
+        keep_processes: true,
+        ..CommandAction::default()
     }
 }
 
@@ -229,8 +469,7 @@ impl<'a> Crontab<'a> {
 fn parse_variable(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
     let name = strip_quotes(name.trim());
-    let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let is_name = !name.is_empty() && !name.contains(char::is_whitespace);
     is_name.then(|| (name, strip_quotes(value.trim())))
 }
 
@@ -251,97 +490,34 @@ fn split_words(text: &str, words: usize) -> (&str, &str) {
     (text[..text.len() - rest.len()].trim(), rest.trim_start())
 }
 
-/// Splits a command at its first `%`: the rest is its input, in which `%` ends a line. `\%` is a plain `%`.
-fn split_command_and_stdin(text: &str) -> (String, String) {
-    let mut parts = vec![String::new()];
-    let mut chars = text.trim_end().chars().peekable();
+/// Splits a command at its first `%`: the rest is its input, in which `%` ends a line. `\%` is a plain `%`. In the command, Debian's cron
+/// also turns two backslashes into one.
+fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
+    if dialect == Dialect::Busybox {
+        return (text.to_owned(), String::new());
+    }
+    let (mut command, mut chars) = (String::new(), text.chars());
+    while let Some(c) = chars.next().filter(|c| *c != '%') {
+        match (c, if c == '\\' { chars.next() } else { None }) {
+            (_, Some('%')) => command.push('%'),
+            (_, Some('\\')) if dialect == Dialect::Debian => command.push('\\'),
+            (c, next) => command.extend([c].into_iter().chain(next)),
+        }
+    }
+    let (mut input, mut chars) = (String::new(), chars.peekable());
     while let Some(c) = chars.next() {
-        let last = parts.len() - 1;
-        match c {
-            '\\' if chars.next_if_eq(&'%').is_some() => parts[last].push('%'),
-            '%' => parts.push(String::new()),
-            c => parts[last].push(c),
-        }
+        input.push(match c {
+            '\\' if chars.next_if_eq(&'%').is_some() => '%',
+            '%' => '\n',
+            c => c,
+        });
     }
-    let command = parts.remove(0).trim_end().to_owned();
-    let input = parts.iter().map(|line| format!("{line}\n")).collect();
+    if !input.is_empty() && !input.ends_with('\n') {
+        input.push('\n');
+    }
+    // A backslash makes the blank after it part of the command.
+    if !command.trim_end().ends_with('\\') {
+        command.truncate(command.trim_end().len());
+    }
     (command, input)
-}
-
-/// Returns the words that say what a shell command is about: its program and first arguments. Commands that only prepare do not count,
-/// nor do programs that start another one, options, numbers and redirections.
-fn name_from_command(command: &str) -> String {
-    let is_break = |c: char| "&|;{}()".contains(c);
-    let mut commands = command.split(is_break).map(|part| {
-        let words = part.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
-        words.skip_while(|word| word.contains('=')).collect::<Vec<_>>()
-    });
-    let prepares = |word: &str| {
-        matches!(
-            word,
-            "test" | "[" | "cd" | "if" | "then" | "command" | "exit" | "fi" | "." | "source" | "export" | "sleep"
-        )
-    };
-    let words = commands.find(|words| words.first().is_some_and(|word| !prepares(word)));
-    let words = words
-        .iter()
-        .flatten()
-        .take_while(|word| !word.contains(['<', '>', '`', '#']));
-    let mut names = words
-        .filter(|word| !word.starts_with('-') && !word.contains(['=', '$', '@']))
-        .filter(|word| word.contains('/') || word.starts_with(char::is_alphabetic))
-        .filter_map(|word| word.trim_end_matches('/').rsplit('/').next())
-        .filter(|name| name.starts_with(char::is_alphanumeric));
-    let mut found: Vec<String> = Vec::new();
-    while let Some(name) = names.next().filter(|_| found.len() < NAME_WORDS_MAX) {
-        match name {
-            // Its first argument is the lock.
-            "flock" if found.is_empty() => _ = names.next(),
-            "run-parts" | "nice" | "ionice" | "timeout" | "nohup" | "chronic" | "env" | "exec" if found.is_empty() => {}
-            name => {
-                let plain = |c: char| {
-                    if c.is_alphanumeric() || "._".contains(c) {
-                        c
-                    } else {
-                        '-'
-                    }
-                };
-                found.push(name.chars().take(NAME_WORD_CHARS_MAX).map(plain).collect());
-            }
-        }
-    }
-    if found.is_empty() {
-        "job".to_owned()
-    } else {
-        found.join("-")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn task_name_is_derived_from_program_and_arguments() {
-        for (command, expected) in [
-            ("php app send-invoices", "php-app-send-invoices"),
-            (
-                "cd /srv && php artisan queue:restart >> /var/log/q 2>&1",
-                "php-artisan-queue-restart",
-            ),
-            (
-                ". venv/bin/activate && python manage.py clearsessions",
-                "python-manage.py-clearsessions",
-            ),
-            ("nice -n 19 flock -n /run/b.lock /opt/borg-backup.sh", "borg-backup.sh"),
-            (
-                "test -x /usr/sbin/anacron || { cd / && run-parts --report /etc/cron.daily; }",
-                "cron.daily",
-            ),
-            ("curl -u ann@example.org https://example.org/a,b", "curl-a-b"),
-            ("> /tmp/x", "job"),
-        ] {
-            assert_eq!(name_from_command(command), expected, "{command}");
-        }
-    }
 }

@@ -2,19 +2,30 @@
 
 use crate::Dialect;
 use crate::expression::{Context, Expression, TranslationError, non_cron_translation};
-use crate::plan::{File, Job, JobDraft, make_names_unique};
+use crate::plan::{File, Job, JobDraft, check_names};
+use sched_core::Timestamp;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{RequiredOutcome, Schedule};
 use sched_proto::action::{Action, CommandAction, Header, HttpAction};
 use serde::Deserialize;
+use serde_json::Value;
 use std::collections::BTreeMap;
 
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum OneOrMany {
-    Many(Vec<DkronJob>),
-    One(Box<DkronJob>),
-}
+/// Fields in which Dkron keeps the state of a job. Its children name it as their parent.
+const STATE_FIELDS: [&str; 8] = [
+    "id",
+    "success_count",
+    "error_count",
+    "last_success",
+    "last_error",
+    "dependent_jobs",
+    "status",
+    "next",
+];
+/// Go's time for "not set".
+const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+/// Dkron's timeout of a request, in seconds.
+const HTTP_TIMEOUT_DEFAULT_S: u64 = 30;
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
@@ -30,12 +41,15 @@ struct DkronJob {
     metadata: Option<BTreeMap<String, String>>,
     retries: u32,
     parent_job: Option<String>,
-    processors: Option<BTreeMap<String, serde_json::Value>>,
+    processors: Option<BTreeMap<String, Value>>,
     concurrency: Option<String>,
     executor: Option<String>,
     executor_config: Option<BTreeMap<String, String>>,
     ephemeral: bool,
+    starts_at: Option<String>,
     expires_at: Option<String>,
+    #[serde(flatten)]
+    others: Value,
 }
 
 /// Reads the jobs of files in JSON.
@@ -46,14 +60,15 @@ struct DkronJob {
 pub fn import_dkron(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
-        let records = serde_json::from_str(&file.text);
-        let records = match records.map_err(|error| format!("{}: is not a list of Dkron jobs: {error}", file.path))? {
-            OneOrMany::Many(records) => records,
-            OneOrMany::One(record) => vec![*record],
+        let records = match file.text.trim_start().starts_with('[') {
+            true => serde_json::from_str(&file.text),
+            false => serde_json::from_str(&file.text).map(|record| vec![record]),
         };
+        let records: Vec<DkronJob> =
+            records.map_err(|error| format!("{}: is not a list of Dkron jobs: {error}", file.path))?;
         jobs.extend(records.iter().map(|record| convert_job(file, record, context)));
     }
-    Ok(make_names_unique(jobs, |job| &job.source, context))
+    Ok(check_names(jobs, context))
 }
 
 fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
@@ -68,60 +83,88 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
     if record.disabled {
         return draft.into_skipped_job("is disabled there");
     }
-    let overlap = if record.concurrency.as_deref() == Some("forbid") {
-        "skip"
-    } else {
-        "allow"
-    };
-    draft.set_policy("overlap", overlap);
+    draft.report_other_fields("", &record.others, &STATE_FIELDS);
+    let concurrency = record.concurrency.as_deref().unwrap_or_default();
+    if !matches!(concurrency, "" | "allow" | "forbid") {
+        draft.left_out.push(format!("concurrency: {concurrency}"));
+    }
+    draft.set_policy("overlap", if concurrency == "forbid" { "skip" } else { "allow" });
     draft.set_policy("missed", "skip");
     if record.retries > 0 {
         draft.set_policy("tries", &record.retries.saturating_add(1).to_string());
+        let what = "the pauses between its tries are those of policy.retry_delay, not Dkron's";
+        draft.differences.push(what.to_owned());
     }
     if let Some(address) = record.owner_email.as_deref().filter(|address| !address.is_empty()) {
         draft.mail_on_failure(address);
     }
-    // `web:2` means two of the nodes with this tag, `web` all of them.
-    for (tag, value) in record.tags.iter().flatten() {
-        let (value, count) = value.rsplit_once(':').unwrap_or((value, "all"));
-        draft.add_policy_item("require", &format!("{tag}={value}"));
-        if count != "1" {
-            draft.differences.push(format!(
-                "runs on {count} of the nodes with {tag}={value} there, here on one worker"
-            ));
-        }
-    }
-    draft.left_out.extend(
-        record
-            .processors
-            .iter()
-            .flatten()
-            .map(|(name, _)| format!("processor {name}")),
-    );
-    draft.left_out.extend(
-        record
-            .metadata
-            .iter()
-            .flatten()
-            .map(|(name, value)| format!("metadata {name}={value}")),
-    );
+    convert_tags(record, &mut draft);
+    let processors = record
+        .processors
+        .iter()
+        .flatten()
+        .map(|(name, _)| format!("processor {name}"));
+    let metadata = record
+        .metadata
+        .iter()
+        .flatten()
+        .map(|(name, value)| format!("metadata {name}={value}"));
+    draft.left_out.extend(processors.chain(metadata));
     draft.bounds.count = record.ephemeral.then_some(1);
-    draft.bounds.until = record.expires_at.as_deref().and_then(|at| at.parse().ok());
+    let [first, last] = [&record.starts_at, &record.expires_at].map(|text| {
+        let text = text.as_deref().filter(|text| !matches!(*text, "" | ZERO_TIME));
+        text.map(str::parse::<Timestamp>).transpose()
+    });
+    let (Ok(first), Ok(last)) = (first, last) else {
+        return draft.into_invalid_job("starts_at or expires_at is not a time");
+    };
+    (draft.bounds.not_before, draft.bounds.until) = (first, last);
     let context_there = Context {
         zone: record
             .timezone
             .as_deref()
             .filter(|zone| !zone.is_empty())
             .unwrap_or(context.zone),
+        now: Timestamp::EPOCH,
         ..*context
     };
     let expression = match record.parent_job.as_deref().filter(|parent| !parent.is_empty()) {
         Some(parent) => after_parent_expression(parent, &context_there),
         None => crate::translate_expression(Dialect::Dkron, &record.schedule, &context_there),
     };
+    if expression
+        .as_ref()
+        .is_ok_and(|expression| matches!(expression.schedule, Schedule::Every { .. }))
+    {
+        draft.report_moved_interval("the start of the leader");
+    }
     match convert_action(record, &mut draft) {
         Ok(action) => draft.finish("dkron", expression, action, context),
         Err(why) => draft.into_skipped_job(why),
+    }
+}
+
+/// Carries over where a job runs. `web:2` means two of the nodes with this tag, and the smallest number counts. Without one, all run it.
+fn convert_tags(record: &DkronJob, draft: &mut JobDraft) {
+    let mut counts = Vec::new();
+    for (tag, text) in record.tags.iter().flatten() {
+        let counted = text
+            .rsplit_once(':')
+            .and_then(|(value, count)| Some((value, count.parse::<u32>().ok()?)));
+        counts.extend(counted.map(|(_, count)| count));
+        draft.add_policy_item(
+            "require",
+            &format!("{tag}={}", counted.map_or(text.as_str(), |(value, _)| value)),
+        );
+    }
+    match counts.into_iter().min() {
+        Some(1) => {}
+        Some(count) => draft
+            .differences
+            .push(format!("runs on {count} nodes there, here on one worker")),
+        None => draft
+            .differences
+            .push("runs on all matching nodes there, here on one worker".to_owned()),
     }
 }
 
@@ -167,59 +210,109 @@ fn split_command(command: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-fn convert_action(record: &DkronJob, draft: &mut JobDraft) -> Result<Action, String> {
-    let empty = BTreeMap::new();
-    let config = record.executor_config.as_ref().unwrap_or(&empty);
-    let get = |name: &str| config.get(name).map(String::as_str).filter(|value| !value.is_empty());
-    match record.executor.as_deref() {
-        Some("shell") => {
-            if let Some(limit) = get("timeout") {
-                draft.set_policy("time_limit", limit);
-            }
-            let command = get("command").ok_or("has no command")?;
-            let argv = match get("shell") {
-                Some("true") => vec!["/bin/sh".to_owned(), "-c".to_owned(), command.to_owned()],
-                _ => split_command(command)?,
-            };
-            let env = get("env")
-                .unwrap_or_default()
-                .split(',')
-                .filter_map(|pair| pair.split_once('='));
-            Ok(Action::Command(CommandAction {
-                argv,
-                env: env
-                    .map(|(name, value)| (name.trim().to_owned(), value.to_owned()))
-                    .collect(),
-                dir: get("cwd").map(str::to_owned),
-                ..CommandAction::default()
-            }))
-        }
-        Some("http") => {
-            let headers: Vec<String> = serde_json::from_str(get("headers").unwrap_or("[]")).unwrap_or_default();
-            let headers = headers.iter().filter_map(|header| header.split_once(':'));
-            let seconds = get("timeout")
-                .and_then(|seconds| seconds.parse::<u64>().ok())
-                .unwrap_or(30);
-            let statuses = get("expectCode").unwrap_or_default().split(',');
-            Ok(Action::Http(HttpAction {
-                method: get("method").unwrap_or("GET").to_ascii_uppercase(),
-                url: get("url").ok_or("has no address")?.to_owned(),
-                headers: headers
-                    .map(|(name, value)| Header {
-                        name: name.trim().to_owned(),
-                        value: value.trim().to_owned(),
-                    })
-                    .collect(),
-                body: get("body").unwrap_or_default().to_owned().into(),
-                success_statuses: statuses.filter_map(|status| status.trim().parse().ok()).collect(),
-                timeout_ms: Some(seconds.saturating_mul(1000)),
-                expect: get("expectBody").map(str::to_owned),
-                ..HttpAction::default()
-            }))
-        }
-        other => Err(format!(
-            "uses the executor {:?}, which has no counterpart here",
-            other.unwrap_or_default()
-        )),
+/// The settings of an executor. Those that nobody takes are reported.
+struct ExecutorConfig(BTreeMap<String, String>);
+
+impl ExecutorConfig {
+    fn take(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name).filter(|value| !value.is_empty())
     }
+
+    /// Takes a setting only if `parse` accepts it.
+    fn parse<T>(&mut self, name: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+        let value = self.0.get(name)?;
+        let parsed = parse(value);
+        if parsed.is_some() || value.is_empty() {
+            self.0.remove(name);
+        }
+        parsed
+    }
+}
+
+fn convert_action(record: &DkronJob, draft: &mut JobDraft) -> Result<Action, String> {
+    let mut config = ExecutorConfig(record.executor_config.clone().unwrap_or_default());
+    let action = match record.executor.as_deref().unwrap_or_default() {
+        "shell" => Action::Command(convert_shell(&mut config, draft)?),
+        "http" => Action::Http(convert_http(&mut config, draft)?),
+        other => return Err(format!("uses the executor {other:?}, which has no counterpart here")),
+    };
+    draft
+        .left_out
+        .extend(config.0.keys().map(|name| format!("executor_config.{name}")));
+    Ok(action)
+}
+
+fn convert_shell(config: &mut ExecutorConfig, draft: &mut JobDraft) -> Result<CommandAction, String> {
+    if let Some(limit) = config.take("timeout") {
+        draft.set_policy("time_limit", &limit);
+    }
+    let command = config.take("command").ok_or("has no command")?;
+    let has_shell = config.parse("shell", |text| match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    });
+    let mut action = CommandAction {
+        argv: match has_shell {
+            Some(true) => vec!["/bin/sh".to_owned(), "-c".to_owned(), command],
+            _ => split_command(&command)?,
+        },
+        dir: config.take("cwd"),
+        ..CommandAction::default()
+    };
+    for pair in config.take("env").iter().flat_map(|list| list.split_terminator(',')) {
+        match pair.split_once('=') {
+            Some((name, value)) => _ = action.env.insert(name.trim().to_owned(), value.to_owned()),
+            None => draft.left_out.push(format!("{pair:?} in executor_config.env")),
+        }
+    }
+    if let Some(payload) = config.take("payload") {
+        let input = data_encoding::BASE64.decode(payload.replace(['\r', '\n'], "").as_bytes());
+        action.stdin = input.map_err(|_| "has a payload that is not base64")?.into();
+    }
+    if let Some(su) = config.take("su") {
+        let mut names = su.split(':');
+        action.user = names.next().map(str::to_owned);
+        draft
+            .left_out
+            .extend(names.map(|group| format!("the group {group} of executor_config.su")));
+    }
+    Ok(action)
+}
+
+fn convert_http(config: &mut ExecutorConfig, draft: &mut JobDraft) -> Result<HttpAction, String> {
+    let headers = config.parse("headers", |text| {
+        let lines: Vec<String> = serde_json::from_str(text).ok()?;
+        let header = |line: &String| {
+            let (name, value) = line.split_once(':')?;
+            Some(Header {
+                name: name.trim().to_owned(),
+                value: value.trim().to_owned(),
+            })
+        };
+        lines.iter().filter(|line| !line.is_empty()).map(header).collect()
+    });
+    let statuses = config.parse("expectCode", |list| {
+        list.split(',').map(|status| status.trim().parse().ok()).collect()
+    });
+    let others = if statuses.is_none() {
+        ", and every status is a success; here only 200 to 299 are"
+    } else {
+        "; here they are not"
+    };
+    draft.differences.push(format!("redirects are followed there{others}"));
+    let seconds = config.parse("timeout", |seconds| seconds.parse::<u64>().ok());
+    Ok(HttpAction {
+        method: config
+            .take("method")
+            .unwrap_or_else(|| "GET".to_owned())
+            .to_ascii_uppercase(),
+        url: config.take("url").ok_or("has no address")?,
+        headers: headers.unwrap_or_default(),
+        body: config.take("body").unwrap_or_default().into(),
+        success_statuses: statuses.unwrap_or_default(),
+        timeout_ms: Some(seconds.unwrap_or(HTTP_TIMEOUT_DEFAULT_S).saturating_mul(1000)),
+        expect: config.take("expectBody"),
+        ..HttpAction::default()
+    })
 }

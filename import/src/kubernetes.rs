@@ -4,15 +4,29 @@ mod container;
 
 use crate::Dialect;
 use crate::expression::Context;
-use crate::plan::{File, Job, JobDraft, make_names_unique};
+use crate::plan::{File, Job, JobDraft, check_names};
+use sched_core::Timestamp;
 use sched_core::schedule::parse_duration;
 use sched_proto::action::{Action, KubernetesAction};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The longest grace of a task: without a deadline, a missed run starts however old it is.
-const MISSED_RUN_GRACE_MAX: &str = "3650d";
+/// Metadata of a CronJob that is carried over, or that Kubernetes keeps for itself.
+const KNOWN_METADATA: [&str; 10] = [
+    "name",
+    "namespace",
+    "labels",
+    "annotations",
+    "creationTimestamp",
+    "uid",
+    "resourceVersion",
+    "generation",
+    "managedFields",
+    "selfLink",
+];
+/// The same for its annotations.
+const KNOWN_ANNOTATIONS: [&str; 2] = ["description", "kubectl.kubernetes.io/last-applied-configuration"];
 /// `backoffLimit` of Jobs that state none.
 const BACKOFF_LIMIT_DEFAULT: u64 = 6;
 /// Pauses between the tries of a Job. The factor is that of tasks.
@@ -29,26 +43,6 @@ pub enum CronJobAction {
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
-struct ManifestObject {
-    kind: String,
-    metadata: Metadata,
-    spec: Option<Spec>,
-    status: Option<Status>,
-    /// Of a list.
-    items: Vec<ManifestObject>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    name: String,
-    namespace: Option<String>,
-    creation_timestamp: Option<String>,
-    annotations: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default, rename_all = "camelCase")]
 struct Spec {
     schedule: String,
     time_zone: Option<String>,
@@ -59,19 +53,22 @@ struct Spec {
     successful_jobs_history_limit: Option<u32>,
     failed_jobs_history_limit: Option<u32>,
     job_template: Value,
+    #[serde(flatten)]
+    others: Value,
 }
 
-#[derive(Deserialize, Default)]
-#[serde(default, rename_all = "camelCase")]
-struct Status {
-    last_schedule_time: Option<String>,
-}
-
-/// Reads a flag as `kubectl` does: with the words of YAML 1.1.
 fn deserialize_yaml_bool<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
     let value = Value::deserialize(from)?;
-    let is_yes = |text: &str| matches!(text.to_ascii_lowercase().as_str(), "y" | "yes" | "on");
-    Ok(value.as_bool().unwrap_or_else(|| value.as_str().is_some_and(is_yes)))
+    parse_flag(&value).ok_or_else(|| serde::de::Error::custom(format!("{value} is neither true nor false")))
+}
+
+/// Reads a flag as `kubectl` does: with the words of YAML 1.1. An absent one is off.
+fn parse_flag(value: &Value) -> Option<bool> {
+    match value.as_str().map(str::to_ascii_lowercase).as_deref() {
+        Some("y" | "yes" | "on" | "true") => Some(true),
+        Some("n" | "no" | "off" | "false") => Some(false),
+        _ => value.as_bool().or(value.is_null().then_some(false)),
+    }
 }
 
 /// Reads the CronJobs of manifests, and ignores other objects.
@@ -88,46 +85,66 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
             with_snippet: false,
             budget: serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX },
         };
-        for object in serde_saphyr::read_with_options::<_, ManifestObject>(&mut file.text.as_bytes(), options) {
+        for object in serde_saphyr::read_with_options::<_, Value>(&mut file.text.as_bytes(), options) {
             let object = object.map_err(|error| format!("{}: {error}", file.path))?;
-            let ManifestObject { items, .. } = &object;
-            for object in items.iter().chain([&object]).filter(|object| object.kind == "CronJob") {
+            // The API leaves out the kind of the items of such a list.
+            let items = object["items"].as_array().into_iter().flatten();
+            let items = items.filter(|item| item["kind"] == "CronJob" || object["kind"] == "CronJobList");
+            for object in items.chain((object["kind"] == "CronJob").then_some(&object)) {
                 jobs.push(convert_cron_job(file, object, carrier, context));
             }
         }
     }
-    Ok(make_names_unique(jobs, |job| &job.source, context))
+    Ok(check_names(jobs, context))
 }
 
-fn convert_cron_job(file: &File, object: &ManifestObject, carrier: CronJobAction, context: &Context<'_>) -> Job {
-    let (metadata, default) = (&object.metadata, Spec::default());
-    let spec = object.spec.as_ref().unwrap_or(&default);
-    let namespace = metadata.namespace.clone().unwrap_or_else(|| "default".to_owned());
+fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context: &Context<'_>) -> Job {
+    let metadata = &object["metadata"];
+    let (name, namespace) = (
+        metadata["name"].as_str().unwrap_or_default(),
+        metadata["namespace"].as_str(),
+    );
     let mut draft = JobDraft {
-        source: format!("{}: {namespace}/{}", file.path, metadata.name),
-        name: metadata.name.clone(),
-        namespace: Some(namespace),
-        schedule: spec.schedule.clone(),
+        source: format!("{}: {}/{name}", file.path, namespace.unwrap_or("default")),
+        name: name.to_owned(),
+        namespace: namespace.map(str::to_owned),
+        description: metadata["annotations"]["description"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned(),
+        schedule: object["spec"]["schedule"].as_str().unwrap_or_default().to_owned(),
         ..JobDraft::default()
     };
-    if let Some(text) = metadata.annotations.as_ref().and_then(|notes| notes.get("description")) {
-        draft.description = text.clone();
-    }
+    let spec = match Spec::deserialize(&object["spec"]) {
+        Ok(_) if name.is_empty() => return draft.into_invalid_job("has no name"),
+        Ok(spec) => spec,
+        Err(error) => return draft.into_invalid_job(format!("spec: {error}")),
+    };
     if spec.suspend {
         return draft.into_skipped_job("is suspended there");
     }
+    if let Some(version) = object["apiVersion"]
+        .as_str()
+        .filter(|version| !version.starts_with("batch/"))
+    {
+        return draft.into_skipped_job(format!("has the apiVersion {version}, which is not understood"));
+    }
+    report_other_fields(object, &spec, &mut draft);
     let overlap = match spec.concurrency_policy.as_deref() {
         // The Job that was held back starts when the one before it ends.
         Some("Forbid") => "queue-one",
         Some("Replace") => "replace",
-        _ => "allow",
+        None | Some("Allow") => "allow",
+        Some(other) => return draft.into_invalid_job(format!("concurrencyPolicy {other:?} is not valid there")),
     };
     draft.set_policy("overlap", overlap);
     // After a pause, the latest missed run starts, if it is not older than the deadline.
-    draft.set_policy("missed", "latest");
     match spec.starting_deadline_seconds {
-        Some(seconds) => draft.set_policy("grace", &format!("{seconds}s")),
-        None => draft.set_policy("grace", MISSED_RUN_GRACE_MAX),
+        Some(seconds) => {
+            draft.set_policy("missed", "latest");
+            draft.set_policy("grace", &format!("{seconds}s"));
+        }
+        None => draft.catch_up(),
     }
     if let Some(most) = spec.successful_jobs_history_limit {
         draft.set_policy("keep_finished", &most.to_string());
@@ -135,22 +152,13 @@ fn convert_cron_job(file: &File, object: &ManifestObject, carrier: CronJobAction
     if let Some(most) = spec.failed_jobs_history_limit {
         draft.set_policy("keep_failed", &most.to_string());
     }
-    let status = object.status.as_ref();
-    let last = status.and_then(|status| status.last_schedule_time.as_ref());
-    // An interval counts from the last run.
-    let anchor = last
-        .or(metadata.creation_timestamp.as_ref())
-        .and_then(|at| at.parse().ok());
+    let schedule = effective_schedule(&spec.schedule, &mut draft);
     let context_there = Context {
         zone: spec.time_zone.as_deref().unwrap_or(context.zone),
-        now: anchor.unwrap_or(context.now),
+        now: interval_anchor(schedule, object, &mut draft),
         ..*context
     };
-    let expression = crate::translate_expression(
-        Dialect::Kubernetes,
-        effective_schedule(&spec.schedule, &mut draft),
-        &context_there,
-    );
+    let expression = crate::translate_expression(Dialect::Kubernetes, schedule, &context_there);
     convert_retry_policy(&spec.job_template["spec"], &mut draft);
     let what = match carrier {
         CronJobAction::Job => "needs a worker that runs Jobs (--kubernetes)",
@@ -168,13 +176,55 @@ fn convert_cron_job(file: &File, object: &ManifestObject, carrier: CronJobAction
         draft.differences.push(what.to_owned());
     }
     let action = match carrier {
-        CronJobAction::Job => Ok(action_from_template(&spec.job_template, metadata.namespace.as_deref())),
+        CronJobAction::Job => Ok(action_from_template(&spec.job_template, namespace)),
         CronJobAction::Container => container::container_action(&spec.job_template, &mut draft),
     };
     match action {
         Ok(action) => draft.finish("kubernetes", expression, action, context),
         Err(why) => draft.into_skipped_job(why),
     }
+}
+
+/// Reports what is not understood around the specification of the Job.
+fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
+    let (metadata, template) = (&object["metadata"], &spec.job_template);
+    let levels: [(&str, &Value, &[&str]); 7] = [
+        ("", object, &["apiVersion", "kind", "metadata", "spec", "status"]),
+        ("metadata.", metadata, &KNOWN_METADATA),
+        ("label ", &metadata["labels"], &[]),
+        ("annotation ", &metadata["annotations"], &KNOWN_ANNOTATIONS),
+        ("spec.", &spec.others, &[]),
+        ("jobTemplate.", template, &["metadata", "spec"]),
+        // The controller gives each Job its own name.
+        (
+            "jobTemplate.metadata.",
+            &template["metadata"],
+            &["name", "labels", "annotations", "creationTimestamp"],
+        ),
+    ];
+    for (prefix, object, understood) in levels {
+        draft.report_other_fields(prefix, object, understood);
+    }
+}
+
+/// Returns the instant from which an interval counts. That is the last run there; the first instant of the same series since 1970 stays the
+/// same from one import to the next.
+fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Timestamp {
+    let every_ms = schedule
+        .split_once("@every ")
+        .and_then(|(_, every)| parse_duration(every).ok());
+    let Some(every_ms @ 1..) = every_ms.and_then(|ms| i64::try_from(ms / 1000 * 1000).ok()) else {
+        return Timestamp::EPOCH;
+    };
+    let known = [
+        &object["status"]["lastScheduleTime"],
+        &object["metadata"]["creationTimestamp"],
+    ];
+    let known = known.iter().find_map(|at| at.as_str()?.parse::<Timestamp>().ok());
+    if known.is_none() {
+        draft.report_moved_interval("the creation of the CronJob");
+    }
+    Timestamp::from_millis(known.map_or(0, |at| at.as_millis().rem_euclid(every_ms)))
 }
 
 /// Returns the schedule that a CronJob really has. The name of a Job has whole minutes, so there is at most one in each.

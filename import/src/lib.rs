@@ -5,6 +5,9 @@
 //! itself never evaluates another dialect. Some systems find their next run in a way that depends on when they are asked; these answers are
 //! computed here too (`expression.rs`), so that a plan can name the runs that differ.
 //!
+//! Each importer lists what it understands, and reports every other key, line and prefix. A task's name and definition depend only on its
+//! own job: not on its position, on other jobs, or on the time of the import.
+//!
 //! [`calendar`] reads iCalendar files: the times in which tasks do not run.
 #![forbid(unsafe_code)]
 
@@ -21,6 +24,7 @@ mod log;
 mod origin;
 mod plan;
 mod quartz;
+mod shell;
 mod systemd;
 
 pub use compare::{Comparison, JobComparison, LogComparer};

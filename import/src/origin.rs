@@ -10,12 +10,12 @@ pub const TAKE_OVER_DROP_IN: &str = "zz-sched-take-over.conf";
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// A line of a crontab.
+    /// Lines of a crontab with the same command.
     CronLine {
         /// The crontab.
         path: String,
-        /// The number of the line, from 1.
-        number: usize,
+        /// The numbers of the lines that share the task, from 1.
+        numbers: Vec<usize>,
         /// The user that runs the command; empty if unknown.
         user: String,
         /// The command as it is written, with `%` and its input.

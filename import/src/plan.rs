@@ -2,26 +2,36 @@
 
 use crate::expression::{Context, Expression, TranslationError, collect_runs};
 use crate::origin::Origin;
+use crate::shell;
 use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Jitter, Recurrence, Schedule, explain};
 use sched_core::task::{PolicySpec, TaskSpec};
 use sched_proto::action::Action;
-use std::collections::{BTreeMap, BTreeSet};
+use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// The label of imported tasks. Its value is the system that they come from.
 pub const IMPORT_LABEL: &str = "imported";
 /// Next runs that a plan shows.
 const PREVIEW_RUNS: usize = 3;
+/// The longest grace of a task, for jobs that make up for a missed run however old it is.
+const MISSED_RUN_GRACE_MAX: &str = "3650d";
+/// Less than the minute that exit code 75 asks for, so that this code is a failure and the command does not start again.
+const SINGLE_START_SNOOZE_MAX: &str = "59s";
+/// Other places of a job that its plan names.
+const NAMED_SOURCES_MAX: usize = 5;
 
 /// A file of the other system.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct File {
     /// Its path there, or `-`.
     pub path: String,
-    /// Its content.
+    /// Its content. U+FFFD stands for bytes that are not UTF-8.
     pub text: String,
-    /// Owner of the crontab, if its path does not name one.
+    /// Owner of the crontab or unit. `None` means the one that its path names.
     pub owner: Option<String>,
+    /// Whether each line of the crontab names a user. `None` means that path and content decide.
+    pub has_users: Option<bool>,
 }
 
 impl File {
@@ -34,6 +44,14 @@ impl File {
     pub(crate) fn folder(&self) -> &str {
         self.path.rsplit('/').nth(1).unwrap_or_default()
     }
+
+    /// Whether it is a link that enables a unit of systemd. Only its name counts.
+    pub(crate) fn is_unit_link(&self) -> bool {
+        matches!(
+            self.folder().rsplit_once('.'),
+            Some((_, "wants" | "requires" | "upholds"))
+        )
+    }
 }
 
 /// A job of another system.
@@ -41,9 +59,9 @@ impl File {
 pub struct Job {
     /// Its location, such as `/etc/crontab:12`.
     pub source: String,
-    /// Its line or timer, if it is a job of cron or systemd.
+    /// Its lines or timer, if it is a job of cron or systemd.
     pub origin: Option<Origin>,
-    /// The name of the task.
+    /// The name of the task. Jobs with the same name share one task.
     pub name: String,
     /// The namespace of the task.
     pub namespace: String,
@@ -53,6 +71,8 @@ pub struct Job {
     pub schedule: String,
     /// Its schedule in words.
     pub words: String,
+    /// User and command in words; empty for other actions.
+    pub action_words: String,
     /// The next runs there; none if they cannot be known.
     pub there: Vec<Timestamp>,
     /// The next runs here.
@@ -75,6 +95,8 @@ pub(crate) struct JobDraft {
     pub(crate) description: String,
     pub(crate) owner: String,
     pub(crate) schedule: String,
+    /// Whether the runs there depend on something that the files do not say.
+    pub(crate) has_unknown_times: bool,
     pub(crate) jitter_ms: u64,
     pub(crate) policy: PolicySpec,
     pub(crate) bounds: Bounds,
@@ -94,6 +116,36 @@ impl JobDraft {
     pub(crate) fn add_policy_item(&mut self, name: &str, text: &str) {
         if self.policy.add(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
+        }
+    }
+
+    /// Starts each occurrence at most once, whatever its exit code.
+    pub(crate) fn start_once(&mut self) {
+        self.set_policy("delivery", "at-most-once");
+        self.set_policy("snooze_max", SINGLE_START_SNOOZE_MAX);
+    }
+
+    /// Makes up for the latest missed run, however old it is.
+    pub(crate) fn catch_up(&mut self) {
+        self.set_policy("missed", "latest");
+        self.set_policy("grace", MISSED_RUN_GRACE_MAX);
+    }
+
+    /// Reports an interval that counts from an event there. Here it counts from 1970, so that every import gives the same task.
+    pub(crate) fn report_moved_interval(&mut self, event: &str) {
+        self.has_unknown_times = true;
+        self.differences.push(format!(
+            "its interval counts from {event} there; here it starts at fixed times with the same distance"
+        ));
+    }
+
+    /// Reports the fields of an object that are not among those that the caller understands.
+    pub(crate) fn report_other_fields(&mut self, prefix: &str, object: &Value, understood: &[&str]) {
+        for (name, value) in object.as_object().into_iter().flatten() {
+            let is_empty = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
+            if !is_empty && !understood.contains(&name.as_str()) {
+                self.left_out.push(format!("{prefix}{name}"));
+            }
         }
     }
 
@@ -126,6 +178,7 @@ impl JobDraft {
             name: self.name,
             schedule: self.schedule,
             words: String::new(),
+            action_words: String::new(),
             there: Vec::new(),
             here: Vec::new(),
             differences: Vec::new(),
@@ -139,29 +192,45 @@ impl JobDraft {
         mut self,
         system: &str,
         expression: Result<Expression, TranslationError>,
-        mut action: Action,
+        action: Action,
         context: &Context<'_>,
     ) -> Job {
-        if let Action::Command(command) = &mut action
-            && command.user.as_deref() == Some("root")
-        {
-            command.user = None;
-            let what = "runs as root there; here commands never do: it runs as the user that the worker chooses";
-            self.differences.push(what.to_owned());
-        }
         let expression = match expression {
             Ok(expression) => expression,
             Err(problem @ TranslationError::Refused(_)) => return self.into_invalid_job(problem.to_string()),
             Err(problem) => return self.into_skipped_job(problem.to_string()),
         };
+        let mut action_words = String::new();
+        if let Action::Command(command) = &action {
+            let user = command.user.as_deref().unwrap_or("the worker's user");
+            let text = match &command.argv[..] {
+                [_, flag, script] if flag == "-c" => script.clone(),
+                words => words
+                    .iter()
+                    .map(|word| shell::quote(word))
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            };
+            action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
+            let words = command.argv.iter().chain(command.env.values());
+            self.differences.extend(shell::wrapper_differences(words));
+        }
         let action = match action.check_and_encode() {
             Ok(action) => action,
             Err(problem) => return self.into_skipped_job(problem.to_string()),
         };
-        let (there, here) = (
-            expression.next_runs_in_source(context.now, PREVIEW_RUNS),
-            expression.next_runs_after_import(context.now, PREVIEW_RUNS),
+        if action.bytes.windows(3).any(|bytes| bytes == "\u{fffd}".as_bytes()) {
+            return self.into_skipped_job("has bytes that are not UTF-8 in what it runs");
+        }
+        let first = self.bounds.not_before.map(|first| first.plus_millis(-1));
+        let after = first.unwrap_or(context.now).max(context.now);
+        let (mut there, mut here) = (
+            expression.next_runs_in_source(after, PREVIEW_RUNS),
+            expression.next_runs_after_import(after, PREVIEW_RUNS),
         );
+        let is_in_bounds = |at: &Timestamp| self.bounds.until.is_none_or(|until| *at <= until);
+        here.retain(is_in_bounds);
+        there.retain(|at| is_in_bounds(at) && !self.has_unknown_times);
         let has_times = !matches!(expression.schedule, Schedule::Manual | Schedule::After { .. });
         if here.is_empty() && has_times {
             return self.into_skipped_job("never runs again");
@@ -193,6 +262,7 @@ impl JobDraft {
             name: self.name,
             schedule: self.schedule,
             words: expression.words,
+            action_words,
             there,
             here,
             differences: self.differences,
@@ -208,27 +278,43 @@ pub(crate) fn short_hash(text: &str) -> String {
     format!("{:06x}", (hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff)
 }
 
-/// Tells jobs with the same name apart by a hash of what `differs` between them. None keeps the plain name, and their order does not count:
-/// a job must never take over the task of another one, with its pause and history. Only jobs that are equal in that, too, get numbers.
-pub(crate) fn make_names_unique(mut jobs: Vec<Job>, differs: fn(&Job) -> &str, context: &Context<'_>) -> Vec<Job> {
-    let key = |job: &Job| (job.namespace.clone(), job.name.clone());
-    let mut counts = BTreeMap::new();
-    for job in &jobs {
-        *counts.entry(key(job)).or_insert(0) += 1;
+impl Job {
+    /// Takes the task away, for this reason.
+    pub(crate) fn skip(&mut self, why: String) {
+        self.task = None;
+        (self.there, self.here) = (Vec::new(), Vec::new());
+        (self.differences, self.left_out) = (Vec::new(), vec![why]);
     }
-    let mut taken = BTreeSet::new();
+}
+
+/// Checks the jobs that have the same name. Equal ones share a task, and different ones get none: a name that depended on their order or
+/// their paths would let a job take over the task of another one, with its pause and history.
+pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job> {
+    let mut namesakes = BTreeMap::<_, Vec<usize>>::new();
+    for (index, job) in jobs.iter().enumerate().filter(|(_, job)| job.task.is_some()) {
+        let key = (job.namespace.clone(), job.name.clone());
+        namesakes.entry(key).or_default().push(index);
+    }
+    for indexes in namesakes.values().filter(|indexes| indexes.len() > 1) {
+        let are_equal = indexes.iter().all(|index| jobs[*index].task == jobs[indexes[0]].task);
+        for index in indexes {
+            let others = indexes.iter().filter(|other| *other != index).take(NAMED_SOURCES_MAX);
+            let others = others.map(|other| jobs[*other].source.as_str()).collect::<Vec<_>>();
+            let (others, job) = (others.join(", "), &mut jobs[*index]);
+            if are_equal {
+                job.differences.push(format!(
+                    "shares its task with {others}; it starts once when their times coincide"
+                ));
+            } else {
+                job.is_invalid = true;
+                job.skip(format!(
+                    "has the name of a different job, at {others}; import each into a namespace of its own"
+                ));
+            }
+        }
+    }
     for job in &mut jobs {
-        if counts.get(&key(job)) > Some(&1) {
-            job.name = format!("{}-{}", job.name, short_hash(differs(job)));
-        }
-        let name = job.name.clone();
-        let mut number = 1;
-        while !taken.insert(key(job)) {
-            number += 1;
-            job.name = format!("{name}-{number}");
-        }
-        let Some(task) = &mut job.task else { continue };
-        task.name = Some(job.name.clone());
+        let Some(task) = &job.task else { continue };
         // A number that is random there is a hash of the name here.
         if matches!(&task.schedule, Schedule::Cron { expr, .. } if expr.contains('H'))
             && let Ok(recurrence) = Recurrence::compile(&task.schedule, &job.name, context.zones)

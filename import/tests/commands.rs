@@ -10,7 +10,7 @@ fn file(path: &str, text: &str) -> File {
     File {
         path: path.to_owned(),
         text: text.to_owned(),
-        owner: None,
+        ..File::default()
     }
 }
 
@@ -29,14 +29,18 @@ fn run_job_command(jobs: &[Job]) -> Option<String> {
         panic!("{action:?} is no command");
     };
     let mut process = Command::new(&command.argv[0]);
-    process.args(&command.argv[1..]).env("LATE", "x *").envs(&command.env);
+    process
+        .args(&command.argv[1..])
+        .env("LATE", "x *")
+        .env("HOME", "/usr")
+        .envs(&command.env);
     let output = process.output().expect("it starts");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     output.status.success().then_some(text)
 }
 
 fn run_service_command(lines: &str) -> Option<String> {
-    let service = format!("[Service]\nEnvironment=ONE=1 \"TWO='a b' c\"\n{lines}\n");
+    let service = format!("[Service]\nType=oneshot\nEnvironment=ONE=1 \"TWO='a b' c\"\n{lines}\n");
     let files = [
         file("a.timer", "[Timer]\nOnCalendar=daily\n"),
         file("a.service", &service),
@@ -82,6 +86,16 @@ fn command_fails_if_an_environment_file_variable_is_unset() {
     let lines = |name| format!("EnvironmentFile=/etc/default/a\nExecStart=printf /srv/${{{name}}}");
     assert_eq!(run_service_command(&lines("NONE")), None);
     assert_eq!(run_service_command(&lines("LATE")).as_deref(), Some("/srv/x *"));
+}
+
+#[test]
+fn home_of_a_user_is_filled_in_when_the_command_starts() {
+    let lines =
+        "Environment=A=%h/a\nWorkingDirectory=%h/bin\nExecStart=%h/bin/printf [%%s] %h/'b c' ${A}\nExecStart=pwd";
+    assert_eq!(
+        run_service_command(lines).as_deref(),
+        Some("[/usr/b c][/usr/a]/usr/bin\n")
+    );
 }
 
 #[test]

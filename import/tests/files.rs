@@ -34,7 +34,7 @@ fn read_fixture_files(folder: &str) -> Vec<File> {
     let file = |path: PathBuf| File {
         path: format!("/etc/{}", path.strip_prefix(&root).expect("below").display()),
         text: std::fs::read_to_string(&path).expect("a text"),
-        owner: None,
+        ..File::default()
     };
     found.into_iter().map(file).collect()
 }
@@ -128,7 +128,7 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
         let file = File {
             path: "cron.d/shop".to_owned(),
             text: lines.join("\n"),
-            owner: None,
+            ..File::default()
         };
         let jobs = import_crontabs(&[file], Dialect::Debian, &context());
         jobs.into_iter().map(|job| job.name).collect()
@@ -143,11 +143,15 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
     let alone: Vec<String> = lines.iter().flat_map(|line| names(&[line])).collect();
     assert_eq!(names(&lines), alone);
     assert_eq!(names(&["30 5 * * 1  root  php  app send-invoices"]), alone[..1]);
-    // Neither of two lines with the same command takes the task of the other.
-    let twin = "0 9 * * * root php app send-invoices";
-    let (mut forwards, backwards) = (names(&[lines[0], twin]), names(&[twin, lines[0]]));
-    forwards.reverse();
-    assert!(forwards == backwards && !forwards.contains(&alone[0]), "{forwards:?}");
+    // Lines with the same command share a task, unless they repeat each other.
+    let twins = [
+        "@reboot root php app send-invoices",
+        "0 9 * * * root php app send-invoices",
+        lines[0],
+        lines[0],
+    ];
+    let name = alone[0].as_str();
+    assert_eq!(names(&twins), [name, name, name, &format!("{name}-2")]);
 }
 
 #[test]

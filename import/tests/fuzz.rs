@@ -83,7 +83,7 @@ fn fuzz_jobs() {
         let files = [File {
             path: path.to_owned(),
             text: text.to_owned(),
-            owner: None,
+            ..File::default()
         }];
         let context = context();
         let said = |jobs: Vec<Job>| {

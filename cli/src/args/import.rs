@@ -41,6 +41,12 @@ pub(crate) struct Import {
     /// The cron implementation that reads the crontabs [default: this machine's]
     #[arg(long, value_name = "CRON", value_parser = ["debian", "cronie", "busybox"])]
     pub(crate) from: Option<String>,
+    /// The files are crontabs or units of this user [default: what their paths and lines suggest]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) user: Option<String>,
+    /// Each line of the crontabs names a user, as in /etc/crontab
+    #[arg(long, conflicts_with = "user")]
+    pub(crate) user_column: bool,
     /// For kubernetes: run each Job as a Job again, or as a container on a worker's machine [default: job]
     #[arg(long = "as", value_enum, value_name = "WHAT")]
     pub(crate) carrier: Option<KubernetesJobRunMode>,
@@ -67,7 +73,7 @@ pub(crate) struct Import {
 /// See [`Import::system`].
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SourceSystem {
-    /// Crontabs of the system and of users
+    /// Crontabs of the system and of users, and anacrontab
     Crontab,
     /// Timers and their services
     Systemd,

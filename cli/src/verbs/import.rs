@@ -16,7 +16,7 @@ use sched_core::Timestamp;
 use sched_core::task::PolicySpec;
 use sched_document::view::Instant;
 use sched_document::{Document, name};
-use sched_import::{Context, CronJobAction, Dialect, IMPORT_LABEL, Job, TranslationError};
+use sched_import::{Context, CronJobAction, Dialect, File, IMPORT_LABEL, Job, TranslationError};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -25,9 +25,24 @@ use std::path::Path;
 /// Widest schedule in the table; longer ones are repeated below it.
 const SCHEDULE_CHARS_MAX: usize = 60;
 
+/// Differences that all jobs of a system have. `tests/import/` checks that there are no others.
+const COMMON_DIFFERENCES: [(&str, &str); 2] = [
+    (
+        "crontab",
+        "Cron mails what a job prints. Here the output is kept, and only the exit code makes a run fail.\n\
+         Commands also get USER and SCHED_*.\n",
+    ),
+    (
+        "systemd",
+        "Commands get a session as under cron, with /etc/environment and limits.conf, and their output is not in the journal.\n\
+         They always get HOME, USER, LOGNAME, SHELL=/bin/sh and SCHED_*, but not INVOCATION_ID, JOURNAL_STREAM, SYSTEMD_* or TRIGGER_*.\n",
+    ),
+];
+
 /// Shows the plan, or writes the tasks as documents.
 pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), CliError> {
     let jobs = read_jobs(args)?;
+    warn_of_differences(global, &jobs);
     output::print_data(global.output, &to_documents(&jobs), |tasks| {
         let also = format!(
             "\nNothing has changed. --apply creates or updates {} tasks; -o yaml writes them.\n",
@@ -40,8 +55,10 @@ pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), Cli
 /// Shows the plan, and creates or updates the tasks, as `enqueue -f` does with the same documents. Without `--apply`, it is a dry run.
 pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let jobs = read_jobs(args)?;
+    warn_of_differences(&cluster.global, &jobs);
     if cluster.global.output.is_human_readable() {
-        output::write(output::escape_controls(&format!("{}\n", format_plan(&jobs))).as_bytes())?;
+        let plan = format_plan(&jobs) + &allowed_users_advice(&jobs, cluster.global.namespace());
+        output::write(output::escape_controls(&format!("{plan}\n")).as_bytes())?;
     }
     let documents = to_documents(&jobs);
     if documents.is_empty() {
@@ -68,6 +85,14 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
 }
 
+/// Writes the plan to standard error if the output is for programs, so that no job differs without a word.
+fn warn_of_differences(global: &GlobalOptions, jobs: &[Job]) {
+    let differs = |job: &Job| !job.differences.is_empty() || !job.left_out.is_empty();
+    if !global.output.is_human_readable() && jobs.iter().any(differs) {
+        output::print_message(format_plan(jobs).trim_end());
+    }
+}
+
 /// Returns advice about the users that the commands name. A new cluster allows none.
 fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
     let documents = to_documents(jobs);
@@ -80,14 +105,18 @@ fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
     }
     let (namespace, users) = (shell_quote(namespace), shell_quote(&Vec::from_iter(users).join(",")));
     format!(
-        "\nThe namespace must allow the users of these jobs. If it allows none yet:\n  schedcli namespace set {namespace} --users {users}\n"
+        "\nThe users of these jobs need two permissions. Both replace the list, so add the users that are allowed already:\n  \
+         schedcli namespace set {namespace} --users {users}   (by an admin; `any` does not include root)\n  \
+         sudo schedworker setup --allow-users {users}   (by the owner of each machine)\n"
     )
 }
 
 /// Returns the documents of the jobs that become tasks.
 fn to_documents(jobs: &[Job]) -> Vec<Document> {
+    let mut names = BTreeSet::new();
     jobs.iter()
         .filter_map(|job| job.task.as_ref())
+        .filter(|task| names.insert((&task.namespace, &task.name)))
         .map(Document::from_spec)
         .collect()
 }
@@ -118,7 +147,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         Some(KubernetesJobRunMode::Container) => CronJobAction::Container,
         Some(KubernetesJobRunMode::Job) | None => CronJobAction::Job,
     };
-    let files = sources::read(args.system, &crate::machine::source_paths(args)?)?;
+    let files = read_files(args)?;
     let zones = SystemZones::open();
     let zone = match &args.tz {
         Some(zone) => find_zone(&zones, zone).map(|_| zone.clone())?,
@@ -166,6 +195,25 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     Ok(jobs)
 }
 
+/// Reads the files, with what the flags say about their owners.
+fn read_files(args: &Import) -> Result<Vec<File>, CliError> {
+    if args.user.is_some() && !matches!(args.system, SourceSystem::Crontab | SourceSystem::Systemd) {
+        return Err(CliError::Usage(
+            "--user: means something only for crontabs and systemd".to_owned(),
+        ));
+    }
+    if args.user_column && args.system != SourceSystem::Crontab {
+        return Err(CliError::Usage(
+            "--user-column: means something only for crontabs".to_owned(),
+        ));
+    }
+    let mut files = sources::read(args.system, &crate::machine::source_paths(args)?)?;
+    for file in files.iter_mut().filter(|_| args.user.is_some() || args.user_column) {
+        (file.owner, file.has_users) = (args.user.clone(), Some(args.user_column));
+    }
+    Ok(files)
+}
+
 /// Makes timers of the crontabs of a machine with systemd-cron.
 const SYSTEMD_CRON_GENERATOR: &str = "/usr/lib/systemd/system-generators/systemd-crontab-generator";
 
@@ -208,7 +256,7 @@ pub(super) fn system_zone_name() -> Result<String, CliError> {
 /// Writes the plan for people.
 pub(super) fn format_plan(jobs: &[Job]) -> String {
     let mut table = Table::new(&["TASK", "SCHEDULE", "NEXT THERE", "NEXT HERE"]);
-    let mut details = String::new();
+    let (mut details, mut names) = (String::new(), BTreeSet::new());
     for job in jobs {
         let Some(task) = &job.task else { continue };
         let zone = task.time_zone().unwrap_or_default();
@@ -222,11 +270,15 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
         } else {
             format_times(&job.there, zone)
         };
-        table.add_row([job.name.clone(), job.words.clone(), there, here]);
+        if names.insert((&job.namespace, &job.name)) {
+            table.add_row([job.name.clone(), job.words.clone(), there, here]);
+        }
         let long = (job.words.chars().count() > SCHEDULE_CHARS_MAX).then(|| format!("runs {}", job.words));
         let left_out = (!job.left_out.is_empty()).then(|| format!("not carried over: {}", job.left_out.join("; ")));
-        let lines: Vec<String> = long
+        let action = Some(job.action_words.clone()).filter(|words| !words.is_empty());
+        let lines: Vec<String> = action
             .into_iter()
+            .chain(long)
             .chain(job.differences.clone())
             .chain(left_out)
             .collect();
@@ -245,7 +297,12 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
         true => "\nAs there, each occurrence starts at most once.\n",
         false => "",
     };
-    format!("{}{once}{details}{head}{}", table.render(), without.concat())
+    let first = jobs.iter().find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL));
+    let common = COMMON_DIFFERENCES
+        .iter()
+        .find(|(system, _)| first.is_some_and(|first| first == system));
+    let common = common.map_or("", |(_, text)| text);
+    format!("{}{once}{common}{details}{head}{}", table.render(), without.concat())
 }
 
 /// Writes instants on the clock of a zone; only the first one has the year.

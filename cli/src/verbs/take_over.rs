@@ -153,6 +153,9 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     for job in &mut jobs {
         planned.extend(plan_handover(job, &host, cluster.global.namespace())?);
     }
+    // Lines that share a task move together.
+    let mut names = BTreeSet::new();
+    planned.retain(|job| names.insert(job.name.clone()));
     if cluster.global.output.is_human_readable() && !jobs.is_empty() {
         output::write(output::escape_controls(&format!("{}\n", import::format_plan(&jobs))).as_bytes())?;
     }
@@ -181,7 +184,9 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
 /// Binds the task of a job to this machine, or leaves the job with its original.
 fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Handover>, CliError> {
     let (Some(origin), Some(mut task)) = (job.origin.clone(), job.task.clone()) else {
-        job.task = None;
+        if job.task.is_some() {
+            job.skip("stays there: only lines of crontabs and timers can be taken over");
+        }
         return Ok(None);
     };
     let (handled_until, reason_to_stay) = match &origin {

@@ -27,7 +27,7 @@ async fn import_shows_a_plan_and_sends_nothing() {
 
 #[tokio::test]
 async fn import_writes_documents_that_can_be_enqueued() {
-    let tasks = import("--require disk=large -o json", CRONTAB).await.json();
+    let tasks = import("--user ann --require disk=large -o json", CRONTAB).await.json();
     let task = &tasks[0];
     assert_eq!(
         task["schedule"],
@@ -35,7 +35,7 @@ async fn import_writes_documents_that_can_be_enqueued() {
     );
     assert_eq!(
         task["action"]["command"],
-        serde_json::json!(["/bin/sh", "-c", "cd; /usr/bin/backup --full"])
+        serde_json::json!(["/bin/sh", "-c", "/usr/bin/backup --full"])
     );
     assert_eq!(
         task["policy"]["notify"],
@@ -46,6 +46,23 @@ async fn import_writes_documents_that_can_be_enqueued() {
         (&task["description"], tasks.as_array().map(Vec::len)),
         (&"Nightly".into(), Some(1))
     );
+}
+
+#[tokio::test]
+async fn plan_shows_user_command_and_both_permissions() {
+    let crontab = b"# caf\xe9\n@daily root cronic a\n@hourly root cronic a\n";
+    let parts = [
+        "as root: cronic a",
+        "--users root",
+        "--allow-users root",
+        "updates 1 tasks",
+    ];
+    assert_contains_all(&import("--user-column", crontab).await.expect_success(), &parts);
+    let text = import("--user ann", crontab).await.expect_success();
+    assert_contains_all(&text, &["as ann: root cronic a"]);
+    import("-o json", crontab)
+        .await
+        .assert_stderr_contains("cronic ends with 0");
 }
 
 #[tokio::test]

@@ -41,13 +41,9 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
             _ => {}
         }
     }
+    let has_seconds = is_dkron && !COMMON_MACROS.contains(&text);
     let text = expand_macro(text, &COMMON_MACROS);
-    let text = if is_dkron && text.split_ascii_whitespace().count() == 5 && COMMON_MACROS.contains(&text.as_str()) {
-        format!("0 {text}")
-    } else {
-        text
-    };
-    let (second, rest) = match is_dkron {
+    let (second, rest) = match has_seconds {
         true => text.split_once(' ').unwrap_or((&text, "")),
         false => ("0", text.as_str()),
     };

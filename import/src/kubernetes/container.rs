@@ -4,21 +4,24 @@ use crate::plan::JobDraft;
 use sched_proto::action::{Action, ContainerAction, ContainerLimits, HOST_NETWORK, PullPolicy, Volume};
 use serde_json::Value;
 
-/// Fields of a pod that are carried over, or mean nothing for a single container.
-const KNOWN_POD_FIELDS: [&str; 10] = [
+/// Fields of a Job that are carried over, or mean nothing without Kubernetes.
+const KNOWN_JOB_FIELDS: [&str; 4] = [
+    "template",
+    "backoffLimit",
+    "activeDeadlineSeconds",
+    "ttlSecondsAfterFinished",
+];
+/// The same for its pod.
+const KNOWN_POD_FIELDS: [&str; 6] = [
     "containers",
     "securityContext",
     "restartPolicy",
     "activeDeadlineSeconds",
     "hostNetwork",
     "volumes",
-    "schedulerName",
-    "terminationGracePeriodSeconds",
-    "dnsPolicy",
-    "enableServiceLinks",
 ];
-/// The same for a container.
-const KNOWN_CONTAINER_FIELDS: [&str; 13] = [
+/// The same for its container.
+const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "name",
     "image",
     "command",
@@ -29,9 +32,16 @@ const KNOWN_CONTAINER_FIELDS: [&str; 13] = [
     "resources",
     "securityContext",
     "volumeMounts",
-    "ports",
     "terminationMessagePath",
     "terminationMessagePolicy",
+];
+/// Fields that are understood only with these values in JSON, which Kubernetes fills in.
+const DEFAULT_VALUES: [(&str, &str); 5] = [
+    ("completions", "1"),
+    ("parallelism", "1"),
+    ("dnsPolicy", "\"ClusterFirst\""),
+    ("schedulerName", "\"default-scheduler\""),
+    ("terminationGracePeriodSeconds", "30"),
 ];
 
 /// Returns the container that does what a Job does.
@@ -41,17 +51,44 @@ pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result
     let [container] = containers else {
         return Err(format!("has {} containers, and a task runs one", containers.len()));
     };
-    for (object, known) in [(pod, &KNOWN_POD_FIELDS[..]), (container, &KNOWN_CONTAINER_FIELDS)] {
-        let fields = object.as_object().into_iter().flatten();
-        let others = fields.filter(|(name, value)| !known.contains(&name.as_str()) && !is_empty(value));
-        draft.left_out.extend(others.map(|(name, _)| name.clone()));
+    let job = &template["spec"];
+    let levels: [(&str, &Value, &[&str]); 7] = [
+        (
+            "jobTemplate.metadata.",
+            &template["metadata"],
+            &["name", "creationTimestamp"],
+        ),
+        ("", job, &KNOWN_JOB_FIELDS),
+        ("template.", &job["template"], &["metadata", "spec"]),
+        (
+            "template.metadata.",
+            &job["template"]["metadata"],
+            &["name", "creationTimestamp"],
+        ),
+        ("", pod, &KNOWN_POD_FIELDS),
+        ("", container, &KNOWN_CONTAINER_FIELDS),
+        ("resources.", &container["resources"], &["limits"]),
+    ];
+    for (prefix, object, known) in levels {
+        let is_default = |(name, json): &&(&str, &str)| json.parse::<Value>().is_ok_and(|value| object[name] == value);
+        let defaults = DEFAULT_VALUES.iter().filter(is_default).map(|(name, _)| *name);
+        draft.report_other_fields(
+            prefix,
+            object,
+            &defaults.chain(known.iter().copied()).collect::<Vec<_>>(),
+        );
+    }
+    let is_words =
+        |list: &Value| list.is_null() || list.as_array().is_some_and(|list| list.iter().all(Value::is_string));
+    if let Some(name) = ["command", "args"].into_iter().find(|name| !is_words(&container[name])) {
+        return Err(format!("{name} is not a list of texts"));
     }
     let mut action = ContainerAction {
         image: as_owned_string(&container["image"]).unwrap_or_default(),
         entrypoint: command_words(&container["command"]),
         command: command_words(&container["args"]),
         dir: as_owned_string(&container["workingDir"]),
-        network: (pod["hostNetwork"] == true).then(|| HOST_NETWORK.to_owned()),
+        network: is_on(&pod["hostNetwork"]).then(|| HOST_NETWORK.to_owned()),
         ..ContainerAction::default()
     };
     let mut given = action.entrypoint.iter().chain(&action.command);
@@ -87,13 +124,8 @@ fn unescape_dollars(value: &Value) -> Option<String> {
     value.as_str().map(|text| text.replace("$$", "$"))
 }
 
-fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null | Value::Bool(false) => true,
-        Value::Array(list) => list.is_empty(),
-        Value::Object(fields) => fields.is_empty(),
-        _ => false,
-    }
+fn is_on(flag: &Value) -> bool {
+    super::parse_flag(flag) == Some(true)
 }
 
 /// Without a policy, only the newest version of an image is looked for before each run.
@@ -110,8 +142,13 @@ fn pull_policy(container: &Value, image: &str) -> PullPolicy {
 fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     for variable in container["env"].as_array().into_iter().flatten() {
         let name = as_owned_string(&variable["name"]).unwrap_or_default();
+        draft.report_other_fields(&format!("env.{name}."), variable, &["name", "value", "valueFrom"]);
         let from = &variable["valueFrom"];
-        if from.is_null() {
+        if !variable["value"].is_string() && !variable["value"].is_null() {
+            draft
+                .left_out
+                .push(format!("variable {name}, whose value is not a text"));
+        } else if from.is_null() {
             let value = unescape_dollars(&variable["value"]).unwrap_or_default();
             if value.contains("$(") {
                 draft
@@ -134,7 +171,7 @@ fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut JobD
 fn convert_security_context(context: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     for (name, value) in context.as_object().into_iter().flatten() {
         match name.as_str() {
-            "privileged" => action.privileged = *value == true,
+            "privileged" => action.privileged = is_on(value),
             "runAsUser" => {
                 let group = context["runAsGroup"].as_u64().map(|group| format!(":{group}"));
                 action.user = value
@@ -143,8 +180,7 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
             }
             "runAsGroup" if context["runAsUser"].is_u64() => {}
             // No container of a task can gain rights.
-            "allowPrivilegeEscalation" => {}
-            _ if is_empty(value) => {}
+            "allowPrivilegeEscalation" if !is_on(value) => {}
             _ => draft.left_out.push(format!("securityContext.{name}")),
         }
     }
@@ -156,6 +192,11 @@ fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction,
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
         let target = as_owned_string(&mount["mountPath"]).unwrap_or_default();
         let volume = known.iter().find(|volume| volume["name"] == mount["name"]);
+        draft.report_other_fields("volumeMounts.", mount, &["name", "mountPath", "subPath", "readOnly"]);
+        if let Some(volume) = volume.filter(|volume| volume["hostPath"].is_object()) {
+            draft.report_other_fields("volumes.", volume, &["name", "hostPath"]);
+            draft.report_other_fields("volumes.hostPath.", &volume["hostPath"], &["path"]);
+        }
         let source = volume.and_then(|volume| volume["hostPath"]["path"].as_str());
         match (source, mount["subPath"].as_str()) {
             (Some(source), below) => action.volumes.push(Volume {
@@ -164,7 +205,7 @@ fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction,
                     None => source.to_owned(),
                 },
                 target,
-                read_only: mount["readOnly"] == true,
+                read_only: is_on(&mount["readOnly"]),
             }),
             (None, _) => draft.left_out.push(format!("volume at {target}")),
         }

@@ -187,6 +187,9 @@ fn write(cluster: &Cluster, name: &str, text: &str) -> Result<String> {
 #[test]
 fn import_prunes_only_jobs_that_have_left_the_source() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster
+            .json(&["namespace", "set", "default", "--users", "root"])
+            .await?;
         let import = async |first: &str, more: &[&str]| {
             let path = write(cluster, "crontab", &format!("{first}\n0 4 * * * root /bin/sync b\n"))?;
             let flags = ["import", "crontab", &path, "--from", "cronie", "--tz", "UTC"];
@@ -194,7 +197,7 @@ fn import_prunes_only_jobs_that_have_left_the_source() {
         };
         let plan = import("0 3 * * * www-data /bin/sync a", &[]).await?.expect_success()?;
         ensure!(
-            plan.contains("schedcli namespace set default --users www-data"),
+            plan.contains("schedcli namespace set default --users root,www-data"),
             "{plan}"
         );
         import("0 3 * * * root /bin/sync a", &["--apply"])
@@ -223,6 +226,9 @@ fn import_prunes_only_jobs_that_have_left_the_source() {
 #[test]
 fn second_import_updates_and_does_not_duplicate() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster
+            .json(&["namespace", "set", "default", "--users", "root"])
+            .await?;
         let import = async |text: &str, more: &[&str]| -> Result<BTreeMap<String, String>> {
             let path = write(cluster, "crontab", text)?;
             let flags = ["import", "crontab", &path, "--from", "debian", "--tz", "UTC", "--apply"];

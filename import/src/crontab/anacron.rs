@@ -1,0 +1,99 @@
+//! `/etc/anacrontab`: jobs with a period in days, and no time of day.
+
+use super::{Variables, convert_command, convert_random_delay, split_words};
+use crate::Dialect;
+use crate::expression::{Context, Expression, TranslationError, non_cron_translation};
+use crate::plan::{File, Job, JobDraft};
+use sched_core::Timestamp;
+use sched_core::schedule::Schedule;
+use sched_proto::action::Action;
+
+/// The minute of the day at which Debian first starts anacron: 07:30.
+const FIRST_START_MINUTE: u32 = 7 * 60 + 30;
+const DAY_MINUTES: u32 = 24 * 60;
+
+pub(super) fn read_jobs(file: &File, context: &Context<'_>) -> Vec<Job> {
+    let (mut jobs, mut variables) = (Vec::new(), Variables::new());
+    let mut lines = file.text.lines().enumerate();
+    while let Some((index, line)) = lines.next() {
+        let mut line = line.trim_start().to_owned();
+        while line.ends_with('\\') {
+            line.pop();
+            line.extend(lines.next().map(|(_, next)| next));
+        }
+        match line.split_once('=') {
+            _ if line.is_empty() || line.starts_with('#') => {}
+            // Blanks and quotes are part of the value.
+            Some((name, value)) if !name.trim().contains(char::is_whitespace) => {
+                variables.insert(name.trim().to_owned(), value.to_owned());
+            }
+            _ => jobs.push(convert_line(
+                format!("{}:{}", file.path, index + 1),
+                &line,
+                &variables,
+                context,
+            )),
+        }
+    }
+    jobs
+}
+
+fn convert_line(source: String, line: &str, variables: &Variables, context: &Context<'_>) -> Job {
+    let (head, command) = split_words(line, 3);
+    let mut words = head.split_whitespace();
+    let [period, delay, name] = [(); 3].map(|()| words.next().unwrap_or_default());
+    let mut draft = JobDraft {
+        source,
+        name: format!("anacrontab-{name}"),
+        schedule: format!("{period} {delay}"),
+        has_unknown_times: true,
+        ..JobDraft::default()
+    };
+    let (Ok(delay), false) = (delay.parse::<u16>(), command.is_empty()) else {
+        return draft.into_invalid_job("is neither a variable nor a period with a delay, a name and a command");
+    };
+    let hours = variables.get("START_HOURS_RANGE");
+    let first_hour = hours.and_then(|hours| hours.split('-').next()?.trim().parse::<u8>().ok());
+    draft
+        .left_out
+        .extend(hours.map(|hours| format!("the end of START_HOURS_RANGE={hours}")));
+    let others = ["NO_MAIL_OUTPUT", "PREFERRED_HOUR"]
+        .into_iter()
+        .filter(|name| variables.contains_key(*name));
+    draft
+        .left_out
+        .extend(others.map(|name| format!("the effect of {name}")));
+    let minute = first_hour.map_or(FIRST_START_MINUTE, |hour| u32::from(hour) * 60) + u32::from(delay);
+    let what = "anacron counts its period from the last run, and may wait for mains power or for its other jobs; here it starts at fixed \
+                times. Do not also import the timer or cron job that starts anacron";
+    draft.differences.push(what.to_owned());
+    draft.set_policy("overlap", "skip");
+    draft.catch_up();
+    convert_random_delay(variables.get("RANDOM_DELAY"), &mut draft);
+    let mut action = convert_command(command, "root", variables.clone(), &mut draft);
+    action.dir = Some("/".to_owned());
+    let expression = translate_period(period, minute % DAY_MINUTES, context);
+    draft.finish("crontab", expression, Action::Command(action), context)
+}
+
+fn translate_period(period: &str, minute: u32, context: &Context<'_>) -> Result<Expression, TranslationError> {
+    let days = match period {
+        "1" | "@daily" => "* * *",
+        "7" | "@weekly" => "* * 0",
+        "@monthly" => "1 * *",
+        "@yearly" | "@annually" => "1 1 *",
+        _ => {
+            let refused = |_| TranslationError::Refused(format!("{period:?} is not a period"));
+            let schedule = Schedule::Every {
+                every_ms: u64::from(period.parse::<u16>().map_err(refused)?) * u64::from(DAY_MINUTES) * 60_000,
+                anchor: Timestamp::from_millis(i64::from(minute) * 60_000),
+            };
+            return Expression::new(vec![non_cron_translation(schedule)], context);
+        }
+    };
+    crate::translate_expression(
+        Dialect::Debian,
+        &format!("{} {} {days}", minute % 60, minute / 60),
+        context,
+    )
+}

@@ -1,0 +1,237 @@
+//! Commands of a shell: their names, their quoting, and what hides their failure.
+
+use std::collections::BTreeSet;
+
+/// Words of a command in the name of its task: enough for `php artisan queue:restart`.
+const NAME_WORDS_MAX: usize = 3;
+/// Characters of each of these words.
+const NAME_WORD_CHARS_MAX: usize = 24;
+
+/// Programs that start another one and report its failure in their own way, with what that means for a run.
+const WRAPPERS: [(&[&str], &str); 3] = [
+    (
+        &["cronic"],
+        "ends with 0 when its job fails, so no run fails here; remove it. Text on standard error is no failure here",
+    ),
+    (
+        &[
+            "cronwrap",
+            "cronwrapper",
+            "cron-wrapper",
+            "croncape",
+            "cronutils",
+            "shush",
+            "runitor",
+            "cronitor",
+        ],
+        "reports failures in its own way; here only its exit code counts, so check that it passes on that of its job",
+    ),
+    (
+        &["chronic"],
+        "hides the output of successful runs, which a task would keep; it passes on the exit code",
+    ),
+];
+
+/// Writes a text so that a shell leaves it as it is.
+pub(crate) fn quote(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:@%+,".contains(c);
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// Returns a difference for each wrapper that these texts name.
+pub(crate) fn wrapper_differences<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+    let words = texts.flat_map(|text| text.split(|c: char| c.is_whitespace() || "&|;()`'\"".contains(c)));
+    let differences = words.filter_map(|word| {
+        let program = word.rsplit('/').next()?;
+        let (_, what) = WRAPPERS.iter().find(|(names, _)| names.contains(&program))?;
+        Some(format!("{program} {what}"))
+    });
+    differences.collect()
+}
+
+/// A simple command of a line.
+#[derive(Default)]
+struct Step {
+    /// Program and arguments, without keywords and variables before them.
+    words: Vec<String>,
+    /// The operator after it, such as `&&`.
+    operator: String,
+}
+
+impl Step {
+    fn is_test(&self) -> bool {
+        let program = self.words.first().and_then(|word| word.rsplit('/').next());
+        matches!(program, Some("test" | "[" | "[[" | "command" | "which" | "type"))
+    }
+
+    /// Whether it does the work of a job, and does not only prepare it.
+    fn is_work(&self) -> bool {
+        let prepares = [
+            "cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask",
+        ];
+        // Some lines let an interpreter sleep.
+        !self.is_test()
+            && !self.words.iter().any(|word| word.starts_with("sleep "))
+            && self
+                .words
+                .first()
+                .is_some_and(|word| !prepares.contains(&word.as_str()))
+    }
+}
+
+/// Splits a line at its operators. This is enough for names and warnings: nothing that runs depends on it.
+fn split_steps(line: &str) -> Vec<Step> {
+    let keywords = ["if", "then", "elif", "else", "while", "do", "!", "{", "}"];
+    let (mut steps, mut step, mut word, mut quote) = (Vec::new(), Step::default(), String::new(), None);
+    let mut chars = line.chars().chain([' ']).peekable();
+    while let Some(c) = chars.next() {
+        let is_redirection = c == '&' && (word.ends_with(['>', '<']) || chars.peek() == Some(&'>'));
+        match c {
+            '\\' if quote != Some('\'') => word.extend(chars.next()),
+            c if quote == Some(c) => quote = None,
+            c if quote.is_some() || is_redirection => word.push(c),
+            '"' | '\'' => quote = Some(c),
+            '`' => {
+                word.push('$');
+                _ = chars.find(|c| *c == '`');
+            }
+            '(' if word.ends_with('$') => {
+                let mut depth = 1;
+                _ = chars.find(|c| {
+                    depth += i32::from(*c == '(') - i32::from(*c == ')');
+                    depth == 0
+                });
+            }
+            '#' if word.is_empty() => break,
+            c if c.is_whitespace() || "&|;()".contains(c) => {
+                let word = std::mem::take(&mut word);
+                let is_before = step.words.is_empty() && (word.contains('=') || keywords.contains(&word.as_str()));
+                step.words.extend((!word.is_empty() && !is_before).then_some(word));
+                if "&|;".contains(c) {
+                    step.operator.extend([c].into_iter().chain(chars.next_if_eq(&c)));
+                    steps.push(std::mem::take(&mut step));
+                }
+            }
+            c => word.push(c),
+        }
+    }
+    steps.push(step);
+    steps
+}
+
+/// Returns how the exit code of a line can mislead. That matters for crons, which ignore it and mail the output.
+pub(crate) fn exit_code_differences(line: &str) -> Vec<String> {
+    let steps = split_steps(line);
+    let first_work = steps.iter().position(Step::is_work).unwrap_or(steps.len());
+    let last_work = steps.iter().rposition(Step::is_work).unwrap_or(0);
+    let hides = |(index, step): &(usize, &Step)| match step.operator.as_str() {
+        "&&" | "" => false,
+        ";" => *index < last_work || steps[index + 1].words.first().is_some_and(|word| word == "exit"),
+        _ => true,
+    };
+    let mut found = Vec::new();
+    if let Some((_, step)) = steps.iter().enumerate().skip(first_work).find(hides) {
+        found.push(format!(
+            "a failure before `{}` does not reach the exit code, so the run succeeds; cron mails its errors",
+            step.operator
+        ));
+    }
+    let is_guard = |step: &Step| step.is_test() && step.operator == "&&";
+    let has_alternative = steps.iter().any(|step| step.operator == "||");
+    if steps[..first_work].iter().any(is_guard) && !has_alternative && !line.starts_with("if ") {
+        found.push("if its test is false, the exit code is 1: cron ignores that, and here the run fails".to_owned());
+    }
+    found
+}
+
+/// Returns the words that say what a command is about: its program and first arguments. Commands that only prepare do not count, nor do
+/// programs that start another one, options, numbers and redirections.
+pub(crate) fn name_from_command(command: &str) -> String {
+    let step = split_steps(command).into_iter().find(Step::is_work).unwrap_or_default();
+    let words = step.words.iter().flat_map(|word| word.split_whitespace());
+    let words = words.take_while(|word| !word.contains(['<', '>']));
+    let mut names = words
+        .filter(|word| !word.starts_with('-') && !word.contains(['=', '$', '@']))
+        .filter(|word| word.contains('/') || word.starts_with(char::is_alphabetic))
+        .filter_map(|word| word.trim_end_matches('/').rsplit('/').next())
+        .filter(|name| name.starts_with(char::is_alphanumeric));
+    let mut found: Vec<String> = Vec::new();
+    while let Some(name) = names.next().filter(|_| found.len() < NAME_WORDS_MAX) {
+        match name {
+            // Its first argument is the lock.
+            "flock" if found.is_empty() => _ = names.next(),
+            "run-parts" | "nice" | "ionice" | "timeout" | "nohup" | "chronic" | "cronic" | "env" | "exec"
+                if found.is_empty() => {}
+            name => {
+                let plain = |c: char| {
+                    if c.is_alphanumeric() || "._".contains(c) {
+                        c
+                    } else {
+                        '-'
+                    }
+                };
+                found.push(name.chars().take(NAME_WORD_CHARS_MAX).map(plain).collect());
+            }
+        }
+    }
+    if found.is_empty() {
+        "job".to_owned()
+    } else {
+        found.join("-")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_name_is_derived_from_program_and_arguments() {
+        for (command, expected) in [
+            ("php app send-invoices", "php-app-send-invoices"),
+            (
+                "cd /srv && php artisan queue:restart >> /var/log/q 2>&1",
+                "php-artisan-queue-restart",
+            ),
+            (
+                ". venv/bin/activate && python manage.py clearsessions",
+                "python-manage.py-clearsessions",
+            ),
+            ("nice -n 19 flock -n /run/b.lock /opt/borg-backup.sh", "borg-backup.sh"),
+            (
+                "test -x /usr/sbin/anacron || { cd / && run-parts --report /etc/cron.daily; }",
+                "cron.daily",
+            ),
+            ("curl -u ann@example.org https://example.org/a,b", "curl-a-b"),
+            ("if [ -x /bin/a ]; then cronic /bin/a sync; fi", "a-sync"),
+            ("d=$(sed 's/(a)/b/' c); perl -e 'sleep 9' && find $d", "find"),
+            ("> /tmp/x", "job"),
+        ] {
+            assert_eq!(name_from_command(command), expected, "{command}");
+        }
+    }
+
+    #[test]
+    fn operators_that_hide_or_invent_a_failure_are_reported() {
+        for (command, expected) in [
+            ("cd /srv; dump 'a|b' $(x; y) >log 2>&1 && send # a | b", ""),
+            ("if [ -x a ] && [ -x b ]; then a; fi", ""),
+            ("test -x a || b", ""),
+            ("dump | gzip", "`|`"),
+            ("dump || true", "`||`"),
+            ("dump; send", "`;`"),
+            ("dump; exit 0", "`;`"),
+            ("(dump) &", "`&`"),
+            ("[ -x a ] && a", "its test"),
+        ] {
+            let found = exit_code_differences(command).concat();
+            assert!(
+                found.contains(expected) && found.is_empty() == expected.is_empty(),
+                "{command}: {found}"
+            );
+        }
+    }
+}

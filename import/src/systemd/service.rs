@@ -1,0 +1,240 @@
+//! A service as one command: a program, or a shell that runs several.
+
+use super::command::{Command, Escapes, Specifiers, is_literal, is_variable_name, quote, split_commands, split_words};
+use super::parse_time_span;
+use super::unit::{Manager, Unit};
+use crate::plan::JobDraft;
+use sched_core::schedule::format_duration;
+use sched_proto::action::CommandAction;
+use std::collections::BTreeMap;
+
+/// `PATH` of services. systemd looks for programs there, whatever a service sets.
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Names of exit codes, as `systemd-analyze exit-status` lists them: the first code, and its name with the following ones.
+const EXIT_CODE_NAMES: [(i32, &str); 2] = [
+    (
+        0,
+        "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED NOTCONFIGURED NOTRUNNING",
+    ),
+    (
+        64,
+        "USAGE DATAERR NOINPUT NOUSER NOHOST UNAVAILABLE SOFTWARE OSERR OSFILE CANTCREAT IOERR TEMPFAIL PROTOCOL NOPERM CONFIG",
+    ),
+];
+/// Settings with commands, in the order in which these run.
+const STEPS: [&str; 4] = ["ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost"];
+
+type Variables = BTreeMap<String, String>;
+
+pub(super) fn convert_service(
+    unit: &Unit,
+    specifiers: Specifiers<'_>,
+    draft: &mut JobDraft,
+) -> Result<CommandAction, String> {
+    let mut env = read_environment(unit, specifiers, draft)?;
+    let mut commands = Vec::new();
+    for step in STEPS {
+        for line in unit.all_values("Service", step).into_iter().flat_map(split_commands) {
+            commands.push((step, Command::read(line, specifiers, &env)?));
+        }
+    }
+    convert_type(unit, &commands, draft)?;
+    report_commands(&commands, &env, draft);
+    let user = read_user(unit, specifiers, draft)?;
+    let success_codes = read_success_codes(unit, draft);
+    // If one command keeps the rights of root, the task has them, and the other commands give them up.
+    let is_split = specifiers.manager == Manager::System && commands.iter().any(|(_, command)| command.is_privileged);
+    let lesser_user = user.clone().filter(|user| is_split && user != "root");
+    if let Some(user) = &lesser_user {
+        draft.differences.push(format!(
+            "runs as root for its commands with the prefix + or !, which get root's HOME, USER, LOGNAME and groups; runuser starts the others as {user}"
+        ));
+    }
+    let (dir, mut script) = read_folder(unit, specifiers, lesser_user.as_deref())?;
+    env.retain(|name, value| {
+        script.extend((!is_literal(value)).then(|| format!("export {name}={}", quote(value))));
+        is_literal(value)
+    });
+    let plain = match &commands[..] {
+        [(_, command)] if script.is_empty() && !command.may_fail => command.argv(),
+        _ => None,
+    };
+    let argv = plain.unwrap_or_else(|| {
+        // The shell would take the words of a variable for patterns of file names.
+        script.extend(
+            commands
+                .iter()
+                .any(|(_, command)| command.splits_variable())
+                .then(|| "set -f".to_owned()),
+        );
+        let has_file = unit.has("Service", "EnvironmentFile");
+        let codes: Vec<String> = success_codes.iter().map(i32::to_string).collect();
+        script.extend(commands.iter().map(|(step, command)| {
+            let text = command.to_shell_command(lesser_user.as_deref(), has_file);
+            match *step {
+                _ if command.may_fail => format!("{{ {text} || true; }}"),
+                "ExecCondition" => format!("{{ {text} || exit $(($? == 255)); }}"),
+                _ if codes.is_empty() => text,
+                _ => format!("{{ {text} || case $? in {}) ;; *) exit; esac; }}", codes.join("|")),
+            }
+        }));
+        vec!["/bin/sh".to_owned(), "-c".to_owned(), script.join(" && ")]
+    });
+    let keeps = |mode: &str| {
+        matches!(mode, "process" | "none" | "mixed" | "control-group").then_some(matches!(mode, "process" | "none"))
+    };
+    for name in ["StandardOutput", "StandardError"] {
+        unit.parse("Service", name, |to| matches!(to, "journal" | "syslog").then_some(()));
+    }
+    Ok(CommandAction {
+        argv,
+        env,
+        dir,
+        success_codes,
+        user: if lesser_user.is_some() {
+            Some("root".to_owned())
+        } else {
+            user
+        },
+        keep_processes: unit.parse("Service", "KillMode", keeps).unwrap_or(false),
+        ..CommandAction::default()
+    })
+}
+
+fn read_environment(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraft) -> Result<Variables, String> {
+    let mut env = Variables::from([("PATH".to_owned(), PATH.to_owned())]);
+    for line in unit.all_values("Service", "Environment") {
+        for word in split_words(line, Escapes::Strict)? {
+            match specifiers.expand(&word)?.split_once('=') {
+                Some((name, value)) if is_variable_name(name) => _ = env.insert(name.to_owned(), value.to_owned()),
+                _ => draft
+                    .left_out
+                    .push(format!("Environment={word}, which systemd ignores")),
+            }
+        }
+    }
+    Ok(env)
+}
+
+/// Checks the commands against the type of the service, and carries over its time limit.
+fn convert_type(unit: &Unit, commands: &[(&str, Command)], draft: &mut JobDraft) -> Result<(), String> {
+    let kind = |kind: &str| matches!(kind, "oneshot" | "simple" | "exec" | "idle").then_some(kind == "oneshot");
+    let is_oneshot = unit.parse("Service", "Type", kind).unwrap_or(false);
+    let count = |wanted: &str| commands.iter().filter(|(step, _)| *step == wanted).count();
+    match count("ExecStart") {
+        0 => return Err("its service has no ExecStart".to_owned()),
+        2.. if !is_oneshot => {
+            return Err("does not run there: only a service of the type oneshot can have several ExecStart".to_owned());
+        }
+        _ => {}
+    }
+    if !is_oneshot && count("ExecStartPost") > 0 {
+        let what = "ExecStartPost runs beside ExecStart there; here after its successful end";
+        draft.differences.push(what.to_owned());
+    }
+    // A oneshot service is active while it starts; any other one has started at once.
+    let names: &[&str] = if is_oneshot {
+        &["TimeoutSec", "TimeoutStartSec"]
+    } else {
+        &["RuntimeMaxSec"]
+    };
+    let parse = |text: &str| {
+        if text == "infinity" {
+            Some(0)
+        } else {
+            parse_time_span(text)
+        }
+    };
+    if let Some(ms @ 1..) = unit.parse_synonyms("Service", names, parse) {
+        draft.set_policy("time_limit", &format_duration(ms));
+        if commands.len() > 1 {
+            let what = "its time limit is for one command there; here for all together";
+            draft.differences.push(what.to_owned());
+        }
+    }
+    unit.accept_off("Service", "RemainAfterExit");
+    unit.parse("Service", "Restart", |when| (when == "no").then_some(()));
+    Ok(())
+}
+
+fn report_commands(commands: &[(&str, Command)], env: &Variables, draft: &mut JobDraft) {
+    for (_, command) in commands {
+        if let Some(name) = &command.process_name {
+            draft
+                .left_out
+                .push(format!("the prefix @, which gives a process the name {name:?}"));
+        }
+        if !command.program.contains('/') && env.get("PATH").is_some_and(|path| path != PATH) {
+            draft.differences.push(format!(
+                "{} is looked up in the PATH of its service; there, in that of systemd",
+                command.program
+            ));
+        }
+    }
+}
+
+fn read_user(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraft) -> Result<Option<String>, String> {
+    if let Manager::User(user) = specifiers.manager {
+        draft.differences.push(match user {
+            Some(_) => "is a unit of a user: here it has no session, so XDG_RUNTIME_DIR and the bus are missing, and it runs without a login",
+            None => "is read as a unit of an unknown user, without a session; --user names the user",
+        }.to_owned());
+        return Ok(user.map(str::to_owned));
+    }
+    // Such a user does not exist outside its service, and root would have more rights.
+    if unit.accept_off("Service", "DynamicUser") {
+        return Ok(None);
+    }
+    let user = match specifiers.expand(unit.last_value("Service", "User").unwrap_or("root"))? {
+        user if user == "0" => "root".to_owned(),
+        user => user,
+    };
+    match user.chars().all(|c| c.is_ascii_digit()) {
+        true => Err(format!("has User={user}; a task needs the name of its user")),
+        false => Ok(Some(user)),
+    }
+}
+
+fn read_success_codes(unit: &Unit, draft: &mut JobDraft) -> Vec<i32> {
+    let mut codes = Vec::new();
+    for word in unit
+        .all_values("Service", "SuccessExitStatus")
+        .into_iter()
+        .flat_map(str::split_whitespace)
+    {
+        let mut names = EXIT_CODE_NAMES
+            .iter()
+            .flat_map(|(first, names)| (*first..).zip(names.split(' ')));
+        let named = names.find(|(_, name)| *name == word).map(|(code, _)| code);
+        match named.or(word.parse::<u8>().ok().map(i32::from)) {
+            Some(code) => codes.extend([0, code]),
+            None => draft.left_out.push(format!("SuccessExitStatus={word}")),
+        }
+    }
+    codes.sort_unstable();
+    codes.dedup();
+    codes
+}
+
+/// Returns the folder of the task, where `None` is the home, and the commands of a shell that go on from there.
+fn read_folder(
+    unit: &Unit,
+    specifiers: Specifiers<'_>,
+    lesser_user: Option<&str>,
+) -> Result<(Option<String>, Vec<String>), String> {
+    let default = if specifiers.manager == Manager::System {
+        "/"
+    } else {
+        "~"
+    };
+    let given = unit.last_value("Service", "WorkingDirectory").unwrap_or(default);
+    let (dir, root) = (specifiers.expand(given.trim_start_matches('-'))?, Some("/".to_owned()));
+    Ok(match lesser_user {
+        Some(user) if dir == "~" => (root, vec![format!("cd ~{}", quote(user))]),
+        None if dir == "~" && specifiers.manager == Manager::User(None) => (None, vec!["cd".to_owned()]),
+        None if dir == "~" => (None, Vec::new()),
+        _ if given.starts_with('-') => (root, vec![format!("{{ cd {} || true; }}", quote(&dir))]),
+        _ if !is_literal(&dir) => (root, vec![format!("cd {}", quote(&dir))]),
+        _ => (Some(dir), Vec::new()),
+    })
+}

@@ -1,0 +1,367 @@
+//! Unit files: which ones count, and their settings.
+
+use crate::plan::File;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Settings without an effect on what runs, or when.
+const INERT_SETTINGS: [(&str, &[&str]); 3] = [
+    ("Unit", &["Description", "Documentation"]),
+    ("Install", &["WantedBy", "RequiredBy", "Also", "DefaultInstance"]),
+    ("Service", &["SyslogIdentifier"]),
+];
+
+/// The instance of systemd that runs a unit.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Manager<'a> {
+    System,
+    /// That of a user, whose name may be unknown.
+    User(Option<&'a str>),
+}
+
+impl<'a> Manager<'a> {
+    fn of(file: &'a File) -> Self {
+        if file.owner.is_none() && !file.path.contains("systemd/user/") {
+            return Self::System;
+        }
+        let home = ["/.config/", "/.local/"]
+            .iter()
+            .find_map(|folder| file.path.split_once(folder));
+        let mut folders = home.into_iter().flat_map(|(home, _)| home.rsplit('/'));
+        let owner = match (folders.next(), folders.next()) {
+            (Some(name), Some("home")) | (Some(name @ "root"), _) => Some(name),
+            _ => None,
+        };
+        Self::User(file.owner.as_deref().or(owner))
+    }
+}
+
+/// Returns the place of a file in systemd's search path. The lowest one wins.
+fn search_rank(file: &File) -> u8 {
+    let mut folders = file.path.rsplit('/').skip(1);
+    match folders.find(|folder| matches!(*folder, ".config" | "etc" | "run" | "share" | "lib")) {
+        Some(".config") => 0,
+        Some("etc") | None => 1,
+        Some("run") => 2,
+        _ if file.path.contains("local/") => 3,
+        _ => 4,
+    }
+}
+
+/// The files of one manager.
+pub(super) struct Units<'a> {
+    pub(super) manager: Manager<'a>,
+    /// Unit files by their names, in the order of the search path.
+    files: BTreeMap<&'a str, Vec<&'a File>>,
+    /// Drop-ins and links by the names of their folders.
+    folders: BTreeMap<&'a str, Vec<&'a File>>,
+    /// Links by the names of the units that they enable.
+    links: BTreeMap<&'a str, &'a File>,
+}
+
+impl<'a> Units<'a> {
+    /// Sorts files by their managers. Those for all users belong to each user that is known.
+    pub(super) fn by_manager(files: &'a [File]) -> Vec<Self> {
+        let mut files: Vec<(Manager<'_>, &File)> = files.iter().map(|file| (Manager::of(file), file)).collect();
+        files.sort_by_key(|(_, file)| (search_rank(file), &file.path));
+        let mut managers: BTreeSet<Manager<'_>> = files.iter().map(|(manager, _)| *manager).collect();
+        if matches!(managers.last(), Some(Manager::User(Some(_)))) {
+            managers.remove(&Manager::User(None));
+        }
+        let of_manager = |manager: Manager<'a>| {
+            let is_own = |of: Manager<'_>| of == manager || (of == Manager::User(None) && manager != Manager::System);
+            Self::new(
+                manager,
+                files.iter().filter(|(of, _)| is_own(*of)).map(|(_, file)| *file),
+            )
+        };
+        managers.into_iter().map(of_manager).collect()
+    }
+
+    fn new(manager: Manager<'a>, files: impl Iterator<Item = &'a File>) -> Self {
+        let mut units = Self {
+            manager,
+            files: BTreeMap::new(),
+            folders: BTreeMap::new(),
+            links: BTreeMap::new(),
+        };
+        for file in files {
+            let is_link = file.is_unit_link();
+            if is_link {
+                units.links.insert(file.name(), file);
+            }
+            match is_link || (file.folder().ends_with(".d") && file.name().ends_with(".conf")) {
+                true => units.folders.entry(file.folder()).or_default().push(file),
+                false => units.files.entry(file.name()).or_default().push(file),
+            }
+        }
+        units
+    }
+
+    /// Returns the names and paths of all timers. A template counts only if it has no instance.
+    pub(super) fn timers(&self) -> BTreeMap<&'a str, &'a str> {
+        let names = self
+            .files
+            .keys()
+            .chain(self.links.keys())
+            .filter(|name| name.ends_with(".timer"));
+        let mut timers = BTreeMap::new();
+        for name in names {
+            let file = self.find(name).and_then(|files| files.first()).or(self.links.get(name));
+            timers.extend(file.map(|file| (*name, file.path.as_str())));
+        }
+        let instances = timers.keys().filter(|name| !name.ends_with("@.timer"));
+        let templates: BTreeSet<String> = instances.filter_map(|name| template_name(name)).collect();
+        timers.retain(|name, _| !templates.contains(*name));
+        timers
+    }
+
+    pub(super) fn is_enabled(&self, name: &str) -> bool {
+        self.links.is_empty() || self.links.contains_key(name)
+    }
+
+    /// Returns the files of a unit, or those of its template.
+    fn find(&self, name: &str) -> Option<&Vec<&'a File>> {
+        self.files
+            .get(name)
+            .or_else(|| self.files.get(template_name(name)?.as_str()))
+    }
+
+    /// Reads a unit with its drop-ins.
+    pub(super) fn load(&self, name: &str) -> Result<Unit, String> {
+        let files = self.find(name).ok_or("is not among the files")?;
+        let file = files[0];
+        if file.text.is_empty() {
+            return Err("is masked there, or a link to a missing file".to_owned());
+        }
+        let mut unit = Unit::read(file);
+        let rivals = files
+            .iter()
+            .filter(|other| search_rank(other) == search_rank(file) && other.text != file.text);
+        unit.others
+            .extend(rivals.map(|other| format!("{}, another file with the same name", other.path)));
+        let names = drop_in_names(name);
+        let in_folders = |ending: &'static str| {
+            let files = names
+                .iter()
+                .map(move |name| self.folders.get(format!("{name}.{ending}").as_str()));
+            files.flatten().flatten()
+        };
+        // Of drop-ins with the same name, one counts: that for all units last, then by search path, then the most specific one.
+        let mut drop_ins: Vec<&&File> = in_folders("d").collect();
+        drop_ins.sort_by_key(|file| {
+            (
+                file.name(),
+                matches!(file.folder(), "service.d" | "timer.d"),
+                search_rank(file),
+            )
+        });
+        drop_ins.dedup_by_key(|file| file.name());
+        for file in drop_ins {
+            let drop_in = Unit::read(file);
+            unit.lines.extend(drop_in.lines);
+            unit.others.extend(drop_in.others);
+        }
+        let links = in_folders("wants")
+            .chain(in_folders("requires"))
+            .chain(in_folders("upholds"));
+        unit.others
+            .extend(links.map(|link| format!("{}/{}", link.folder(), link.name())));
+        // An alias is a link, so it has the same text. Drop-ins of all names count there.
+        let aliases = self
+            .files
+            .iter()
+            .filter(|(other, files)| **other != file.name() && files[0].text == file.text);
+        let of_aliases = aliases.filter_map(|(alias, _)| self.folders.get(format!("{alias}.d").as_str()));
+        unit.others.extend(
+            of_aliases
+                .flatten()
+                .map(|file| format!("{}, if that is for an alias", file.path)),
+        );
+        Ok(unit)
+    }
+}
+
+/// Returns `backup@.service` for `backup@home.service`.
+fn template_name(name: &str) -> Option<String> {
+    let (prefix, rest) = name.split_once('@')?;
+    Some(format!("{prefix}@.{}", rest.rsplit_once('.')?.1))
+}
+
+/// Returns the names whose drop-ins count for a unit, the most specific one first: `a-b@c.timer`, `a-b@.timer`, `a-.timer`, `timer`.
+fn drop_in_names(name: &str) -> Vec<String> {
+    let (stem, kind) = name.rsplit_once('.').unwrap_or((name, ""));
+    let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
+    let mut names = vec![name.to_owned()];
+    names.extend(template_name(name));
+    for (dash, _) in prefix.rmatch_indices('-') {
+        let prefix = &prefix[..=dash];
+        names.push(format!("{prefix}.{kind}"));
+        if !instance.is_empty() {
+            names.extend([format!("{prefix}@{instance}.{kind}"), format!("{prefix}@.{kind}")]);
+        }
+    }
+    names.push(kind.to_owned());
+    names
+}
+
+struct Line {
+    section: String,
+    name: String,
+    value: String,
+    is_understood: Cell<bool>,
+}
+
+/// The settings of a unit. Reading one marks it as understood.
+pub(super) struct Unit {
+    pub(super) path: String,
+    lines: Vec<Line>,
+    /// Lines that are not settings, and files that were not read.
+    others: Vec<String>,
+}
+
+impl Unit {
+    pub(super) fn read(file: &File) -> Self {
+        let (mut section, mut lines, mut others) = (String::new(), Vec::new(), Vec::new());
+        for line in join_continued_lines(&file.text).iter().map(|line| line.trim()) {
+            if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+                section = name.to_owned();
+            } else if let Some((name, value)) = line.split_once('=') {
+                let name = name.trim();
+                let is_inert = INERT_SETTINGS
+                    .iter()
+                    .any(|(of, names)| *of == section && names.contains(&name));
+                lines.push(Line {
+                    section: section.clone(),
+                    name: name.to_owned(),
+                    value: value.trim().to_owned(),
+                    is_understood: Cell::new(is_inert),
+                });
+            } else if !line.is_empty() {
+                others.push(format!("the line {line:?}"));
+            }
+        }
+        Self {
+            path: file.path.clone(),
+            lines,
+            others,
+        }
+    }
+
+    fn lines<'a>(&'a self, section: &str, names: &[&str]) -> Vec<&'a Line> {
+        let is_named = |line: &&Line| line.section == section && names.contains(&line.name.as_str());
+        self.lines.iter().filter(is_named).collect()
+    }
+
+    /// Returns the names and values of settings that form one list. An empty value removes those above.
+    pub(super) fn entries(&self, section: &str, names: &[&str]) -> Vec<(&str, &str)> {
+        let mut entries = Vec::new();
+        for line in self.lines(section, names) {
+            line.is_understood.set(true);
+            match line.value.as_str() {
+                "" => entries.clear(),
+                value => entries.push((line.name.as_str(), value)),
+            }
+        }
+        entries
+    }
+
+    pub(super) fn all_values(&self, section: &str, name: &str) -> Vec<&str> {
+        self.entries(section, &[name])
+            .into_iter()
+            .map(|(_, value)| value)
+            .collect()
+    }
+
+    pub(super) fn last_value(&self, section: &str, name: &str) -> Option<&str> {
+        self.all_values(section, name).pop()
+    }
+
+    /// Returns the last value of a setting, which does not count as understood for that.
+    pub(super) fn peek(&self, section: &str, name: &str) -> Option<&str> {
+        self.lines(section, &[name]).pop().map(|line| line.value.as_str())
+    }
+
+    /// Returns the last value of a setting. It is understood only if `parse` accepts it.
+    pub(super) fn parse<T>(&self, section: &str, name: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+        self.parse_synonyms(section, &[name], parse)
+    }
+
+    /// The same for a setting with several names.
+    pub(super) fn parse_synonyms<T>(
+        &self,
+        section: &str,
+        names: &[&str],
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Option<T> {
+        let parsed = parse(self.entries(section, names).pop()?.1);
+        self.lines(section, names).pop()?.is_understood.set(parsed.is_some());
+        parsed
+    }
+
+    pub(super) fn flag(&self, section: &str, name: &str) -> bool {
+        self.parse(section, name, parse_flag).unwrap_or(false)
+    }
+
+    /// Returns whether a flag is on. It is understood only if it is off.
+    pub(super) fn accept_off(&self, section: &str, name: &str) -> bool {
+        let is_on = self.flag(section, name);
+        self.parse(section, name, |text| parse_flag(text).filter(|is_on| !is_on));
+        is_on
+    }
+
+    /// Whether a setting has a value. It does not become understood.
+    pub(super) fn has(&self, section: &str, name: &str) -> bool {
+        self.lines(section, &[name])
+            .pop()
+            .is_some_and(|line| !line.value.is_empty())
+    }
+
+    /// Whether a setting has the specifier for the home of the manager's user.
+    pub(super) fn uses_home(&self) -> bool {
+        self.lines
+            .iter()
+            .any(|line| line.value.replace("%%", "").contains("%h"))
+    }
+
+    /// Returns all that was not understood. Sections other than `[Unit]` and the main one are named.
+    pub(super) fn unread_lines(&self, main_section: &str) -> Vec<String> {
+        let unread = self.lines.iter().filter(|line| !line.is_understood.get());
+        let unread = unread.map(
+            |Line {
+                 section, name, value, ..
+             }| match section == "Unit" || section == main_section {
+                true => format!("{name}={value}"),
+                false => format!("[{section}] {name}={value}"),
+            },
+        );
+        unread.chain(self.others.iter().cloned()).collect()
+    }
+}
+
+fn parse_flag(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "yes" | "true" | "on" | "y" | "t" => Some(true),
+        "0" | "no" | "false" | "off" | "n" | "f" => Some(false),
+        _ => None,
+    }
+}
+
+/// Returns the lines of a unit file without comments. A backslash at the end continues a line after any comments in between.
+fn join_continued_lines(text: &str) -> Vec<String> {
+    let (mut lines, mut begun) = (Vec::new(), String::new());
+    let text = text.lines().map(str::trim_start);
+    for line in text.filter(|line| !line.starts_with(['#', ';'])) {
+        let backslashes = line.len() - line.trim_end_matches('\\').len();
+        // Two backslashes are one in the value.
+        match line.strip_suffix('\\').filter(|_| backslashes % 2 == 1) {
+            Some(part) => {
+                begun.push_str(part);
+                begun.push(' ');
+            }
+            None => lines.push(std::mem::take(&mut begun) + line),
+        }
+    }
+    lines.push(begun);
+    lines
+}

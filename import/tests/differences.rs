@@ -1,0 +1,230 @@
+//! Nothing differs without a word, and a task depends only on its own job.
+
+use sched_import::{Context, CronJobAction, Dialect, File, Job};
+use sched_proto::action::{Action, CommandAction};
+
+mod zones;
+
+const TIMER: &str = "[Timer]\nOnCalendar=daily\n";
+const SERVICE: &str = "[Service]\nExecStart=/bin/a\n";
+
+fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<Job> {
+    let context = Context {
+        zones: &zones::BundledZones,
+        zone: "UTC",
+        now: now.parse().expect("an instant"),
+    };
+    let file = |(path, text): &(&str, &str)| File {
+        path: (*path).to_owned(),
+        text: (*text).to_owned(),
+        ..File::default()
+    };
+    let files: Vec<File> = files.iter().map(file).collect();
+    let jobs = match files[0].path.rsplit('.').next() {
+        Some("timer") => Ok(sched_import::import_systemd(&files, &context)),
+        Some("json") => sched_import::import_dkron(&files, &context),
+        Some("xml") => sched_import::import_quartz(&files, &context),
+        Some("yaml") => sched_import::import_kubernetes(&files, CronJobAction::Container, &context),
+        _ => Ok(sched_import::import_crontabs(&files, Dialect::Debian, &context)),
+    };
+    jobs.expect("readable")
+}
+
+fn import(files: &[(&str, &str)]) -> Vec<Job> {
+    import_at("2027-03-27T12:00:00Z", files)
+}
+
+/// Checks that the plan of the files has each of the words.
+#[track_caller]
+fn assert_reported(files: &[(&str, &str)], words: &str) {
+    let jobs = import(files);
+    let lines = jobs.iter().flat_map(|job| job.differences.iter().chain(&job.left_out));
+    let plan = lines.cloned().collect::<Vec<_>>().join("\n");
+    for word in words.split(' ') {
+        assert!(plan.contains(word), "{word} is missing for {files:?}:\n{plan}");
+    }
+}
+
+fn command(job: &Job) -> CommandAction {
+    match job.task.as_ref().map(|task| Action::decode(&task.action.bytes)) {
+        Some(Ok(Action::Command(command))) => command,
+        _ => panic!("no command: {job:?}"),
+    }
+}
+
+#[test]
+fn unknown_parts_of_units_are_reported() {
+    let timer = "K1=a\n[Unit]\nK2=a\n[Timer]\nOnCalendar=daily\nK3=\nPersistent=K4\nOnBootSec=5\nK5\n[Install]\nK6=a\n[K7]\nUser=a\n";
+    let service = "[Unit]\nOnFailure=K8\n[Service]\nType=K9\nExecStart=@/bin/a L1\nSuccessExitStatus=L2\nStandardOutput=append:/L3\n\
+                   RuntimeMaxSec=L4\nEnvironment=L5\n[Timer]\nOnCalendar=L6\n";
+    let files = [
+        ("u/a-b.timer", timer),
+        ("u/a-b.service", service),
+        ("u/service.d/1.conf", "[Service]\nL7=a\n"),
+        ("u/a-.timer.d/1.conf", "[Timer]\nL8=a\n"),
+        ("u/a-b.service.wants/L9.mount", ""),
+        ("u/timers.target.wants/a-b.timer", ""),
+    ];
+    assert_reported(
+        &files,
+        "K1 K2 K3 K4 OnBootSec K5 K6 K7 K8 K9 L1 L2 L3 L4 L5 L6 L7 L8 L9",
+    );
+    for (line, word) in [
+        ("|a", "\"|a\""),
+        ("^/bin/a", "^/bin/a"),
+        ("+!a", "+!a"),
+        ("a %Z", "%Z"),
+        ("cronic a", "cronic"),
+    ] {
+        assert_reported(
+            &[
+                ("a.timer", TIMER),
+                ("a.service", &format!("[Service]\nExecStart={line}")),
+            ],
+            word,
+        );
+    }
+    let plain = import(&[("a.timer", TIMER), ("a.service", SERVICE)]);
+    assert_eq!((&plain[0].differences, &plain[0].left_out), (&Vec::new(), &Vec::new()));
+}
+
+#[test]
+fn timers_that_do_not_run_have_a_reason_and_no_task() {
+    for (more, word) in [
+        (("etc/a.timer", ""), "masked"),
+        (("etc/a.service", ""), "masked"),
+        (("etc/timers.target.wants/b.timer", ""), "enabled among"),
+    ] {
+        let files = [("lib/a.timer", TIMER), ("lib/a.service", SERVICE), more];
+        assert_reported(&files, word);
+        assert!(import(&files).iter().all(|job| job.task.is_none()), "{more:?}");
+    }
+    assert_reported(&[("a@.timer", TIMER)], "template");
+}
+
+#[test]
+fn units_of_users_do_not_run_as_root() {
+    for (folder, more, expected) in [
+        ("etc/systemd/system", "ExecStartPre=%h/a", Some("root")),
+        ("copy/home/ann/.config/systemd/user", "", Some("ann")),
+        ("usr/lib/systemd/user", "", None),
+        ("units", "ExecStartPre=%h/a", None),
+        ("units", "DynamicUser=yes", None),
+    ] {
+        let (timer, service) = (format!("{folder}/a.timer"), format!("{folder}/a.service"));
+        let jobs = import(&[(&timer, TIMER), (&service, &format!("{SERVICE}{more}"))]);
+        assert_eq!(command(&jobs[0]).user.as_deref(), expected, "{folder} {more}");
+    }
+}
+
+#[test]
+fn form_of_a_crontab_is_recognized_and_guesses_are_reported() {
+    for (path, line, user, is_guess) in [
+        ("crontab", "cd /srv/shop && php app tick", None, true),
+        ("crontab", "/usr/bin/a b", None, true),
+        ("crontab", "shop php app tick", Some("shop"), true),
+        ("shop.cron", "root php app tick", Some("root"), true),
+        ("web1/postgres", "id", Some("postgres"), true),
+        ("crontabs/ann", "root a", Some("ann"), false),
+        ("/etc/crontab", "shop a", Some("shop"), false),
+    ] {
+        let jobs = import(&[(path, &format!("* * * * * {line}\n"))]);
+        let found = (command(&jobs[0]).user, jobs[0].differences.concat().contains("--user"));
+        assert_eq!(found, (user.map(str::to_owned), is_guess), "{path}: {line}");
+    }
+}
+
+#[test]
+fn cron_jobs_that_behave_differently_are_reported() {
+    for (text, words) in [
+        ("@daily root test ! -d /run/systemd/system && a", "systemd fails"),
+        (
+            "@daily root test -x /usr/sbin/anacron || run-parts /etc/cron.daily",
+            "anacrontab timers",
+        ),
+        ("@daily root nice /usr/bin/cronic a", "cronic"),
+        ("SHELL=/usr/bin/cronic\nMAILFROM=a\n@daily root a", "cronic MAILFROM"),
+        ("@daily /usr/bin/a b", "--user"),
+        ("@daily root -q a", "-q"),
+        ("@daily root a caf\u{fffd}", "UTF-8"),
+        ("something else", "neither"),
+    ] {
+        assert_reported(&[("cron.d/a", &format!("{text}\n"))], words);
+    }
+}
+
+#[test]
+fn anacrontab_becomes_tasks_that_catch_up() {
+    let jobs = import(&[(
+        "etc/anacrontab",
+        "A=1\n1 5 day a\n@monthly 45 month \\\n b\n3\t0 some c\n",
+    )]);
+    let describe = |job: &Job| format!("{} {} {}", job.name, job.here[0], job.action_words);
+    let expected = [
+        "anacrontab-day 2027-03-28T07:35:00.000Z as root: a",
+        "anacrontab-month 2027-04-01T08:15:00.000Z as root: b",
+        "anacrontab-some 2027-03-30T07:30:00.000Z as root: c",
+    ];
+    assert_eq!(jobs.iter().map(describe).collect::<Vec<_>>(), expected);
+    assert_eq!(
+        jobs[0].task.as_ref().and_then(|task| task.policy.get("missed")),
+        Some("latest")
+    );
+}
+
+const DKRON: &str = r#"[{"name": "a", "schedule": "@every 24h", "K1": false, "concurrency": "K2", "starts_at": "2040-01-01T00:00:00Z",
+    "executor": "shell", "executor_config": {"command": "a", "su": "backup:K3", "payload": "aGVsbG8=", "K4": "", "env": "K5"}},
+    {"name": "b", "schedule": "@daily", "executor": "http", "executor_config": {"url": "http://a/", "tlsNoVerifyPeer": "1", "headers": "x"}}]"#;
+const QUARTZ: &str = r#"<job-scheduling-data><K1/><schedule><K2/>
+    <job K3="a"><name>a</name><job-class>A</job-class><K4/><job-data-map><K5/></job-data-map></job>
+    <trigger><simple><job-name>a</job-name><calendar-name>b</calendar-name><misfire-instruction>K6</misfire-instruction>
+    <repeat-count>-1</repeat-count><repeat-interval>60000</repeat-interval></simple></trigger>
+    <trigger><cron><job-name>b</job-name></cron></trigger></schedule></job-scheduling-data>"#;
+const CRON_JOB: &str = "kind: CronJob\nK1: &a {image: a, K2: false}\nmetadata: {name: a, K3: a, labels: {K4: a}}\n\
+    spec: {schedule: '@every 1h', K5: a, jobTemplate: {K6: a, spec: {K7: a, template: {K8: a, spec: {K9: a, containers: [\n  \
+    {<<: *a, env: [{name: A, L1: a}], resources: {L2: a}}]}}}}}\n";
+
+#[test]
+fn unknown_fields_of_other_schedulers_are_reported() {
+    assert_reported(
+        &[("a.json", DKRON)],
+        "K1 K2 K3 K4 K5 all redirects tlsNoVerifyPeer headers",
+    );
+    assert_reported(&[("a.xml", QUARTZ)], "K1 K2 K3 K4 K5 K6 calendar-name whose");
+    assert_reported(&[("a.yaml", CRON_JOB)], "K1 K2 K3 K4 K5 K6 K7 K8 K9 L1 L2");
+}
+
+#[test]
+fn dkron_user_input_start_and_macros_are_carried_over() {
+    let jobs = import(&[("a.json", DKRON)]);
+    let action = command(&jobs[0]);
+    assert_eq!(
+        (action.user.as_deref(), &action.stdin[..]),
+        (Some("backup"), &b"hello"[..])
+    );
+    let first_runs: Vec<String> = jobs.iter().map(|job| job.here[0].to_string()).collect();
+    assert_eq!(first_runs, ["2040-01-01T00:00:00.000Z", "2027-03-28T00:00:00.000Z"]);
+}
+
+#[test]
+fn tasks_do_not_depend_on_the_time_of_the_import() {
+    let with_status = |at: &str| format!("{CRON_JOB}status: {{lastScheduleTime: '{at}'}}");
+    let (early, late) = (with_status("2027-01-01T00:10:00Z"), with_status("2027-02-03T04:10:00Z"));
+    for (path, first, second) in [
+        ("a.json", DKRON, DKRON),
+        ("a.xml", QUARTZ, QUARTZ),
+        ("a.yaml", CRON_JOB, CRON_JOB),
+        ("a.yaml", &early, &late),
+    ] {
+        let task = import(&[(path, first)]).remove(0).task;
+        let later = import_at("2027-05-06T07:08:09Z", &[(path, second)]).remove(0).task;
+        assert!(task.is_some() && task == later, "{task:?}\n{later:?}");
+    }
+}
+
+#[test]
+fn different_jobs_with_the_same_name_get_no_task() {
+    let other = CRON_JOB.replace("1h", "2h");
+    let jobs = import(&[("a.yaml", CRON_JOB), ("b.yaml", &other)]);
+    assert!(jobs.iter().all(|job| job.is_invalid && job.task.is_none()), "{jobs:?}");
+}
