@@ -103,7 +103,7 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
             comment.push(text.trim());
             continue;
         }
-        if let Some((name, value)) = parse_variable(line) {
+        if let Some((name, value)) = parse_variable(line, dialect) {
             Rc::make_mut(&mut variables).insert(name.to_owned(), value.to_owned());
         } else if !line.is_empty() {
             // In cronie, a `-` keeps the run out of the log.
@@ -347,7 +347,8 @@ impl<'a> Crontab<'a> {
             draft.differences.push(format!("{user} is read as its user; {hint}"));
         }
         if command.is_empty() {
-            return draft.into_invalid_job("is neither a variable nor a schedule with a command");
+            return draft
+                .into_invalid_job(r#"is neither a schedule with a command nor a variable such as A=b, A="b" or A="""#);
         }
         if command.starts_with('-') {
             return draft.into_skipped_job(format!(
@@ -466,11 +467,22 @@ fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDra
 }
 
 /// Reads `NAME=value`, with or without quotes and blanks.
-fn parse_variable(line: &str) -> Option<(&str, &str)> {
+fn parse_variable(line: &str, dialect: Dialect) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
-    let name = strip_quotes(name.trim());
-    let is_name = !name.is_empty() && !name.contains(char::is_whitespace);
-    is_name.then(|| (name, strip_quotes(value.trim())))
+    let (name, value) = (strip_quotes(name.trim()), value.trim());
+    if name.is_empty() || name.contains(char::is_whitespace) {
+        return None;
+    }
+    if dialect != Dialect::Debian {
+        return Some((name, strip_quotes(value)));
+    }
+    match value.chars().next()? {
+        quote @ ('"' | '\'') => {
+            let (inner, rest) = value[1..].split_once(quote)?;
+            rest.is_empty().then(|| (name, strip_quotes(inner.trim_end())))
+        }
+        _ => Some((name, value)),
+    }
 }
 
 fn strip_quotes(text: &str) -> &str {
@@ -520,4 +532,41 @@ fn split_command_and_stdin(text: &str, dialect: Dialect) -> (String, String) {
         command.truncate(command.trim_end().len());
     }
     (command, input)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Measured with cron 3.0pl1-162. With a line that is not a variable, it ignores the whole file.
+    #[test]
+    fn variables_are_read_as_by_debians_cron() {
+        for (line, expected) in [
+            ("A = a b  ", Some("a b")),
+            ("A=\"  a b  \"", Some("  a b")),
+            ("A=\"'b'\"", Some("b")),
+            ("A=a \"b\" # c", Some("a \"b\" # c")),
+            ("A=\"\"", Some("")),
+            ("A=", None),
+            ("A=\"a\" b", None),
+            ("A=\"a", None),
+        ] {
+            let found = parse_variable(line, Dialect::Debian);
+            assert_eq!(found, expected.map(|value| ("A", value)), "{line}");
+        }
+    }
+
+    /// Measured with cron 3.0pl1-162.
+    #[test]
+    fn percent_signs_and_backslashes_are_read_as_by_debians_cron() {
+        for (text, command, input) in [
+            (r"a 'b\%c'%d%e \% \\ \x", "a 'b%c'", "d\ne % \\\\ \\x\n"),
+            (r"a 'b\\c' 'd\e' f\\%g%", r"a 'b\c' 'd\e' f\", "g\n"),
+            ("a%", "a", ""),
+            (r"a%%b\\%c", "a", "\nb\\%c\n"),
+        ] {
+            let expected = (command.to_owned(), input.to_owned());
+            assert_eq!(split_command_and_stdin(text, Dialect::Debian), expected, "{text}");
+        }
+    }
 }

@@ -111,7 +111,8 @@ fn convert_timer(
 }
 
 fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft) {
-    // A timer that elapses while its service is active starts it again when it has ended.
+    // A timer that elapses while its service is active starts it again when it has ended. With systemd 252, a service of 7 s that is due
+    // every 5 s starts every 7 s.
     let is_deferred = timer.flag("Timer", "DeferReactivation") || !has_calendar;
     draft.set_policy("overlap", if is_deferred { "skip" } else { "queue-one" });
     draft.start_once();
