@@ -49,6 +49,7 @@ prove deploy alone --test deploy
 # Outages of two minutes and leases of five. These tests mostly wait, so they run side by side.
 DEFAULT_LEASES=1 prove leases built test --test failover leases:: -- --nocapture --test-threads 4
 TARGET_DIR=target/prove prove systemd tests/systemd/run.sh
+TARGET_DIR=target/prove prove import tests/import/run.sh
 TARGET_DIR=target/prove prove kubernetes tests/kubernetes/run.sh
 TARGET_DIR=target/prove prove neighbours tests/neighbours/run.sh
 # With a thousand runs. `make test` runs the other tests in a browser, `make bench` has a million tasks.

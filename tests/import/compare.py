@@ -1,0 +1,134 @@
+"""Compares the records of the probe for run.sh. `tasks` first turns the imported tasks into ones that start only by hand."""
+import json
+import re
+import sys
+from collections import Counter, defaultdict
+from pathlib import Path
+
+PACKAGES_MIN = 40
+# Shells set these for themselves.
+SHELL_VARIABLES = {"$PWD", "$OLDPWD", "$SHLVL", "$_"}
+# The words with which the plan of a job can explain a difference. A variable is also explained by its name.
+EXPLANATIONS = {
+    "starts": r"Condition\w+=|Assert\w+=|Requi(res|site)=|EnvironmentFile=|ExecStop\w*=|may not run there|ExecStartPost runs beside",
+    "result": r"SuccessExitStatus=|Condition\w+=|Assert\w+=|Requi(res|site)=|EnvironmentFile=",
+    "hidden failure": r"does not reach the exit code|ends with 0 when its job fails",
+    "false failure": r"if its test is false",
+    "arguments": r"EnvironmentFile=|carriage return|looked up in the PATH",
+    "user": r"DynamicUser=|PermissionsStartOnly=",
+    "groups": r"\b(Supplementary)?Groups?=|DynamicUser=|prefix \+ or !",
+    "folder": r"RootDirectory=",
+    "input": r"StandardInput\w*=",
+}
+
+step, folder, root_as = sys.argv[1], Path(sys.argv[2]), sys.argv[3]
+
+
+def read_lines(name):
+    return (folder / name).read_text().splitlines()
+
+
+def read_tasks():
+    return [task for system in ("crontab", "systemd") for task in json.loads((folder / f"{system}.json").read_text())]
+
+
+def write_tasks():
+    tasks = read_tasks()
+    for task in tasks:
+        task["schedule"] = {"manual": True}
+        task["policy"].pop("notify", None)
+        task["policy"]["require"] = {"host": "lab"}
+        if root_as and task["action"].get("user") == "root":
+            task["action"]["user"] = root_as
+    (folder / "tasks.json").write_text(json.dumps(tasks))
+    (folder / "names").write_text("".join(task["name"] + "\n" for task in tasks))
+    (folder / "users").write_text(",".join({task["action"].get("user", "nobody") for task in tasks}))
+
+
+def read_records(side):
+    """Returns the starts of the probe in each job, in their order."""
+    jobs = defaultdict(list)
+    for line in read_lines(f"{side}.records"):
+        fields = [bytes.fromhex(field[1:]).decode(errors="backslashreplace") for field in line.split()]
+        record = {key: "root" if root_as and value == root_as else value for key, value in zip(fields[::2], fields[1::2])}
+        jobs[record.pop("job")].append(record)
+    for records in jobs.values():
+        records.sort(key=lambda record: int(record.pop("pid")))
+    return jobs
+
+
+def read_plan(system):
+    """Yields each job of a plan: its key, name and text, and the text for all jobs."""
+    plan, _, skipped = (folder / f"{system}.plan").read_text().partition("\nNot imported:\n")
+    common = re.search(r"^As there.*?\n\n", plan, re.M | re.S)[0]
+    imported = re.findall(r"^(\S+) \((\S+)\)\n  as .*\n((?:  .*\n)*)", plan, re.M)
+    for name, source, text in imported + re.findall(r"^  (\S+) \((\S+)\): (.*)", skipped, re.M):
+        yield source if system == "crontab" else re.sub("@.*", "@", name) + ".timer", name, text, common
+
+
+def find_differences(there, here, succeeded_there, succeeded_here):
+    """Yields the kind of each difference, and both values."""
+    if len(there) != len(here):
+        yield "starts", len(there), len(here)
+    for one, other in zip(there, here):
+        for key in sorted((one.keys() | other.keys()) - SHELL_VARIABLES):
+            if one.get(key) != other.get(key):
+                yield key, one.get(key), other.get(key)
+    if succeeded_there is None:
+        # Cron has no result. Its job has failed if a program has.
+        has_failed = any("--exit=" in record["arguments"] for record in there)
+        if has_failed == succeeded_here:
+            yield "hidden failure" if has_failed else "false failure", not has_failed, succeeded_here
+    elif succeeded_there != succeeded_here:
+        yield "result", succeeded_there, succeeded_here
+
+
+def is_common(kind, there, here, common):
+    """Whether the text for all jobs names a variable that only one side sets."""
+    patterns = re.findall(r"\b[A-Z][A-Z_]+\*?(?:=[\w/]+)?", common)
+    for name, _, value in (pattern.partition("=") for pattern in patterns):
+        if re.fullmatch(r"\$" + name.replace("*", ".*"), kind) and (here == value if value else None in (there, here)):
+            return True
+    return False
+
+
+def is_explained(kind, text):
+    if not kind.startswith("$"):
+        return re.search(EXPLANATIONS[kind], text)
+    setting = re.fullmatch(r"\$(\w+)_DIRECTORY", kind)
+    return re.search(rf"\b{re.escape(kind[1:])}\b|EnvironmentFile=" + (f"|{setting[1].title()}Directory=" if setting else ""), text)
+
+
+def compare():
+    there, here = read_records("there"), read_records("here")
+    results = {side: {key: word == "true" for key, word in map(str.split, read_lines(f"{side}.results"))} for side in ("there", "here")}
+    package_of = {file: package for package, file in map(str.split, read_lines("packages"))}
+    needs_root = {task["name"] for task in read_tasks() if root_as and "runuser" in task["action"]["command"][-1]}
+    counts, packages, unplanned = Counter(), set(), (there.keys() | results["there"].keys()) - {""}
+    for system in ("crontab", "systemd"):
+        for key, name, text, common in read_plan(system):
+            unplanned.discard(key)
+            if name not in results["here"]:
+                is_wrong = there[key] and re.search("not run there|masked|not enabled|there ignores", text)
+                verdict, details = "FAILED" if is_wrong else "not imported", [text]
+            elif name in needs_root:
+                verdict, details = "NOT RUN", ["needs the real root"]
+            else:
+                found = find_differences(there[key], here[key], results["there"].get(key), results["here"][name])
+                found = [difference for difference in found if not is_common(*difference, common)]
+                silent = [difference for difference in found if not is_explained(difference[0], text)]
+                verdict = "FAILED" if silent else "differs as planned" if found else "the same" if there[key] else "idle on both sides"
+                details = [f"{kind}: {one!r} there, {other!r} here" for kind, one, other in silent or found]
+                packages.add(package_of.get(Path(key.split(":")[0]).name))
+            counts[verdict] += 1
+            if verdict != "the same":
+                print(f"{verdict}: {name} ({key})", *details, sep="\n    ")
+    for key in unplanned:
+        counts["FAILED"] += 1
+        print(f"FAILED: {key} runs there, and is not in the plan")
+    packages.discard(None)
+    print(f"{sum(counts.values())} jobs, {len(packages)} packages, {sum(map(len, there.values()))} starts of the probe:", dict(counts))
+    sys.exit(counts["FAILED"] > 0 or len(packages) < PACKAGES_MIN)
+
+
+write_tasks() if step == "tasks" else compare()
