@@ -189,8 +189,8 @@ impl Command {
         let program = specifiers.expand(program)?;
         let is_name = !program.contains('/') && program.starts_with(|c: char| c.is_alphanumeric() || c == '_');
         let is_repeated = |prefix: char| prefixes.matches(prefix).count() > if prefix == '!' { 2 } else { 1 };
-        let is_valid = !prefixes.chars().any(is_repeated) && !(prefixes.contains('+') && prefixes.contains('!'));
-        if !is_valid || !(is_name || program.starts_with(['/', HOME])) {
+        let is_refused = prefixes.chars().any(is_repeated) || (prefixes.contains('+') && prefixes.contains('!'));
+        if is_refused || !(is_name || program.starts_with(['/', HOME])) {
             return Err(format!(
                 "{first:?} is not understood; expected a name or an absolute path after the prefixes @, -, :, +, ! or !!"
             ));
