@@ -42,7 +42,7 @@ pub(crate) struct Import {
     #[arg(long, value_name = "CRON", value_parser = ["debian", "cronie", "busybox"])]
     pub(crate) from: Option<String>,
     /// The files are crontabs or units of this user [default: what their paths and lines suggest]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = parse_user)]
     pub(crate) user: Option<String>,
     /// Each line of the crontabs names a user, as in /etc/crontab
     #[arg(long, conflicts_with = "user")]
@@ -68,6 +68,13 @@ pub(crate) struct Import {
     /// Create the tasks for this machine and switch their originals off, so that no start is lost or doubled
     #[arg(long, conflicts_with = "prune")]
     pub(crate) take_over: bool,
+}
+
+fn parse_user(text: &str) -> Result<String, &'static str> {
+    let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
+    is_name
+        .then(|| text.to_owned())
+        .ok_or("expected the name of a user, for example backup")
 }
 
 /// See [`Import::system`].

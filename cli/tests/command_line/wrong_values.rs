@@ -240,6 +240,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("import", "as", "kubernetes x", "pod", "container"),
     invalid_case("import", "tz", "systemd Cargo.toml", "Mars/Olympus", ZONE),
     invalid_case("import", "compare", "crontab x", "/no/such/file", "No such file"),
+    invalid_case("import", "user", "crontab x", "a/b", "backup"),
     invalid_case("import", "require", "crontab x", "nonsense", "gpu=yes"),
     invalid_name_case("next", "calendar", "--cron @daily"),
     invalid_case("next", "on-closed", "--cron @daily --calendar c", "maybe", "before"),

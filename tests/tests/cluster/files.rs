@@ -188,8 +188,9 @@ fn write(cluster: &Cluster, name: &str, text: &str) -> Result<String> {
 fn import_prunes_only_jobs_that_have_left_the_source() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster
-            .json(&["namespace", "set", "default", "--users", "root"])
-            .await?;
+            .cli(&["namespace", "set", "default", "--users", "root"])
+            .await?
+            .expect_success()?;
         let import = async |first: &str, more: &[&str]| {
             let path = write(cluster, "crontab", &format!("{first}\n0 4 * * * root /bin/sync b\n"))?;
             let flags = ["import", "crontab", &path, "--from", "cronie", "--tz", "UTC"];
@@ -227,8 +228,9 @@ fn import_prunes_only_jobs_that_have_left_the_source() {
 fn second_import_updates_and_does_not_duplicate() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster
-            .json(&["namespace", "set", "default", "--users", "root"])
-            .await?;
+            .cli(&["namespace", "set", "default", "--users", "root"])
+            .await?
+            .expect_success()?;
         let import = async |text: &str, more: &[&str]| -> Result<BTreeMap<String, String>> {
             let path = write(cluster, "crontab", text)?;
             let flags = ["import", "crontab", &path, "--from", "debian", "--tz", "UTC", "--apply"];
