@@ -158,6 +158,14 @@ fn each_policy_round_trips_through_a_document() {
         let field = field(&format!("policy.{}", policy.name)).expect("a field");
         let mut document = document_with("action.sample", &["ok"]);
         document.set(field, vec![policy.example.to_owned()]);
+        let mut expected = vec![(policy.name, policy.example)];
+        if ["parallel", "stop_after"].contains(&policy.name) {
+            document.set(
+                crate::field("policy.each_worker").expect("a field"),
+                vec!["true".to_owned()],
+            );
+            expected.insert(0, ("each_worker", "true"));
+        }
         let json = serde_json::to_string(&document).expect("writes");
         let documents = read("x.json", &json).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(documents, [document], "{json}");
@@ -165,7 +173,7 @@ fn each_policy_round_trips_through_a_document() {
             .to_task(&context())
             .unwrap_or_else(|reject| panic!("{reject}"));
         let stated: Vec<_> = task.spec.policy.pairs().collect();
-        assert_eq!(stated, [(policy.name, policy.example)]);
+        assert_eq!(stated, expected);
         assert_eq!(Document::from_spec(&task.spec), documents[0], "{json}");
     }
 }

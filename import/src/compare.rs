@@ -217,7 +217,7 @@ impl<'a> LogComparer<'a> {
             occurrences: 0,
         };
         let mut results = Vec::new();
-        for job in self.jobs {
+        for &job in &self.jobs {
             let (Some(task), Some(key)) = (&job.task, log_key(job)) else {
                 continue;
             };

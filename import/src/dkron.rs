@@ -162,9 +162,7 @@ fn convert_tags(record: &DkronJob, draft: &mut JobDraft) {
         Some(count) => draft
             .differences
             .push(format!("runs on {count} nodes there, here on one worker")),
-        None => draft
-            .differences
-            .push("runs on all matching nodes there, here on one worker".to_owned()),
+        None => draft.set_policy("each_worker", "true"),
     }
 }
 
