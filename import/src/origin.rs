@@ -36,22 +36,13 @@ pub enum Origin {
     },
 }
 
-impl Job {
-    /// Removes the task, with the reason.
-    pub fn skip(&mut self, why: &str) {
-        self.task = None;
-        (self.there, self.here) = (Vec::new(), Vec::new());
-        (self.differences, self.left_out) = (Vec::new(), vec![why.to_owned()]);
-    }
-}
-
 /// Skips the timers that are taken over. They stay enabled, and a second task would double their starts.
 pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
     let drop_ins = files.iter().filter(|file| file.name() == TAKE_OVER_DROP_IN);
     let units: Vec<&str> = drop_ins.filter_map(|file| file.folder().strip_suffix(".d")).collect();
     for job in jobs {
         if matches!(&job.origin, Some(Origin::Timer { unit, .. }) if units.contains(&unit.as_str())) {
-            job.skip("is taken over already");
+            job.skip("is taken over already".to_owned());
         }
     }
 }

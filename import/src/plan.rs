@@ -280,7 +280,7 @@ pub(crate) fn short_hash(text: &str) -> String {
 
 impl Job {
     /// Takes the task away, for this reason.
-    pub(crate) fn skip(&mut self, why: String) {
+    pub fn skip(&mut self, why: String) {
         self.task = None;
         (self.there, self.here) = (Vec::new(), Vec::new());
         (self.differences, self.left_out) = (Vec::new(), vec![why]);

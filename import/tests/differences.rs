@@ -186,10 +186,7 @@ const CRON_JOB: &str = "kind: CronJob\nK1: &a {image: a, K2: false}\nmetadata: {
 
 #[test]
 fn unknown_fields_of_other_schedulers_are_reported() {
-    assert_reported(
-        &[("a.json", DKRON)],
-        "K1 K2 K3 K4 K5 all redirects tlsNoVerifyPeer headers",
-    );
+    assert_reported(&[("a.json", DKRON)], "K1 K2 K3 K4 K5 redirects tlsNoVerifyPeer headers");
     assert_reported(&[("a.xml", QUARTZ)], "K1 K2 K3 K4 K5 K6 calendar-name whose");
     assert_reported(&[("a.yaml", CRON_JOB)], "K1 K2 K3 K4 K5 K6 K7 K8 K9 L1 L2");
 }

@@ -185,7 +185,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
 fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Handover>, CliError> {
     let (Some(origin), Some(mut task)) = (job.origin.clone(), job.task.clone()) else {
         if job.task.is_some() {
-            job.skip("stays there: only lines of crontabs and timers can be taken over");
+            job.skip("stays there: only lines of crontabs and timers can be taken over".to_owned());
         }
         return Ok(None);
     };
@@ -202,7 +202,7 @@ fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Ha
     };
     let is_single = !task.schedule.is_periodic();
     if let Some(why) = reason_to_stay.or(is_single.then_some("stays there: it does not recur")) {
-        job.skip(why);
+        job.skip(why.to_owned());
         return Ok(None);
     }
     job.name = format!("{host}.{}", job.name);

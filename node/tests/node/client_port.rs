@@ -111,6 +111,14 @@ async fn the_data_folder_is_private_to_its_owner() {
     let one = TestNode::start().await;
     let data = one.node.config().data_dir.clone();
     let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!(mode(&data), 0o700);
+    // Commands of root's worker pass through it to their work folders.
+    assert_eq!(
+        mode(&data),
+        if rustix::process::geteuid().is_root() {
+            0o711
+        } else {
+            0o700
+        }
+    );
     one.node.stop().await;
 }

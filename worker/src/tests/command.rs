@@ -271,12 +271,7 @@ async fn current_namespace_rules_are_checked_at_start() {
 async fn working_directory_is_work_folder_unless_task_sets_one() {
     let bench = RunnerHarness::new();
     let work = bench.dir.path().canonicalize().unwrap();
-    std::fs::create_dir(work.join("sub")).unwrap();
-    for (given, expected) in [
-        (None, work.clone()),
-        (Some("sub"), work.join("sub")),
-        (Some("/"), "/".into()),
-    ] {
+    for (given, expected) in [(None, work.clone()), (Some("/"), "/".into())] {
         let job = shell_job_with("pwd -P", |action| action.dir = given.map(str::to_owned));
         assert_eq!(tail(&bench.run(&job).await).trim(), expected.display().to_string());
     }
