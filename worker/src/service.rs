@@ -163,6 +163,11 @@ pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, rea
     settings.join = service
         .get("SCHED_JOIN")
         .map(|join| join.split(',').map(str::to_owned).collect());
+    // Without a setting, the unit gives the label of the host.
+    let labels = service.get("SCHED_LABELS").unwrap_or("host=HOST");
+    settings
+        .labels
+        .get_or_insert_with(|| labels.split(',').map(str::to_owned).collect());
     let config = WorkerConfig::resolve(settings).map_err(|e| e.to_string())?;
     if reads_token {
         let token = read_input()?.parse::<Token>().map_err(|e| e.to_string())?;
