@@ -38,6 +38,13 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Updates the group's counters after a change of a run, and gives freed capacity to blocked runs.
     pub(super) fn update_group(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+        // A retried child gets the task's present policy `parallel`, so it can enter or leave a group.
+        if let (Some(old), Some(new)) = (old, new)
+            && old.policy.group != new.policy.group
+        {
+            self.update_group(Some(old), None)?;
+            return self.update_group(None, Some(new));
+        }
         let Some((run, group)) = old.or(new).and_then(|run| Some((run, run.policy.group.as_ref()?))) else {
             return Ok(());
         };
