@@ -103,11 +103,13 @@ pub fn list_occurrences_newest_first(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLi
 }
 
 fn occurrence_from_run(run: RunView) -> OccurrenceView {
+    // A parent has no attempts of its own.
+    let has_run_children = run.children.as_ref().is_some_and(|all| all.skipped < all.total);
     let fact = match run.state.0 {
         v1::RunState::Pending => "waiting",
         v1::RunState::Assigned | v1::RunState::Running => "running",
         v1::RunState::Lost => "lost",
-        _ if run.attempts > 0 => "ran",
+        _ if run.attempts > 0 || has_run_children => "ran",
         _ => expired_or_given_outcome("not_run", &run.reason),
     };
     OccurrenceView {
@@ -141,4 +143,29 @@ fn occurrence_from_ledger_line(line: LedgerView) -> OccurrenceView {
 /// An occurrence that did not start before its expiry has that in its reason.
 fn expired_or_given_outcome(fact: &'static str, reason: &str) -> &'static str {
     if reason.starts_with("expired") { "expired" } else { fact }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parent_has_run_unless_all_its_children_were_skipped() {
+        for (state, skipped, fact) in [
+            (v1::RunState::Finished, 1, "ran"),
+            (v1::RunState::Terminated, 2, "not_run"),
+        ] {
+            let parent = v1::Run {
+                state: state.into(),
+                children: Some(v1::Children {
+                    total: 2,
+                    finished: 2 - skipped,
+                    skipped,
+                    ..v1::Children::default()
+                }),
+                ..v1::Run::default()
+            };
+            assert_eq!(occurrence_from_run(RunView::new(parent)).fact, fact);
+        }
+    }
 }
