@@ -89,6 +89,8 @@ pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) 
 struct Line<'a> {
     number: usize,
     schedule: String,
+    /// Whether the schedule has a blank that is not ASCII, as in text from a web page.
+    has_unicode_blank: bool,
     /// The text after the schedule.
     rest: &'a str,
     variables: Rc<Variables>,
@@ -116,6 +118,8 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
             lines.push(Line {
                 number: index + 1,
                 schedule: schedule.split_whitespace().collect::<Vec<_>>().join(" "),
+                has_unicode_blank: line[..line.len() - rest.len()]
+                    .contains(|c: char| c.is_whitespace() && !c.is_ascii()),
                 rest,
                 variables: variables.clone(),
                 description: if is_drawing { String::new() } else { comment.join(" ") },
@@ -187,6 +191,12 @@ impl<'a> Crontab<'a> {
         if !last.is_empty() && !last.starts_with('#') && dialect != Dialect::Busybox {
             let what = "may not run there: the last line of its file has no line break, so the cron ignores that line or the file";
             differences.push(what.to_owned());
+        }
+        if let Some(line) = lines.iter().find(|line| line.has_unicode_blank) {
+            differences.push(format!(
+                "may not run there: the schedule in line {} has a blank that is not ASCII, which the cron does not read as a blank",
+                line.number
+            ));
         }
         Self {
             file,

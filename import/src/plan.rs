@@ -42,7 +42,8 @@ impl File {
 
     /// Returns the name of the folder.
     pub(crate) fn folder(&self) -> &str {
-        self.path.rsplit('/').nth(1).unwrap_or_default()
+        let mut folders = self.path.rsplit('/').skip(1);
+        folders.find(|name| !matches!(*name, "" | ".")).unwrap_or_default()
     }
 
     /// Whether it is a link that enables a unit of systemd. Only its name counts.
@@ -204,7 +205,7 @@ impl JobDraft {
         if let Action::Command(command) = &action {
             let user = command.user.as_deref().unwrap_or("the worker's user");
             let text = match &command.argv[..] {
-                [_, flag, script] if flag == "-c" => script.clone(),
+                [program, flag, script] if flag == "-c" && shell::is_shell(program) => script.clone(),
                 words => words
                     .iter()
                     .map(|word| shell::quote(word))

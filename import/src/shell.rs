@@ -7,6 +7,9 @@ const NAME_WORDS_MAX: usize = 3;
 /// Characters of each of these words.
 const NAME_WORD_CHARS_MAX: usize = 24;
 
+/// Programs that answer a question by their exit code, and print nothing for a no.
+const PROBES: [&str; 4] = ["grep", "mountpoint", "pgrep", "pidof"];
+
 /// Programs that start another one and report its failure in their own way, with what that means for a run.
 const WRAPPERS: [(&[&str], &str); 3] = [
     (
@@ -41,6 +44,15 @@ pub(crate) fn quote(text: &str) -> String {
     }
 }
 
+/// Whether a program is a shell, by its name or path.
+pub(crate) fn is_shell(program: &str) -> bool {
+    matches!(base_name(program), "sh" | "ash" | "bash" | "dash" | "ksh" | "zsh")
+}
+
+fn base_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or_default()
+}
+
 /// Returns a difference for each wrapper that these texts name.
 pub(crate) fn wrapper_differences<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
     let words = texts.flat_map(|text| text.split(|c: char| c.is_whitespace() || "&|;()`'\"".contains(c)));
@@ -65,6 +77,34 @@ impl Step {
     fn is_test(&self) -> bool {
         let program = self.words.first().and_then(|word| word.rsplit('/').next());
         matches!(program, Some("test" | "[" | "[[" | "command" | "which" | "type"))
+    }
+
+    fn is_probe(&self) -> bool {
+        self.words.first().is_some_and(|word| PROBES.contains(&base_name(word)))
+    }
+
+    /// Whether it fails without a message if another process holds its lock.
+    fn fails_if_locked(&self) -> bool {
+        let from_flock = self.words.iter().skip_while(|word| base_name(word) != "flock");
+        // The value of an option is a number.
+        let is_option = |word: &&String| word.starts_with(|c: char| c == '-' || c.is_ascii_digit());
+        let options: Vec<&String> = from_flock.skip(1).take_while(is_option).collect();
+        let has = |letter: char, long: &str| {
+            options.iter().any(|option| match option.strip_prefix("--") {
+                Some(name) => name.starts_with(long),
+                None => option.contains(letter),
+            })
+        };
+        let gives_up = has('n', "nonblock") || has('n', "nb") || has('w', "wait") || has('w', "timeout");
+        gives_up && !has('E', "conflict-exit-code")
+    }
+
+    /// Returns the script that it hands to another shell, as in `bash -lc SCRIPT`.
+    fn inner_script(&self) -> Option<&str> {
+        let starts_shell = |word: &String| is_shell(word) || matches!(base_name(word), "su" | "runuser" | "flock");
+        let is_flag = |word: &String| word.starts_with('-') && !word.starts_with("--") && word.ends_with('c');
+        let from_shell = self.words.iter().skip_while(|word| !starts_shell(word));
+        from_shell.skip_while(|word| !is_flag(word)).nth(1).map(String::as_str)
     }
 
     /// Whether it does the work of a job, and does not only prepare it.
@@ -125,6 +165,21 @@ fn split_steps(line: &str) -> Vec<Step> {
 /// Returns how the exit code of a line can mislead. That matters for crons, which ignore it and mail the output.
 pub(crate) fn exit_code_differences(line: &str) -> Vec<String> {
     let steps = split_steps(line);
+    let scripts = steps.iter().filter_map(Step::inner_script);
+    let mut found = Vec::new();
+    for script in std::iter::once(line).chain(scripts) {
+        for difference in script_differences(script) {
+            if !found.contains(&difference) {
+                found.push(difference);
+            }
+        }
+    }
+    found
+}
+
+/// The same for the operators of one shell.
+fn script_differences(line: &str) -> Vec<String> {
+    let steps = split_steps(line);
     let first_work = steps.iter().position(Step::is_work).unwrap_or(steps.len());
     let last_work = steps.iter().rposition(Step::is_work).unwrap_or(0);
     let hides = |(index, step): &(usize, &Step)| match step.operator.as_str() {
@@ -141,8 +196,15 @@ pub(crate) fn exit_code_differences(line: &str) -> Vec<String> {
     }
     let is_guard = |step: &Step| step.is_test() && step.operator == "&&";
     let has_alternative = steps.iter().any(|step| step.operator == "||");
-    if steps[..first_work].iter().any(is_guard) && !has_alternative && !line.starts_with("if ") {
+    let has_probe = steps
+        .get(first_work)
+        .is_some_and(|step| step.is_probe() && step.operator == "&&");
+    if (has_probe || steps[..first_work].iter().any(is_guard)) && !has_alternative && !line.starts_with("if ") {
         found.push("if its test is false, the exit code is 1: cron ignores that, and here the run fails".to_owned());
+    }
+    if steps.iter().any(Step::fails_if_locked) && !has_alternative {
+        let what = "if its lock is held, flock ends with 1: cron ignores that, and here the run fails; add -E 0";
+        found.push(what.to_owned());
     }
     found
 }
@@ -226,6 +288,15 @@ mod tests {
             ("dump; exit 0", "`;`"),
             ("(dump) &", "`&`"),
             ("[ -x a ] && a", "its test"),
+            ("mountpoint -q /mnt && a", "its test"),
+            ("nice /bin/bash -lc 'dump | gzip'", "`|`"),
+            ("su - ann -c 'dump; send'", "`;`"),
+            ("sh -c 'dump && send'", ""),
+            ("grep -c 'a|b' c", ""),
+            ("/usr/bin/flock -xn /run/a a", "its lock"),
+            ("flock --wait 5 /run/a a", "its lock"),
+            ("flock -w 5 -E 0 /run/a a", ""),
+            ("flock /run/a a -n", ""),
         ] {
             let found = exit_code_differences(command).concat();
             assert!(

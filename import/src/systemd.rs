@@ -80,7 +80,7 @@ fn convert_timer(
     let is_of_session = |unit: &Unit| unit.all_values("Install", "WantedBy").contains(&"default.target");
     if manager == Manager::System
         && !timer.path.contains("systemd/system")
-        && unit.last_value("Service", "User").is_none()
+        && !unit.has("Service", "User")
         && (unit.uses_home() || is_of_session(&timer) || is_of_session(&unit))
     {
         manager = Manager::User(None);

@@ -89,6 +89,20 @@ fn command_fails_if_an_environment_file_variable_is_unset() {
 }
 
 #[test]
+fn condition_passes_with_a_success_code() {
+    for (code, expected) in [(0, Some("ran")), (3, Some("ran")), (4, Some("")), (255, None)] {
+        let lines = format!("SuccessExitStatus=1 3\nExecCondition=/bin/sh -c 'exit {code}'\nExecStart=printf ran");
+        assert_eq!(run_service_command(&lines).as_deref(), expected, "{code}");
+    }
+}
+
+#[test]
+fn continued_line_keeps_its_indent_within_quotes() {
+    let lines = "ExecStart=printf [%%s] 'a\\\n  # comment\n  b' \\\n  c";
+    assert_eq!(run_service_command(lines).as_deref(), Some("[a   b][c]"));
+}
+
+#[test]
 fn home_of_a_user_is_filled_in_when_the_command_starts() {
     let lines =
         "Environment=A=%h/a\nWorkingDirectory=%h/bin\nExecStart=%h/bin/printf [%%s] %h/'b c' ${A}\nExecStart=pwd";

@@ -103,6 +103,28 @@ fn timers_that_do_not_run_have_a_reason_and_no_task() {
 }
 
 #[test]
+fn name_of_a_dynamic_user_is_reported() {
+    let service = format!("{SERVICE}DynamicUser=yes\nUser=ann\n");
+    assert_reported(&[("a.timer", TIMER), ("a.service", &service)], "User=ann");
+}
+
+#[test]
+fn plan_shows_a_program_that_is_not_a_shell() {
+    let jobs = import(&[
+        ("a.timer", TIMER),
+        ("a.service", "[Service]\nExecStart=/bin/wc -c /a\n"),
+    ]);
+    assert_eq!(jobs[0].action_words, "as root: /bin/wc -c /a");
+}
+
+#[test]
+fn ignored_crontab_is_recognized_in_any_spelling_of_its_path() {
+    for path in ["cron.d/a.old", "cron.d//a.old", "cron.d/./a.old"] {
+        assert_reported(&[(path, "@daily root a\n")], "ignores");
+    }
+}
+
+#[test]
 fn units_of_users_do_not_run_as_root() {
     for (folder, more, expected) in [
         ("etc/systemd/system", "ExecStartPre=%h/a", Some("root")),
@@ -147,6 +169,7 @@ fn cron_jobs_that_behave_differently_are_reported() {
         ("@daily /usr/bin/a b", "--user"),
         ("@daily root -q a", "-q"),
         ("@daily root a caf\u{fffd}", "UTF-8"),
+        ("0\u{a0}1 * * * root a", "ASCII"),
         ("something else", "neither"),
     ] {
         assert_reported(&[("cron.d/a", &format!("{text}\n"))], words);

@@ -73,7 +73,11 @@ pub(super) fn convert_service(
             let text = command.to_shell_command(lesser_user.as_deref(), has_file);
             match *step {
                 _ if command.may_fail => format!("{{ {text} || true; }}"),
-                "ExecCondition" => format!("{{ {text} || exit $(($? == 255)); }}"),
+                "ExecCondition" if codes.is_empty() => format!("{{ {text} || exit $(($? == 255)); }}"),
+                "ExecCondition" => format!(
+                    "{{ {text} || case $? in {}) ;; 255) exit 255;; *) exit 0;; esac; }}",
+                    codes.join("|")
+                ),
                 _ if codes.is_empty() => text,
                 _ => format!("{{ {text} || case $? in {}) ;; *) exit; esac; }}", codes.join("|")),
             }

@@ -350,8 +350,8 @@ fn parse_flag(text: &str) -> Option<bool> {
 /// Returns the lines of a unit file without comments. A backslash at the end continues a line after any comments in between.
 fn join_continued_lines(text: &str) -> Vec<String> {
     let (mut lines, mut begun) = (Vec::new(), String::new());
-    let text = text.lines().map(str::trim_start);
-    for line in text.filter(|line| !line.starts_with(['#', ';'])) {
+    // The indent of a continued line stays. It matters within quotes.
+    for line in text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])) {
         let backslashes = line.len() - line.trim_end_matches('\\').len();
         // Two backslashes are one in the value.
         match line.strip_suffix('\\').filter(|_| backslashes % 2 == 1) {
