@@ -5,6 +5,7 @@ use crate::error::CliError;
 use sched_core::text::decode_text_with_bom;
 use sched_import::File;
 use std::io::Read;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// Largest size of all files together, in bytes.
@@ -116,12 +117,44 @@ fn read_file(system: SourceSystem, path: &Path, left: &mut u64) -> Result<File, 
     let text = Some(text).filter(|text| !text.contains('\0'));
     // `crontab -l` prints the crontab of the calling user.
     let owner = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
+    let real = real_path(path).filter(|_| !is_stdin && system == SourceSystem::Crontab);
+    // The rules for `cron.d` also hold for a path that does not name this folder.
+    let is_in_cron_d = |path: &Path| path.parent().is_some_and(|folder| folder.ends_with("cron.d"));
+    let shown = real.as_deref().filter(|real| is_in_cron_d(real) && !is_in_cron_d(path));
     Ok(File {
-        path: path.display().to_string(),
+        path: shown.unwrap_or(path).display().to_string(),
+        refusal: real.as_deref().and_then(read_cron_refusal),
+        has_bom: matches!(bytes[..], [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]),
         text: text.ok_or_else(|| path_error(path, "is not UTF-8 text"))?,
         owner: owner.filter(|_| is_stdin && system == SourceSystem::Crontab),
         has_users: None,
     })
+}
+
+/// Resolves the folder of a file. The file keeps its name, also if it is a link.
+fn real_path(path: &Path) -> Option<PathBuf> {
+    let folder = std::path::absolute(path).ok()?.parent()?.canonicalize().ok()?;
+    Some(folder.join(path.file_name()?))
+}
+
+fn read_cron_refusal(path: &Path) -> Option<&'static str> {
+    let (link, file) = (path.symlink_metadata().ok()?, path.metadata().ok()?);
+    cron_refusal(path, link.uid() == 0 && file.uid() == 0, file.mode())
+}
+
+/// Returns why Debian's cron refuses a crontab of this machine. The owner of a user's crontab is not checked.
+fn cron_refusal(path: &Path, is_of_root: bool, mode: u32) -> Option<&'static str> {
+    let is_in = |folder: &str| path.parent() == Some(Path::new(folder));
+    let is_of_system = path == Path::new("/etc/crontab") || is_in("/etc/cron.d");
+    if is_of_system && !is_of_root {
+        Some("is in a file that the cron there ignores: root does not own it")
+    } else if is_of_system && mode & 0o022 != 0 {
+        Some("is in a file that the cron there ignores: its group or others may write it")
+    } else if is_in("/var/spool/cron/crontabs") && mode & 0o7777 != 0o600 {
+        Some("is in a file that the cron there ignores: its mode is not 0600")
+    } else {
+        None
+    }
 }
 
 fn path_error(path: &Path, what: &str) -> CliError {
@@ -141,7 +174,34 @@ mod tests {
             std::fs::write(&path, &bytes).expect("written");
             let files = read(SourceSystem::Crontab, std::slice::from_ref(&path)).expect("readable");
             assert_eq!(files[0].text, "é", "{bytes:?}");
+            assert_eq!(files[0].has_bom, bytes.len() > 2, "{bytes:?}");
         }
+    }
+
+    #[test]
+    fn owner_and_mode_count_only_for_crontabs_of_this_machine() {
+        for (path, is_of_root, mode, is_refused) in [
+            ("/etc/crontab", true, 0o100_644, false),
+            ("/etc/crontab", false, 0o644, true),
+            ("/etc/cron.d/a", true, 0o664, true),
+            ("/copy/etc/cron.d/a", false, 0o666, false),
+            ("/var/spool/cron/crontabs/ann", false, 0o100_600, false),
+            ("/var/spool/cron/crontabs/ann", false, 0o644, true),
+        ] {
+            let found = cron_refusal(Path::new(path), is_of_root, mode);
+            assert_eq!(found.is_some(), is_refused, "{path} {mode:o}");
+        }
+    }
+
+    #[test]
+    fn file_in_cron_d_gets_a_path_that_names_this_folder() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let at = |name: &str| folder.path().join(name);
+        std::fs::create_dir(at("cron.d")).expect("a folder");
+        std::fs::write(at("cron.d/a.sh"), "a").expect("written");
+        std::os::unix::fs::symlink(at("cron.d"), at("here")).expect("a link");
+        let files = read(SourceSystem::Crontab, &[at("here/a.sh")]).expect("readable");
+        assert!(files[0].path.ends_with("/cron.d/a.sh"), "{files:?}");
     }
 
     #[test]

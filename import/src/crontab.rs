@@ -182,6 +182,10 @@ impl<'a> Crontab<'a> {
             ),
         };
         differences.extend(form);
+        if file.has_bom {
+            let what = "may not run there: its file starts with a byte order mark, which the cron reads as part of the first line";
+            differences.push(what.to_owned());
+        }
         if file.text.contains("\r\n") && dialect != Dialect::Busybox {
             let what =
                 "its lines end with a carriage return, which is part of commands and values there; here it is removed";
@@ -220,6 +224,7 @@ impl<'a> Crontab<'a> {
             Dialect::Debian if self.file.folder() == "cron.d" && !name.chars().all(is_plain) => Some(
                 "is in a file that the cron there ignores: its name has other characters than letters, digits, - and _",
             ),
+            Dialect::Debian => self.file.refusal,
             Dialect::Cronie if name.starts_with(['.', '#']) || is_copy => {
                 Some("is in a file that the cron there ignores, because of its name")
             }

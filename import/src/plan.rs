@@ -32,6 +32,10 @@ pub struct File {
     pub owner: Option<String>,
     /// Whether each line of the crontab names a user. `None` means that path and content decide.
     pub has_users: Option<bool>,
+    /// Why Debian's cron refuses its owner or mode. `None` for a copy, whose owner and mode say nothing.
+    pub refusal: Option<&'static str>,
+    /// Whether a byte order mark was removed from its content.
+    pub has_bom: bool,
 }
 
 impl File {

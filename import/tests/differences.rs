@@ -248,3 +248,27 @@ fn different_jobs_with_the_same_name_get_no_task() {
     let jobs = import(&[("a.yaml", CRON_JOB), ("b.yaml", &other)]);
     assert!(jobs.iter().all(|job| job.is_invalid && job.task.is_none()), "{jobs:?}");
 }
+
+#[test]
+fn refused_crontab_has_no_task_and_a_bom_is_reported() {
+    let context = Context {
+        zones: &zones::BundledZones,
+        zone: "UTC",
+        now: "2027-03-27T12:00:00Z".parse().expect("an instant"),
+    };
+    for (refusal, word) in [(Some("its mode"), "its mode"), (None, "byte order mark")] {
+        let file = File {
+            path: "/etc/crontab".to_owned(),
+            text: "@daily root a\n".to_owned(),
+            refusal,
+            has_bom: true,
+            ..File::default()
+        };
+        let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context).remove(0);
+        assert_eq!(job.task.is_none(), refusal.is_some());
+        assert!(
+            [job.differences, job.left_out].concat().concat().contains(word),
+            "{word}"
+        );
+    }
+}
