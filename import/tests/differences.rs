@@ -272,3 +272,19 @@ fn refused_crontab_has_no_task_and_a_bom_is_reported() {
         );
     }
 }
+
+#[test]
+fn service_whose_arguments_depend_on_a_left_out_setting_has_no_task() {
+    for (setting, argument, has_task) in [
+        ("EnvironmentFile=/a", "${D}", false),
+        ("EnvironmentFile=-/a", "$OPTS", false),
+        ("UnsetEnvironment=D", "${D}", false),
+        ("EnvironmentFile=/a", "${OTHER}", true),
+        ("UnsetEnvironment=D", "b", true),
+    ] {
+        let service = format!("[Service]\nEnvironment=D=/tmp/a\n{setting}\nExecStart=/bin/a {argument}\n");
+        let files = [("a.timer", TIMER), ("a.service", service.as_str())];
+        assert_eq!(import(&files)[0].task.is_some(), has_task, "{service}");
+        assert_reported(&files, "Environment");
+    }
+}

@@ -224,6 +224,15 @@ impl Command {
         words.map(|word| word.filter(|word| is_literal(word))).collect()
     }
 
+    /// Returns the variables that are not replaced yet, and whether each is split into words.
+    pub(super) fn variables(&self) -> impl Iterator<Item = (&str, bool)> {
+        self.arguments.iter().flatten().filter_map(|piece| match piece {
+            WordPart::Text(_) => None,
+            WordPart::Value(name) => Some((name.as_str(), false)),
+            WordPart::Words(name) => Some((name.as_str(), true)),
+        })
+    }
+
     pub(super) fn splits_variable(&self) -> bool {
         self.arguments
             .iter()

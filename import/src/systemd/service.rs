@@ -35,6 +35,7 @@ pub(super) fn convert_service(
     let mut commands = Vec::new();
     for step in STEPS {
         for line in unit.all_values("Service", step).into_iter().flat_map(split_commands) {
+            check_variables(unit, &Command::read(line, specifiers, &Variables::new())?, &env, draft)?;
             commands.push((step, Command::read(line, specifiers, &env)?));
         }
     }
@@ -118,6 +119,29 @@ fn read_environment(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraf
         }
     }
     Ok(env)
+}
+
+/// Refuses a command that would start with other arguments, because a setting that changes its variables is left out.
+fn check_variables(unit: &Unit, command: &Command, env: &Variables, draft: &mut JobDraft) -> Result<(), String> {
+    for (name, is_split) in command.variables() {
+        if unit.has("Service", "UnsetEnvironment") {
+            return Err(format!(
+                "uses ${name} in a command, and UnsetEnvironment= is not carried over"
+            ));
+        }
+        if unit.has("Service", "EnvironmentFile") {
+            let what =
+                format!("uses ${name} in a command, and EnvironmentFile=, which may set it, is not carried over");
+            if is_split || env.contains_key(name) || matches!(name, "HOME" | "USER" | "LOGNAME" | "SHELL") {
+                return Err(what);
+            }
+            let what = format!("{what}; runs fail until the task sets it");
+            if !draft.differences.contains(&what) {
+                draft.differences.push(what);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Checks the commands against the type of the service, and carries over its time limit.
