@@ -117,7 +117,13 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft
     draft.set_policy("overlap", if is_deferred { "skip" } else { "queue-one" });
     draft.start_once();
     match timer.flag("Timer", "Persistent") {
-        true => draft.catch_up(),
+        true if has_calendar => draft.catch_up(),
+        true => {
+            draft.set_policy("missed", "skip");
+            draft
+                .left_out
+                .push("Persistent=true, which systemd ignores without OnCalendar".to_owned());
+        }
         false => draft.set_policy("missed", "skip"),
     }
     draft.jitter_ms = timer.parse("Timer", "RandomizedDelaySec", parse_time_span).unwrap_or(0);
@@ -148,6 +154,10 @@ fn translate_triggers(
         .extend(others.map(|(name, text)| format!("{name}={text}")));
     let parts = if let Some((name, text)) = interval {
         draft.schedule = format!("{name}={text}");
+        if triggers.iter().all(|(name, _)| name.starts_with("OnUnit")) {
+            let what = "may not run there: its timer waits until something else has started its service; here it starts by itself";
+            draft.differences.push(what.to_owned());
+        }
         draft.report_moved_interval(if *name == "OnUnitActiveSec" {
             "its last start"
         } else {

@@ -288,3 +288,14 @@ fn service_whose_arguments_depend_on_a_left_out_setting_has_no_task() {
         assert_reported(&files, "Environment");
     }
 }
+
+#[test]
+fn timer_with_only_an_interval_is_reported_and_does_not_catch_up() {
+    let files = [
+        ("a.timer", "[Timer]\nOnUnitActiveSec=1h\nPersistent=true\n"),
+        ("a.service", SERVICE),
+    ];
+    assert_reported(&files, "itself Persistent");
+    let task = import(&files).remove(0).task.expect("a task");
+    assert_eq!(task.policy.get("missed"), Some("skip"));
+}
