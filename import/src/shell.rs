@@ -11,7 +11,11 @@ const NAME_WORD_CHARS_MAX: usize = 24;
 const PROBES: [&str; 4] = ["grep", "mountpoint", "pgrep", "pidof"];
 
 /// Programs that start another one and report its failure in their own way, with what that means for a run.
-const WRAPPERS: [(&[&str], &str); 3] = [
+const WRAPPERS: [(&[&str], &str); 4] = [
+    (
+        &["run-one"],
+        "ends with 1 while its job still runs, and here that run fails; use overlap: skip instead",
+    ),
     (
         &["cronic"],
         "ends with 0 when its job fails, so no run fails here; remove it. Text on standard error is no failure here",
@@ -71,6 +75,8 @@ struct Step {
     words: Vec<String>,
     /// The operator after it, such as `&&`.
     operator: String,
+    /// Whether `!` stands before it.
+    is_negated: bool,
 }
 
 impl Step {
@@ -97,6 +103,22 @@ impl Step {
         };
         let gives_up = has('n', "nonblock") || has('n', "nb") || has('w', "wait") || has('w', "timeout");
         gives_up && !has('E', "conflict-exit-code")
+    }
+
+    /// Returns the program with which it leaves its job in the background.
+    fn detaching_program(&self) -> Option<&'static str> {
+        let programs = [("setsid", 'f'), ("screen", 'd'), ("tmux", 'd')];
+        let found = programs.into_iter().find(|(program, letter)| {
+            let from_program = self.words.iter().skip_while(|word| base_name(word) != *program);
+            // Options after the job of `setsid` belong to that job.
+            let mut options = from_program
+                .skip(1)
+                .take_while(|word| *program != "setsid" || word.starts_with('-'));
+            options.any(|word| {
+                word == "--fork" || (word.starts_with('-') && !word.starts_with("--") && word.contains(*letter))
+            })
+        });
+        found.map(|(program, _)| program)
     }
 
     /// Returns the script that it hands to another shell, as in `bash -lc SCRIPT`.
@@ -148,6 +170,7 @@ fn split_steps(line: &str) -> Vec<Step> {
             '#' if word.is_empty() => break,
             c if c.is_whitespace() || "&|;()".contains(c) => {
                 let word = std::mem::take(&mut word);
+                step.is_negated |= step.words.is_empty() && word == "!";
                 let is_before = step.words.is_empty() && (word.contains('=') || keywords.contains(&word.as_str()));
                 step.words.extend((!word.is_empty() && !is_before).then_some(word));
                 if "&|;".contains(c) {
@@ -205,6 +228,17 @@ fn script_differences(line: &str) -> Vec<String> {
     if steps.iter().any(Step::fails_if_locked) && !has_alternative {
         let what = "if its lock is held, flock ends with 1: cron ignores that, and here the run fails; add -E 0";
         found.push(what.to_owned());
+    }
+    if let Some(program) = steps.iter().find_map(Step::detaching_program) {
+        found.push(format!(
+            "{program} leaves its job in the background, so the run may end at once, without the job's exit code"
+        ));
+    }
+    if steps
+        .iter()
+        .any(|step| step.is_negated && step.is_work() && !step.is_probe() && step.operator != ";")
+    {
+        found.push("`!` inverts the exit code: cron ignores that, and here a success counts as a failure".to_owned());
     }
     found
 }
@@ -297,6 +331,12 @@ mod tests {
             ("flock --wait 5 /run/a a", "its lock"),
             ("flock -w 5 -E 0 /run/a a", ""),
             ("flock /run/a a -n", ""),
+            ("setsid -f a", "background"),
+            ("setsid a -f", ""),
+            ("/usr/bin/screen -dmS a b", "background"),
+            ("tmux new -d a", "background"),
+            ("! a", "inverts"),
+            ("find a ! -name b", ""),
         ] {
             let found = exit_code_differences(command).concat();
             assert!(

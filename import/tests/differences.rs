@@ -168,6 +168,7 @@ fn cron_jobs_that_behave_differently_are_reported() {
         ("SHELL=/usr/bin/cronic\nMAILFROM=a\n@daily root a", "cronic MAILFROM"),
         ("@daily /usr/bin/a b", "--user"),
         ("@daily root -q a", "-q"),
+        ("@daily root run-one a", "run-one"),
         ("@daily root a caf\u{fffd}", "UTF-8"),
         ("0\u{a0}1 * * * root a", "ASCII"),
         ("something else", "neither"),
