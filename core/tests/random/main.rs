@@ -10,6 +10,7 @@
 
 mod access;
 mod calendars;
+mod children;
 mod rng;
 mod workers;
 
@@ -294,10 +295,14 @@ impl World {
     }
 
     fn update(&mut self) -> Command {
-        let spec = self.spec();
+        let (spec, tasks) = (self.spec(), self.tasks());
+        let (task, generation) = match self.rng.pick(&tasks) {
+            Some((id, status)) if !self.rng.one_in(5) => (TaskRef::Id(id), status.generation),
+            _ => (self.task_ref(), 1 + self.rng.below(4)),
+        };
         Command::Update {
-            task: self.task_ref(),
-            generation: 1 + self.rng.below(4),
+            task,
+            generation,
             policy: default_resolved_policy(&spec),
             spec: Box::new(spec),
             next: self.rng.one_in(2).then(|| self.next_time()),
@@ -529,8 +534,8 @@ fn step(tables: &mut MemTables, checker: &mut Checker, entries: &[(LogPosition, 
     outcomes
 }
 
-/// Returns the numbers of revoked tokens and of started children.
-fn run_seed(seed: u64, steps: u64) -> (usize, usize) {
+/// Returns the numbers of revoked tokens, of started children, and of children that a retry has moved to another group.
+fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
     let mut world = World {
         rng: Rng(seed),
         now: 1_000_000,
@@ -544,10 +549,14 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize) {
     let (mut batching, mut batching_checker) = (MemTables::new(), Checker::default());
     let mut batch = Vec::new();
     let mut children = BTreeSet::new();
+    let (mut groups, mut regrouped) = (BTreeMap::new(), 0);
     for _ in 0..steps {
         world.now += world.rng.below(400) as i64;
         world.index += 1;
-        let items = (0..1 + world.rng.below(3)).map(|_| world.item()).collect();
+        let mut items: Vec<_> = (0..1 + world.rng.below(3)).map(|_| world.item()).collect();
+        if !world.rng.one_in(3) {
+            items.extend(world.each_worker_item());
+        }
         let term = 1 + world.index / 50;
         let proposer = if world.rng.one_in(40) { term - 1 } else { term };
         let entry = Entry {
@@ -579,6 +588,10 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize) {
         let findings = checker.findings();
         let place = format!("seed {seed}, step {}", world.index);
         assert!(findings.is_empty(), "{place}: {entry:#?}\n{findings:#?}");
+        for run in world.runs().into_iter().filter(|run| run.child.is_some()) {
+            let earlier = groups.insert(run.id, run.policy.group.clone());
+            regrouped += usize::from(earlier.is_some_and(|group| group != run.policy.group));
+        }
         batch.push((position, entry));
         if world.rng.one_in(7) {
             step(&mut batching, &mut batching_checker, &std::mem::take(&mut batch));
@@ -608,7 +621,7 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize) {
         "seed {seed}: only {} tasks",
         meta.last_task
     );
-    (world.revoked.len(), children.len())
+    (world.revoked.len(), children.len(), regrouped)
 }
 
 /// All tables except `Meta`, whose time changes with every entry.
@@ -631,14 +644,18 @@ fn random_commands_keep_every_invariant() {
             (1..=most).chain(fresh..fresh + most / 2).collect()
         }
     };
-    let (mut revoked, mut children) = (0, 0);
+    let (mut revoked, mut children, mut regrouped) = (0, 0, 0);
     for seed in &seeds {
         println!("seed {seed}");
         let counts = run_seed(*seed, 400);
-        (revoked, children) = (revoked + counts.0, children + counts.1);
+        (revoked, children, regrouped) = (revoked + counts.0, children + counts.1, regrouped + counts.2);
     }
     assert!(revoked > 0 || seeds.len() == 1, "no token was revoked");
     assert!(children > 0 || seeds.len() == 1, "no child was started");
+    assert!(
+        regrouped > 0 || seeds.len() == 1,
+        "no child was retried under a new limit"
+    );
 }
 
 #[test]
