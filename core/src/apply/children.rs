@@ -215,15 +215,41 @@ impl<V: View> ApplyContext<'_, V> {
             let (old, Some(status)) = (self.listed_run(id)?, self.find_status(id.task)?) else {
                 return Err(StorageFault::Inconsistent(format!("child {id} has no task")));
             };
-            let state = match (old.state, self.end_of_wait_for_worker(&status, &old)?) {
-                (RunState::Ready | RunState::Blocked, Some(until)) => RunState::Absent { until },
-                (RunState::Absent { until: earlier }, Some(until)) if until < earlier => RunState::Absent { until },
-                (RunState::Absent { .. }, None) => self.state_for_due_run(&status, &old)?,
-                _ => continue,
-            };
-            self.set_run(id, Some(&old), Some(&Run { state, ..old.clone() }))?;
+            let state = self.state_for_worker_presence(&status, &old)?;
+            if state != old.state {
+                self.set_run(id, Some(&old), Some(&Run { state, ..old.clone() }))?;
+            }
         }
         Ok(())
+    }
+
+    /// Gives the waiting children of a task its new queue and required labels. They keep their worker, priority and group.
+    pub(super) fn requeue_waiting_children(&mut self, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
+        for id in self.unfinished_children_of_task(task)? {
+            let old = self.listed_run(id)?;
+            if old.state.current_attempt_and_session().is_some() || matches!(old.state, RunState::Lost { .. }) {
+                continue;
+            }
+            let mut new = old.clone();
+            new.queue.clone_from(&status.queue);
+            new.policy
+                .placement
+                .require
+                .clone_from(&status.policy.run.placement.require);
+            new.state = self.state_for_worker_presence(status, &new)?;
+            self.set_run(id, Some(&old), Some(&new))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the state of a child after a change in whether its worker can take it.
+    fn state_for_worker_presence(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
+        Ok(match (run.state, self.end_of_wait_for_worker(status, run)?) {
+            (RunState::Ready | RunState::Blocked, Some(until)) => RunState::Absent { until },
+            (RunState::Absent { until: earlier }, Some(until)) if until < earlier => RunState::Absent { until },
+            (RunState::Absent { .. }, None) => self.state_for_due_run(status, run)?,
+            (state, _) => state,
+        })
     }
 
     fn skip_child(

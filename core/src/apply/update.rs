@@ -56,6 +56,7 @@ pub(super) fn update<V: View>(
     status.queue = spec.action.queue.clone();
     if (&old.policy.run, &old.queue) != (&status.policy.run, &status.queue) {
         requeue_waiting_runs(ctx, id, &status)?;
+        ctx.requeue_waiting_children(id, &status)?;
     }
     if let Some(next) = next {
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
