@@ -149,6 +149,11 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         let since = format_in_task_zone(task, Some(pause.since)).unwrap_or_default();
         format!("since {since}{until} {}", pause.note)
     });
+    // Children take run numbers, but only their parent counts as finished or failed.
+    let children = match &details.document {
+        Some(document) if document.has("policy.each_worker") => " (including children)",
+        _ => "",
+    };
     let some = |text: &str| Some(text.to_owned());
     let mut text = format_key_values(&[
         ("id", some(&task.id.to_string())),
@@ -175,7 +180,7 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         (
             "runs",
             Some(format!(
-                "{} created, {} finished, {} failed",
+                "{} created{children}, {} finished, {} failed",
                 task.runs_created, task.finished, task.failed
             )),
         ),
