@@ -1,9 +1,9 @@
 //! Explains in sentences why a task or run is in its state, what comes next, and what could prevent it. Reads only the state tables.
 
 use crate::calendar::CALENDAR_END_WARNING_MS;
-use crate::children::find_worker_absence;
 use crate::codec::Kind;
 use crate::error::StorageFault;
+use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::run::{AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};

@@ -15,6 +15,7 @@ pub mod config;
 pub mod egress;
 mod error;
 pub mod explain;
+pub mod fleet;
 pub mod hash;
 pub mod ids;
 pub mod lease;

@@ -5,10 +5,11 @@
 
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use super::retry::begin_new_round;
-use crate::children::{Child, Children, find_worker_absence, parallel_group_name};
+use crate::children::{Child, Children, parallel_group_name};
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
+use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::{Run, RunState};

@@ -17,12 +17,12 @@ mod workers;
 use rng::Rng;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::Checker;
-use sched_core::children::select_workers;
 use sched_core::codec::{Kind, decode, encode};
 use sched_core::command::{
     AssignItem, CalendarSkippedRange, FireItem, LostRunOutcome, MissedRange, SpoolOp, SpoolReleaseItem,
 };
 use sched_core::config::Config;
+use sched_core::fleet::select_workers;
 use sched_core::ids::TaskRef;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};

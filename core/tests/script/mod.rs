@@ -402,7 +402,7 @@ impl ScriptRunner {
             "expand" => {
                 let run = run_id(word(0));
                 let parent: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
-                let workers = sched_core::children::select_workers(&self.tables, &parent).expect("readable");
+                let workers = sched_core::fleet::select_workers(&self.tables, &parent).expect("readable");
                 Command::Expand { run, workers }
             }
             "close" => {

@@ -8,7 +8,7 @@ use crate::leader::registry::SessionContact;
 use crate::shared::StopOnFault;
 use crate::state;
 use sched_core::call::Call;
-use sched_core::children::absent_workers;
+use sched_core::fleet::absent_workers;
 use sched_core::ids::SessionId;
 use sched_core::session::{ANY_QUEUE, DrainedWorker, NODE_QUEUE, Session};
 use sched_proto::limits::CURSOR_BYTES_MAX;
