@@ -21,7 +21,7 @@ EXPLANATIONS = {
     "input": r"StandardInput\w*=",
 }
 
-step, folder, root_as = sys.argv[1], Path(sys.argv[2]), sys.argv[3]
+step, folder = sys.argv[1], Path(sys.argv[2])
 
 
 def read_lines(name):
@@ -38,8 +38,6 @@ def write_tasks():
         task["schedule"] = {"manual": True}
         task["policy"].pop("notify", None)
         task["policy"]["require"] = {"host": "lab"}
-        if root_as and task["action"].get("user") == "root":
-            task["action"]["user"] = root_as
     (folder / "tasks.json").write_text(json.dumps(tasks))
     (folder / "names").write_text("".join(task["name"] + "\n" for task in tasks))
     (folder / "users").write_text(",".join({task["action"].get("user", "nobody") for task in tasks}))
@@ -50,7 +48,7 @@ def read_records(side):
     jobs = defaultdict(list)
     for line in read_lines(f"{side}.records"):
         fields = [bytes.fromhex(field[1:]).decode(errors="backslashreplace") for field in line.split()]
-        record = {key: "root" if root_as and value == root_as else value for key, value in zip(fields[::2], fields[1::2])}
+        record = dict(zip(fields[::2], fields[1::2]))
         jobs[record.pop("job")].append(record)
     for records in jobs.values():
         records.sort(key=lambda record: int(record.pop("pid")))
@@ -103,7 +101,6 @@ def compare():
     there, here = read_records("there"), read_records("here")
     results = {side: {key: word == "true" for key, word in map(str.split, read_lines(f"{side}.results"))} for side in ("there", "here")}
     package_of = {file: package for package, file in map(str.split, read_lines("packages"))}
-    needs_root = {task["name"] for task in read_tasks() if root_as and "runuser" in task["action"]["command"][-1]}
     counts, packages, unplanned = Counter(), set(), (there.keys() | results["there"].keys()) - {""}
     for system in ("crontab", "systemd"):
         for key, name, text, common in read_plan(system):
@@ -111,8 +108,6 @@ def compare():
             if name not in results["here"]:
                 is_wrong = there[key] and re.search("not run there|masked|not enabled|there ignores", text)
                 verdict, details = "FAILED" if is_wrong else "not imported", [text]
-            elif name in needs_root:
-                verdict, details = "NOT RUN", ["needs the real root"]
             else:
                 found = find_differences(there[key], here[key], results["there"].get(key), results["here"][name])
                 found = [difference for difference in found if not is_common(*difference, common)]

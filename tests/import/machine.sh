@@ -47,7 +47,6 @@ prepare() {
         id "$user" >/dev/null 2>&1 || useradd --badname --create-home --groups users "$user"
         mkdir -p "$(getent passwd "$user" | cut -d: -f6)"
     done
-    [ -z "$ROOT_AS" ] || { useradd --home-dir ~root --gid root "$ROOT_AS" && chmod 755 ~root; }
     install -o ann -m 600 ../files/crontabs/ann /var/spool/cron/crontabs
     prepare_crontab /var/spool/cron/crontabs/ann
     for file in /lib/systemd/system/*.timer "$UNITS"/*.timer; do
@@ -110,12 +109,11 @@ start_tasks() {
 }
 
 run_tasks() {
-    local users flags=()
+    local users
     users=$(cat users)
-    [ -n "$ROOT_AS" ] || flags=(--allow-users "$users")
     systemd-run --quiet --uid root /srv/lab/bin/schednode dev --data-dir /srv/lab/node
     wait_until schedcli list
-    systemd-run --quiet --uid root /srv/lab/bin/schedworker --data-dir /var/lib/worker --join 127.0.0.1:7400 --labels host=lab "${flags[@]}"
+    systemd-run --quiet --uid root /srv/lab/bin/schedworker --data-dir /var/lib/worker --join 127.0.0.1:7400 --labels host=lab --allow-users "$users"
     schedcli namespace set default --users "$users" >/dev/null
     schedcli enqueue -f tasks.json >/dev/null
     record here.records start_tasks

@@ -3,7 +3,6 @@
 # import does not mention. The jobs are those of the packages in packages.txt, and those in files/. Needs root, Debian and its mirror.
 #
 #   TARGET_DIR=…    folder of the programs (default: target/debug)
-#   ROOT_AS=NAME    runs the tasks of root as a new ordinary user, for programs that refuse root
 #   KEEP=FOLDER     gets a copy of the plans and records
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -74,10 +73,10 @@ programs=${TARGET_DIR:-target/debug}
 cp "$programs"/{schedcli,schednode,schedworker} "$programs"/sched-supervise-*[0-9] "$work/anacron/usr/sbin/anacron" "$root/srv/lab/bin"
 cp -r $here/files $here/machine.sh "$root/srv/lab"
 
-inside() { $lab exec "$work" env ROOT_AS="${ROOT_AS:-}" /srv/lab/machine.sh "$1"; }
+inside() { $lab exec "$work" /srv/lab/machine.sh "$1"; }
 inside prepare
 inside run_originals
 inside import_jobs
-python3 $here/compare.py tasks "$results" "${ROOT_AS:-}"
+python3 $here/compare.py tasks "$results"
 inside run_tasks
-python3 $here/compare.py compare "$results" "${ROOT_AS:-}"
+python3 $here/compare.py compare "$results"
