@@ -215,6 +215,7 @@ const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
     ("list", "name", "any text is a prefix"),
     ("list", "cursor", "the cluster's own"),
     ("runs", "queue", "any text may be a queue without runs"),
+    ("logs", "worker", "the cluster knows the workers of a run"),
     ("runs", "cursor", "the cluster's own"),
     ("show spool", "cursor", "the cluster's own"),
     ("token list", "cursor", "the cluster's own"),

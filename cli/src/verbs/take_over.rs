@@ -167,11 +167,12 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     for job in &planned {
         check_handover(cluster, job, &host, &workers).await?;
     }
+    check_users(cluster, &planned).await?;
     let (mut record, _lock) = Record::open(cluster_id)?;
     if record.is_undoing {
         return Err(refuse("an undo was interrupted; repeat `schedcli import undo` first"));
     }
-    check_users(cluster, &planned).await?;
+
     let moved = move_jobs(cluster, &mut record, planned).await.inspect_err(|_| {
         output::print_message("schedcli: the take-over is incomplete; repeat it, or run `schedcli import undo`");
     })?;

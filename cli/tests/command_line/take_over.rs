@@ -136,11 +136,11 @@ async fn user_that_the_worker_cannot_become_stops_the_take_over() {
     let machine = Machine::start().await;
     machine.write("etc/cron.d/more", "@yearly stranger true\n");
     machine
-        .take_over(CRON)
+        .take_over(&format!("{CRON} -o json"))
         .await
         .expect_failure(1, &["could not run", "\"stranger\"", "Nothing has changed"]);
     assert_eq!(machine.read(CRONTAB_PATH), CRONTAB);
-    assert!(machine.states().await.is_empty() && !machine.path(RECORD).exists());
+    assert!(machine.states().await.is_empty() && !machine.path("var/lib/sched-import").exists());
 }
 
 #[tokio::test]

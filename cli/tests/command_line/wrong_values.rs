@@ -216,6 +216,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("runs", "state", "", "SLEEPING", "PENDING"),
     invalid_case("list", "due-before", "", "soon", INSTANT),
     invalid_case("list", "tz", "", "Mars/Olympus", ZONE),
+    invalid_case("runs", "parent", "", "a:b", "42:3"),
     invalid_case("runs", "since", "", "soon", INSTANT),
     invalid_case("runs", "until", "", "soon", INSTANT),
     invalid_case("runs", "tz", "", "Mars/Olympus", ZONE),

@@ -93,7 +93,11 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         ensure!(status.success(), "{status}:\n{}", worker.log());
         let runs = cluster.json(&["runs", &last.to_string()]).await?;
         ensure!(runs[0]["state"] == "FINISHED", "{runs}");
-        ensure!(workers(cluster).await?.is_empty(), "the worker has signed off");
+        let left = workers(cluster).await?;
+        ensure!(
+            left.len() == 1 && left[0]["state"] == "GONE",
+            "the worker has not signed off: {left:?}"
+        );
         Ok(())
     });
 }
