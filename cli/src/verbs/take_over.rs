@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The label of the tasks; its value is the machine. It replaces the label of imports, so that no `--prune` dequeues them.
 const TAKE_OVER_LABEL: &str = "taken-over";
@@ -40,6 +40,9 @@ const RECORD_FOLDER: &str = "var/lib/sched-import";
 const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
 /// Age up to which all occurrences of an interrupted take-over are backfilled. Of older ones, only the latest is.
 const BACKFILL_AGE_MS_MAX: i64 = 300_000;
+/// Time for the worker of a new cluster to connect, and between two looks for it.
+const WORKER_TIMEOUT: Duration = Duration::from_secs(15);
+const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for the worker to try a user, and for which the trial stays in the lists.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 const TRIAL_KEEP_FOR: &str = "1m";
@@ -163,7 +166,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
         return Err(refuse("this machine has no job that can be taken over"));
     }
     let cluster_id = running_cluster_id(cluster).await?;
-    let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
+    let workers = wait_for_own_worker(cluster, &host).await?;
     for job in &planned {
         check_handover(cluster, job, &host, &workers).await?;
     }
@@ -236,6 +239,21 @@ async fn running_cluster_id(cluster: &CommandContext) -> Result<String, CliError
         return Err(refuse("the scheduler is shut down; run `schedcli start` first"));
     }
     Ok(status.cluster)
+}
+
+/// Returns all workers, as soon as that of this machine is connected or the wait has ended. It may have been set up a moment ago.
+async fn wait_for_own_worker(cluster: &CommandContext, host: &str) -> Result<Vec<v1::Worker>, CliError> {
+    let is_own = |worker: &v1::Worker| {
+        worker.state() == v1::WorkerState::Connected && worker.labels.get("host").is_some_and(|label| label == host)
+    };
+    let end = Instant::now() + WORKER_TIMEOUT;
+    loop {
+        let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
+        if workers.iter().any(is_own) || Instant::now() >= end {
+            return Ok(workers);
+        }
+        tokio::time::sleep(WORKER_POLL_INTERVAL).await;
+    }
 }
 
 /// Checks that the original can be switched off, and that its task, and no other one, will run in its place.
