@@ -1,9 +1,9 @@
 //! `schednode setup`: makes a machine with the package a member of a new cluster, with a worker beside its node.
 
 use data_encoding::BASE64;
-use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths};
+use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths, replace_private_file};
 use sched_worker::config::check_member_addresses;
-use sched_worker::service::{SETTINGS_DIR, Service, read_input, write_private_file};
+use sched_worker::service::{SETTINGS_DIR, Service, read_input};
 use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -114,7 +114,7 @@ pub fn set_up(args: &SetupArgs) -> Result<String, String> {
     if !users.is_empty() {
         worker.set("SCHED_ALLOW_USERS", &users);
     }
-    write_private_file(&key_file, &key.to_pem(), Some(node_user))?;
+    replace_private_file(&key_file, &key.to_pem(), Some(node_user)).map_err(|e| e.to_string())?;
     // The node's unit starts the worker, so both settings come first.
     node.save()?;
     worker.save()?;

@@ -60,7 +60,7 @@ impl SavedClusterLogins {
         change(&mut contexts);
         let text = toml::to_string(&contexts).map(Zeroizing::new);
         let text = text.map_err(|e| TrustError::invalid_file(path, format!("cannot be written: {e}")))?;
-        files::replace_private_file(path, &text)
+        files::replace_private_file(path, &text, None)
     }
 
     fn parse(text: &str) -> std::result::Result<Self, String> {

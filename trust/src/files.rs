@@ -7,7 +7,7 @@ use crate::error::{Result, TrustError};
 use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
 use tempfile::{Builder, NamedTempFile};
 use zeroize::Zeroizing;
@@ -84,7 +84,7 @@ fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
 /// # Errors
 /// The file cannot be written.
 pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
-    let file = write_temp_file(path, text)?;
+    let file = write_temp_file(path, text, None)?;
     match file.persist_noclobber(path) {
         // The other process may not have synced it yet.
         Err(e) if e.error.kind() == io::ErrorKind::AlreadyExists => sync_folder(path).map(|()| false),
@@ -93,12 +93,12 @@ pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
     }
 }
 
-/// Replaces a file, or creates it, so that only this user may read it.
+/// Replaces a file, or creates it, so that only its owner may read it: the user with this id, or else this user.
 ///
 /// # Errors
 /// The file cannot be written. Then the old one is unchanged.
-pub(crate) fn replace_private_file(path: &Path, text: &str) -> Result<()> {
-    let file = write_temp_file(path, text)?;
+pub fn replace_private_file(path: &Path, text: &str, owner: Option<u32>) -> Result<()> {
+    let file = write_temp_file(path, text, owner)?;
     file.persist(path)
         .map_err(|e| TrustError::io(path, "replace", e.error))?;
     sync_folder(path)
@@ -116,10 +116,13 @@ pub(crate) fn lock_folder(path: &Path) -> Result<File> {
 }
 
 /// Writes a temporary file next to `path`. Its mode is 0600.
-fn write_temp_file(path: &Path, text: &str) -> Result<NamedTempFile> {
+fn write_temp_file(path: &Path, text: &str, owner: Option<u32>) -> Result<NamedTempFile> {
     let folder = create_folder(path)?;
     let prepare = || {
         let mut file = Builder::new().prefix(".new-").tempfile_in(folder)?;
+        if owner.is_some() {
+            fchown(file.as_file(), owner, None)?;
+        }
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
         Ok(file)
@@ -161,7 +164,7 @@ pub(crate) fn exists(path: &Path) -> bool {
 mod tests {
     use super::*;
     use std::fs::Permissions;
-    use std::os::unix::fs::{PermissionsExt, chown};
+    use std::os::unix::fs::PermissionsExt;
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().mode() & 0o7777
@@ -176,7 +179,7 @@ mod tests {
         assert!(!create_private_file(&path, "second").unwrap());
         assert_eq!(read_private(&path).unwrap().unwrap().as_str(), "first");
         assert_eq!((mode(&path), mode(&dir.path().join("a"))), (0o600, 0o700));
-        replace_private_file(&path, "third").unwrap();
+        replace_private_file(&path, "third", None).unwrap();
         assert_eq!(read_private(&path).unwrap().unwrap().as_str(), "third");
         assert_eq!(mode(&path), 0o600);
         let left = fs::read_dir(path.parent().unwrap()).unwrap().count();
@@ -207,7 +210,7 @@ mod tests {
             assert!(super::read(&path).unwrap().is_some());
         }
         if is_root {
-            chown(&path, Some(12), None).unwrap();
+            replace_private_file(&path, "x", Some(12)).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(0o440)).unwrap();
             let error = read_private(&path).unwrap_err().to_string();
             assert!(error.contains("other users have access to it (mode 0440)"), "{error}");

@@ -40,6 +40,7 @@ pub use contexts::{ClusterLogin, SavedClusterLogins};
 pub use credentials::{Credentials, CredentialsError};
 pub use endpoint::{endpoint, is_loopback};
 pub use error::TrustError;
+pub use files::replace_private_file;
 pub use fingerprint::{Fingerprint, ParseFingerprintError};
 pub use listener::Listener;
 pub use node_key::{KeyHash, NodeCertificate, NodeKey};

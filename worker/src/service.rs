@@ -6,10 +6,9 @@ use crate::config::{WorkerConfig, WorkerSettings};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
 use sched_client::{Client, v1};
-use sched_trust::Token;
-use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, fchown};
+use sched_trust::{Token, replace_private_file};
+use std::fs;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -74,7 +73,7 @@ impl Service {
     /// # Errors
     /// The file cannot be replaced. Then the old one is unchanged.
     pub fn save(&self) -> Result<(), String> {
-        write_private_file(&self.path, &(self.lines.join("\n") + "\n"), None)
+        replace_private_file(&self.path, &(self.lines.join("\n") + "\n"), None).map_err(|e| e.to_string())
     }
 
     /// Starts the service with its settings, now and at each boot. Commands that it runs continue.
@@ -102,28 +101,6 @@ fn systemctl(args: &[&str]) -> Result<(), String> {
         args.join(" "),
         problem.trim_end_matches('.')
     ))
-}
-
-/// Replaces a file by one that only its owner may read: the user with this id, or root.
-///
-/// # Errors
-/// The file cannot be written. Then the old one is unchanged.
-pub fn write_private_file(path: &Path, text: &str, owner: Option<u32>) -> Result<(), String> {
-    let draft = path.with_extension("new");
-    let write = || {
-        let mut file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&draft)?;
-        fchown(&file, owner, None)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&draft, path)?;
-        File::open(path.parent().unwrap_or(path))?.sync_all()
-    };
-    write().map_err(|e| format!("{}: {e}", path.display()))
 }
 
 /// Reads a token or key from standard input, which no list of processes shows.
@@ -181,7 +158,7 @@ pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, rea
             _ => {}
         }
         let file = format!("{SETTINGS_DIR}/worker.token");
-        write_private_file(Path::new(&file), &token.to_text(), None)?;
+        replace_private_file(Path::new(&file), &token.to_text(), None).map_err(|e| e.to_string())?;
         service.set("SCHED_TOKEN_FILE", &file);
     }
     service.save()?;
