@@ -5,7 +5,8 @@ use crate::origin::Origin;
 use crate::shell;
 use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Jitter, Recurrence, Schedule, explain};
-use sched_core::task::{PolicySpec, TaskSpec};
+use sched_core::task::{Policy, PolicySpec, TaskSpec};
+use sched_core::validate::validate_task_spec;
 use sched_proto::action::Action;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -247,24 +248,32 @@ impl JobDraft {
                 seed: 0,
             });
         }
-        let task = TaskSpec {
+        let mut task = TaskSpec {
             namespace: self.namespace(),
             name: Some(self.name.clone()),
             labels: BTreeMap::from([(IMPORT_LABEL.to_owned(), system.to_owned())]),
-            owner: self.owner,
-            description: self.description,
+            owner: self.owner.clone(),
+            description: self.description.clone(),
             schedule: expression.schedule,
             action,
-            policy: self.policy,
-            bounds: self.bounds,
+            policy: self.policy.clone(),
+            bounds: self.bounds.clone(),
             zone: None,
         };
+        let validate = |task: &TaskSpec| validate_task_spec(task, &Policy::default());
+        // `123` cannot be the name of a task, but `123.timer` can.
+        if let (Err(_), Some(Origin::Timer { unit, .. })) = (validate(&task), &self.origin) {
+            task.name = Some(unit.clone());
+        }
+        if let Err(problem) = validate(&task) {
+            return self.into_skipped_job(format!("its task would be refused: {problem}"));
+        }
         Job {
             namespace: task.namespace.clone(),
             is_invalid: false,
             source: self.source,
             origin: self.origin,
-            name: self.name,
+            name: task.name.clone().unwrap_or(self.name),
             schedule: self.schedule,
             words: expression.words,
             action_words,

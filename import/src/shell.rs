@@ -10,6 +10,9 @@ const NAME_WORD_CHARS_MAX: usize = 24;
 /// Programs that answer a question by their exit code, and print nothing for a no.
 const PROBES: [&str; 4] = ["grep", "mountpoint", "pgrep", "pidof"];
 
+/// Programs whose output is part of many commands, and that do not fail.
+const INFALLIBLE_PROGRAMS: [&str; 2] = ["date", "hostname"];
+
 /// Programs that start another one and report its failure in their own way, with what that means for a run.
 const WRAPPERS: [(&[&str], &str); 4] = [
     (
@@ -57,11 +60,12 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
-/// Returns a difference for each wrapper that these texts name.
+/// Returns a difference for each wrapper that these texts name, wherever it stands.
 pub(crate) fn wrapper_differences<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
-    let words = texts.flat_map(|text| text.split(|c: char| c.is_whitespace() || "&|;()`'\"".contains(c)));
+    let words = texts.flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)));
     let differences = words.filter_map(|word| {
-        let program = word.rsplit('/').next()?;
+        // The dash is that of `${WRAPPER:-cronic}`.
+        let program = base_name(word.strip_prefix('-').unwrap_or(word));
         let (_, what) = WRAPPERS.iter().find(|(names, _)| names.contains(&program))?;
         Some(format!("{program} {what}"))
     });
@@ -217,6 +221,15 @@ fn script_differences(line: &str) -> Vec<String> {
             step.operator
         ));
     }
+    if steps
+        .iter()
+        .any(|step| step.words.first().is_some_and(|word| word == "done"))
+    {
+        found.push("only the last round of its loop reaches the exit code; cron mails the errors of all".to_owned());
+    }
+    if has_fallible_substitution(line) {
+        found.push("a failure in `$(…)` or backquotes may not reach the exit code; cron mails its errors".to_owned());
+    }
     let is_guard = |step: &Step| step.is_test() && step.operator == "&&";
     let has_alternative = steps.iter().any(|step| step.operator == "||");
     let has_probe = steps
@@ -241,6 +254,17 @@ fn script_differences(line: &str) -> Vec<String> {
         found.push("`!` inverts the exit code: cron ignores that, and here a success counts as a failure".to_owned());
     }
     found
+}
+
+/// Whether a line uses the output of a command that can fail.
+fn has_fallible_substitution(line: &str) -> bool {
+    // `$((` begins arithmetic.
+    let in_parentheses = line.split("$(").skip(1).filter(|rest| !rest.starts_with('('));
+    let mut commands = in_parentheses.chain(line.split('`').skip(1).step_by(2));
+    commands.any(|command| {
+        let program = command.trim_start().split([' ', ')']).next().unwrap_or_default();
+        !INFALLIBLE_PROGRAMS.contains(&base_name(program))
+    })
 }
 
 /// Returns the words that say what a command is about: its program and first arguments. Commands that only prepare do not count, nor do
@@ -313,7 +337,12 @@ mod tests {
     #[test]
     fn operators_that_hide_or_invent_a_failure_are_reported() {
         for (command, expected) in [
-            ("cd /srv; dump 'a|b' $(x; y) >log 2>&1 && send # a | b", ""),
+            ("cd /srv; dump 'a|b' $(date -u; date) >log 2>&1 && send # a | b", ""),
+            ("dump `/bin/date +%F` $(hostname) $((1 + 2))", ""),
+            ("echo \"$(dump | gzip)\"", "backquotes"),
+            ("echo `date` `flock -n /run/a a`", "backquotes"),
+            ("for i in a b; do dump $i; done", "its loop"),
+            ("while read i; do dump $i; done <list", "its loop"),
             ("if [ -x a ] && [ -x b ]; then a; fi", ""),
             ("test -x a || b", ""),
             ("dump | gzip", "`|`"),

@@ -165,6 +165,13 @@ fn cron_jobs_that_behave_differently_are_reported() {
             "anacrontab timers",
         ),
         ("@daily root nice /usr/bin/cronic a", "cronic"),
+        (
+            "@daily root for i in a; do if b; then c=$(cronic $i); fi; done",
+            "cronic",
+        ),
+        ("@daily root echo `\\cronic a`", "cronic"),
+        ("@daily root ${WRAPPER:-cronic} a", "cronic"),
+        ("@daily root cronic>log a", "cronic"),
         ("SHELL=/usr/bin/cronic\nMAILFROM=a\n@daily root a", "cronic MAILFROM"),
         ("@daily /usr/bin/a b", "--user"),
         ("@daily root -q a", "-q"),
@@ -299,4 +306,21 @@ fn timer_with_only_an_interval_is_reported_and_does_not_catch_up() {
     assert_reported(&files, "itself Persistent");
     let task = import(&files).remove(0).task.expect("a task");
     assert_eq!(task.policy.get("missed"), Some("skip"));
+}
+
+#[test]
+fn task_that_a_node_would_refuse_is_renamed_or_not_imported() {
+    let numbered = import(&[("123.timer", TIMER), ("123.service", SERVICE)]);
+    let name = numbered[0].task.as_ref().and_then(|task| task.name.as_deref());
+    assert_eq!((numbered[0].name.as_str(), name), ("123.timer", Some("123.timer")));
+
+    let delayed = format!("{TIMER}RandomizedDelaySec=5000y\n");
+    let unnamed = r#"[{"name":"","schedule":"@daily","executor":"shell","executor_config":{"command":"a"}}]"#;
+    for (files, field) in [
+        (&[("a.timer", delayed.as_str()), ("a.service", SERVICE)][..], "jitter"),
+        (&[("a.json", unnamed)], "name"),
+    ] {
+        assert_eq!(import(files)[0].task, None, "{field}");
+        assert_reported(files, field);
+    }
 }
