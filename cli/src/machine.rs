@@ -81,8 +81,11 @@ pub(crate) fn is_selected(origin: &Origin, paths: &[PathBuf]) -> bool {
     paths.is_empty() || paths.iter().any(is_below)
 }
 
-/// Returns the name that the packaged worker has in its label `host`.
-pub(crate) fn host_name() -> Result<String, CliError> {
+/// Returns the value of `--require host=`, or else the name that the packaged worker has in that label.
+pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
+    if let Some((_, host)) = args.require.iter().find(|(key, _)| key == "host") {
+        return Ok(host.clone());
+    }
     let path = Path::new("/proc/sys/kernel/hostname");
     let name = fs::read_to_string(path).map_err(file_error(path))?;
     Ok(name.trim().split('.').next().unwrap_or_default().to_owned())

@@ -1,7 +1,7 @@
 //! Pairs the occurrences of imported jobs with the starts that cron or systemd has logged.
 //!
 //! The log is read line by line, and only the times of starts are kept. So rotated files may come in any order. A start belongs to the
-//! latest occurrence before it, if it is no later than the job's delays allow.
+//! latest occurrence before it, if it is no later than the job's delays allow. One host and one month are compared; other lines are counted.
 
 use crate::expression::Context;
 use crate::log::{Event, LineParser, logged_command};
@@ -26,13 +26,18 @@ const START_DELAY_MS_MAX: i64 = 60_000;
 const BOOT_MS_MAX: i64 = 120_000;
 /// The longest delay of a start for an occurrence before the log.
 const LOOK_BACK_MS_MAX: i64 = 366 * 86_400_000;
+const DAY_MS: i64 = 86_400_000;
+/// Days that are compared before the last one.
+const MONTH_DAYS: i64 = 31;
 
 /// The result of a comparison. Instants are RFC 3339.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Comparison {
-    /// Time of the oldest line.
+    /// The host whose lines are compared.
+    pub host: String,
+    /// Time of the oldest of them.
     pub from: String,
-    /// Time of the newest line.
+    /// Time of the newest of them.
     pub until: String,
     /// Reboots during which occurrences were missed.
     pub reboots: usize,
@@ -42,6 +47,10 @@ pub struct Comparison {
     pub not_imported: BTreeMap<String, usize>,
     /// Lines in no known format.
     pub lines_not_understood: usize,
+    /// Lines that are left out because of their host.
+    pub lines_of_other_hosts: usize,
+    /// Lines that are left out because of their time.
+    pub lines_outside_month: usize,
 }
 
 /// The result for one job.
@@ -71,19 +80,29 @@ struct Starts {
     completed: Vec<Timestamp>,
 }
 
+/// The lines of one day.
+#[derive(Clone, Copy)]
+struct Day {
+    oldest: Timestamp,
+    newest: Timestamp,
+    lines: usize,
+}
+
 /// A comparison while its log is read.
 pub struct LogComparer<'a> {
-    jobs: Vec<&'a Job>,
+    jobs: &'a [Job],
+    /// The host to compare if the log has several. Until it appears, the first one is read.
+    wanted_host: &'a str,
     context: &'a Context<'a>,
     parser: LineParser,
     /// By the key of their jobs.
     starts: BTreeMap<String, Starts>,
     /// Keys of services by their descriptions; empty for the jobs of cron.
     aliases: BTreeMap<String, String>,
-    /// Commands and units that belong to no job, with the number of their starts.
-    others: BTreeMap<String, usize>,
-    /// Times of the oldest and the newest line.
-    period: Option<(Timestamp, Timestamp)>,
+    /// Commands and units that belong to no job, with their starts.
+    others: BTreeMap<String, Vec<Timestamp>>,
+    /// By their number since 1970.
+    days: BTreeMap<i64, Day>,
     previous: Option<Timestamp>,
     /// The longest recent gap between lines. The line that shows a boot is not always the first one after it.
     silence: (Timestamp, Timestamp),
@@ -91,6 +110,9 @@ pub struct LogComparer<'a> {
     downtimes: Vec<(Timestamp, Timestamp)>,
     events: usize,
     lines_not_understood: usize,
+    lines_of_other_hosts: usize,
+    /// One of these hosts.
+    other_host: String,
 }
 
 /// Returns the text by which the log names a job.
@@ -101,9 +123,23 @@ fn log_key(job: &Job) -> Option<String> {
     })
 }
 
+/// Returns the latest month of a log. One with at most half the lines of the fullest month does not count: its dates may be wrong.
+fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
+    let months = days.keys().filter_map(|last| {
+        let month = days.range(last - MONTH_DAYS..=*last).map(|(_, day)| *day);
+        month.reduce(|earlier, later| Day {
+            oldest: earlier.oldest,
+            newest: later.newest,
+            lines: earlier.lines + later.lines,
+        })
+    });
+    let lines_max = months.clone().map(|month| month.lines).max()?;
+    months.rev().find(|month| month.lines * 2 > lines_max)
+}
+
 impl<'a> LogComparer<'a> {
-    /// Begins a comparison. Times without an offset are in the zone of the context.
-    pub fn new(jobs: &'a [Job], context: &'a Context<'a>) -> Self {
+    /// Begins a comparison. Times without an offset are in the zone of the context. Of several hosts, only `wanted_host` counts.
+    pub fn new(jobs: &'a [Job], wanted_host: &'a str, context: &'a Context<'a>) -> Self {
         let zone = context.zones.zone(context.zone).unwrap_or(jiff::tz::TimeZone::UTC);
         let alias = |job: &Job| match &job.origin {
             Some(Origin::Timer {
@@ -112,34 +148,48 @@ impl<'a> LogComparer<'a> {
             _ => None,
         };
         let keys = jobs.iter().filter_map(log_key);
-        // Lines that share a task count once.
-        let mut names = BTreeSet::new();
         Self {
-            jobs: jobs
-                .iter()
-                .filter(|job| job.task.is_none() || names.insert(&job.name))
-                .collect(),
+            jobs,
+            wanted_host,
             context,
             parser: LineParser::new(zone, context.now),
             starts: keys.map(|key| (key, Starts::default())).collect(),
             aliases: jobs.iter().filter_map(alias).collect(),
             others: BTreeMap::new(),
-            period: None,
+            days: BTreeMap::new(),
             previous: None,
             silence: (Timestamp::MIN, Timestamp::MIN),
             is_booting: false,
             downtimes: Vec::new(),
             events: 0,
             lines_not_understood: 0,
+            lines_of_other_hosts: 0,
+            other_host: String::new(),
         }
     }
 
     /// Reads the next line of the log.
     pub fn read_line(&mut self, line: &str) {
-        let Some((at, event)) = self.parser.parse(line.trim_end()) else {
+        // A line of another host must not change the parser.
+        let mut parser = self.parser.clone();
+        let Some((at, event)) = parser.parse(line.trim_end()) else {
             self.lines_not_understood += 1;
             return;
         };
+        if !self.parser.host.is_empty() && parser.host != self.parser.host {
+            if self.is_wanted(&parser.host) && !self.is_wanted(&self.parser.host) {
+                *self = Self {
+                    lines_not_understood: self.lines_not_understood,
+                    lines_of_other_hosts: self.lines_of_other_hosts + self.lines_read(),
+                    ..Self::new(self.jobs, self.wanted_host, self.context)
+                };
+                return self.read_line(line);
+            }
+            self.lines_of_other_hosts += 1;
+            self.other_host = parser.host;
+            return;
+        }
+        self.parser = parser;
         self.is_booting |= event == Event::Boot;
         let Some(at) = at.filter(|_| self.events <= EVENTS_MAX) else {
             return;
@@ -154,10 +204,23 @@ impl<'a> LogComparer<'a> {
         }
     }
 
-    /// Extends the period, and records the downtime before a boot.
+    fn is_wanted(&self, host: &str) -> bool {
+        let names = [host, host.split('.').next().unwrap_or_default()];
+        names.iter().any(|name| name.eq_ignore_ascii_case(self.wanted_host))
+    }
+
+    fn lines_read(&self) -> usize {
+        self.days.values().map(|day| day.lines).sum()
+    }
+
+    /// Counts a line for its day, and records the downtime before a boot.
     fn advance_to(&mut self, at: Timestamp) {
-        let (from, until) = self.period.unwrap_or((at, at));
-        self.period = Some((from.min(at), until.max(at)));
+        let day = self.days.entry(at.as_millis() / DAY_MS).or_insert(Day {
+            oldest: at,
+            newest: at,
+            lines: 0,
+        });
+        (day.oldest, day.newest, day.lines) = (day.oldest.min(at), day.newest.max(at), day.lines + 1);
         let previous = self.previous.replace(at).unwrap_or(at).min(at);
         let (began, ended) = self.silence;
         let is_recent = (0..=BOOT_MS_MAX).contains(&at.millis_since(ended));
@@ -186,25 +249,37 @@ impl<'a> LogComparer<'a> {
         } else if key.starts_with('(') || key.ends_with(".timer") || key.ends_with(".service") && !is_completed {
             let key = shortened_to(key, OTHER_JOB_CHARS_MAX);
             if self.others.len() < OTHER_JOBS_MAX || self.others.contains_key(&key) {
-                *self.others.entry(key).or_default() += 1;
+                self.events += 1;
+                self.others.entry(key).or_default().push(at);
             }
         }
     }
 
-    /// Pairs the starts with the occurrences between the oldest and the newest line.
+    /// Pairs the starts with the occurrences of the latest month of the log.
     ///
     /// # Errors
     ///
-    /// No line has a time, or the log has too many starts or occurrences.
+    /// No line has a time, the log has several hosts but not the wanted one, or it has too many starts or occurrences.
     pub fn finish(mut self) -> Result<Comparison, String> {
         let expected = "has no line of syslog, or of journalctl with --output short, short-iso or json";
-        let (from, until) = self.period.ok_or(expected)?;
+        let month = select_month(&self.days).ok_or(expected)?;
+        if self.lines_of_other_hosts > 0 && !self.is_wanted(&self.parser.host) {
+            let [one, other] =
+                [&self.parser.host, &self.other_host].map(|host| shortened_to(host, OTHER_JOB_CHARS_MAX));
+            return Err(format!(
+                "has lines of several hosts, such as {one:?} and {other:?}, but none of {:?}; select one with --require host=HOST",
+                self.wanted_host
+            ));
+        }
+        let (from, until, lines_outside_month) = (month.oldest, month.newest, self.lines_read() - month.lines);
+        let is_in_month = |at: &Timestamp| (from..=until).contains(at);
         self.downtimes.sort_unstable();
         let take_times = |(key, starts): (String, Starts)| {
             let mut times = match starts.times.is_empty() {
                 true => starts.completed,
                 false => starts.times,
             };
+            times.retain(is_in_month);
             times.sort_unstable();
             (key, times)
         };
@@ -217,7 +292,13 @@ impl<'a> LogComparer<'a> {
             occurrences: 0,
         };
         let mut results = Vec::new();
-        for &job in &self.jobs {
+        // Lines that share a task count once.
+        let mut names = BTreeSet::new();
+        for job in self
+            .jobs
+            .iter()
+            .filter(|job| job.task.is_some() && names.insert(&job.name))
+        {
             let (Some(task), Some(key)) = (&job.task, log_key(job)) else {
                 continue;
             };
@@ -241,15 +322,18 @@ impl<'a> LogComparer<'a> {
             None => key.starts_with('('),
         };
         let others = self.others.iter().filter(|(key, _)| is_job(key));
-        let others = others.map(|(key, count)| (key.clone(), *count));
+        let others = others.map(|(key, times)| (key.clone(), times.iter().copied().filter(is_in_month).count()));
         let skipped = unpaired.into_iter().map(|(key, times)| (key, times.len()));
         Ok(Comparison {
+            host: self.parser.host.clone(),
             from: from.to_string(),
             until: until.to_string(),
             reboots: pairing.has_missed.iter().filter(|has_missed| **has_missed).count(),
             jobs,
             not_imported: others.chain(skipped).filter(|(_, count)| *count > 0).collect(),
             lines_not_understood: self.lines_not_understood,
+            lines_of_other_hosts: self.lines_of_other_hosts,
+            lines_outside_month,
         })
     }
 }

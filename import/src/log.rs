@@ -32,11 +32,14 @@ pub(crate) enum Event {
 }
 
 /// Reads the lines of one log in their order.
+#[derive(Clone)]
 pub(crate) struct LineParser {
     zone: TimeZone,
     now: Timestamp,
     previous: Timestamp,
     boot_id: Option<String>,
+    /// The host of the last line that names one.
+    pub(crate) host: String,
 }
 
 impl LineParser {
@@ -46,6 +49,7 @@ impl LineParser {
             now,
             previous: Timestamp::MIN,
             boot_id: None,
+            host: String::new(),
         }
     }
 
@@ -70,6 +74,9 @@ impl LineParser {
         let entry: Value = serde_json::from_str(line).ok()?;
         let field = |name: &str| entry.get(name).and_then(Value::as_str).unwrap_or_default();
         let at = Timestamp::from_millis(field("__REALTIME_TIMESTAMP").parse::<i64>().ok()? / 1000);
+        if !field("_HOSTNAME").is_empty() {
+            field("_HOSTNAME").clone_into(&mut self.host);
+        }
         let before = self.boot_id.replace(field("_BOOT_ID").to_owned());
         let event = parse_message(field("SYSLOG_IDENTIFIER"), field("_PID"), field("MESSAGE"));
         let is_boot = event == Event::Other && before.is_some_and(|id| id != field("_BOOT_ID"));
@@ -77,7 +84,7 @@ impl LineParser {
     }
 
     /// Reads `TIME HOST PROGRAM[PID]: MESSAGE`.
-    fn parse_text(&self, line: &str) -> Option<(Timestamp, Event)> {
+    fn parse_text(&mut self, line: &str) -> Option<(Timestamp, Event)> {
         let (first, rest) = split_word(line);
         let (at, rest) = match MONTHS.iter().zip(1_i8..).find(|(name, _)| **name == first) {
             Some((_, month)) => {
@@ -87,7 +94,11 @@ impl LineParser {
             }
             None => (from_jiff(first.parse().ok()?), rest),
         };
-        let (tag, message) = split_word(split_word(rest).1);
+        let (host, rest) = split_word(rest);
+        if !host.is_empty() {
+            host.clone_into(&mut self.host);
+        }
+        let (tag, message) = split_word(rest);
         let tag = tag.trim_end_matches([':', ']']);
         let (program, pid) = tag.split_once('[').unwrap_or((tag, ""));
         Some((at, parse_message(program, pid, message)))

@@ -35,7 +35,7 @@ fn timer_jobs(settings: &str) -> Vec<Job> {
 
 fn compare(jobs: &[Job], log: &str) -> Result<Comparison, String> {
     let context = context();
-    let mut comparer = LogComparer::new(jobs, &context);
+    let mut comparer = LogComparer::new(jobs, "web1", &context);
     for line in log.lines() {
         comparer.read_line(line);
     }
@@ -118,6 +118,67 @@ fn unknown_service_is_reported_only_if_it_has_a_timer() {
     let log = lines.map(|line| format!("Dec  1 00:00:01 web1 systemd[1]: {line}\n"));
     let found = compare(&timer_jobs("OnCalendar=06:00"), &log.concat()).expect("a log");
     assert_eq!(Vec::from_iter(found.not_imported), [("b.service".to_owned(), 1)]);
+}
+
+#[test]
+fn log_of_several_hosts_counts_only_for_the_wanted_one() {
+    let jobs = cron_jobs("0 * * * * ann sync\n");
+    let log = |hosts: &[&str]| {
+        let lines = |hour| {
+            hosts
+                .iter()
+                .map(move |host| format!("Dec  1 0{hour}:00:01 {host} CRON[1]: (ann) CMD (sync)\n"))
+        };
+        (0..3).flat_map(lines).collect::<String>()
+    };
+    for (hosts, left_out) in [
+        (&["db"][..], 0),
+        (&["web1", "db"], 3),
+        (&["db", "web10", "web1.example.org"], 6),
+    ] {
+        let found = compare(&jobs, &log(hosts)).expect("a log");
+        assert_eq!(
+            (counts(&found), found.lines_of_other_hosts),
+            ((3, 0, 0), left_out),
+            "{hosts:?}"
+        );
+    }
+    let problem = compare(&jobs, &log(&["db", "web2"])).expect_err("no host");
+    assert!(
+        problem.contains(r#""db" and "web2""#) && problem.contains("--require host="),
+        "{problem}"
+    );
+}
+
+#[test]
+fn journal_entry_of_another_host_is_no_boot() {
+    let entries = [("web1", 1), ("db", 2), ("web1", 7200)].map(|(host, second)| {
+        let micros = (1_796_083_200_i64 + second) * 1_000_000;
+        format!(r#"{{"__REALTIME_TIMESTAMP":"{micros}","_HOSTNAME":"{host}","_BOOT_ID":"{host}"}}"#)
+    });
+    let found = compare(&cron_jobs("0 * * * * ann sync\n"), &entries.join("\n")).expect("a log");
+    assert_eq!(
+        (counts(&found), found.reboots, found.lines_of_other_hosts),
+        ((0, 1, 0), 0, 1)
+    );
+}
+
+#[test]
+fn lines_outside_the_latest_month_are_left_out() {
+    let line = |day: &str| format!("{day}T00:00:01Z web1 CRON[1]: (ann) CMD (sync)\n");
+    let jobs = cron_jobs("@daily ann sync\n");
+    let wild = ["2026-12-01", "2001-01-01", "2026-12-02", "2099-01-01", "2026-12-03"].map(line);
+    let found = compare(&jobs, &wild.concat()).expect("a log");
+    assert_eq!((counts(&found), found.lines_outside_month), ((3, 0, 0), 2));
+
+    let long = ["07", "08"].map(|month| {
+        (1..=31)
+            .map(|day| line(&format!("2026-{month}-{day:02}")))
+            .collect::<String>()
+    });
+    let found = compare(&jobs, &long.concat()).expect("a log");
+    assert_eq!((counts(&found), found.lines_outside_month), ((32, 0, 0), 30));
+    assert_eq!(found.until, "2026-08-31T00:00:01.000Z");
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use super::import;
 use crate::args::{GlobalOptions, Import, SourceSystem};
 use crate::error::CliError;
-use crate::output;
 use crate::table::Table;
 use crate::view::time::{localize_instants, now};
+use crate::{machine, output};
 use sched_client::zones::SystemZones;
 use sched_import::{Comparison, Context, JobComparison, LogComparer};
 use std::io::{self, BufRead, BufReader, Read as _};
@@ -39,7 +39,9 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
         zone: &zone,
         now: now(),
     };
-    let mut comparer = LogComparer::new(&jobs, &context);
+    // The log of a single host needs no name.
+    let host = machine::host_name(args).unwrap_or_default();
+    let mut comparer = LogComparer::new(&jobs, &host, &context);
     let read = match file {
         Some(file) => read_log(BufReader::new(file), &mut comparer),
         None => read_log(io::stdin().lock(), &mut comparer),
@@ -93,6 +95,14 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
     }
     for (job, starts) in &comparison.not_imported {
         text += &format!("  {job}: {}\n", count_of(*starts, "start"));
+    }
+    if comparison.lines_of_other_hosts > 0 {
+        let lines = count_of(comparison.lines_of_other_hosts, "line");
+        text += &format!("\nLeft out: {lines} of other hosts than {}\n", comparison.host);
+    }
+    if comparison.lines_outside_month > 0 {
+        let lines = count_of(comparison.lines_outside_month, "line");
+        text += &format!("\nLeft out: {lines} outside this period; at most a month is compared\n");
     }
     if comparison.lines_not_understood > 0 {
         text += &format!(

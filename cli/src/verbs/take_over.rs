@@ -8,7 +8,7 @@
 //! 4. Occurrences that have passed since that instant are backfilled.
 //!
 //! Each step can be repeated, so the next take-over or undo continues from the record. A complete job is never applied again: from then
-//! on its task is the definition.
+//! on its task is the definition. A take-over that fails gives its own jobs back, as an undo does.
 
 use super::{CommandContext, document_context, import, newest_runs, to_submission};
 use crate::args::Import;
@@ -100,7 +100,10 @@ impl Record {
     fn save(&self) -> Result<(), CliError> {
         let path = machine::resolve(RECORD_FILE);
         if self.jobs.is_empty() {
-            return std::fs::remove_file(&path).map_err(file_error(&path));
+            return match path.exists() {
+                true => std::fs::remove_file(&path).map_err(file_error(&path)),
+                false => Ok(()),
+            };
         }
         let text = serde_json::to_string_pretty(self).map_err(CliError::usage)?;
         machine::replace_file(&path, &text, 0o600)
@@ -130,6 +133,10 @@ impl Handover {
         self.id.map_or_else(|| self.by_name(), |id| TaskRef::Id(TaskId(id)))
     }
 
+    fn is_among(&self, tasks: &BTreeSet<u64>) -> bool {
+        self.id.is_some_and(|id| tasks.contains(&id))
+    }
+
     /// Returns the task, which begins with the first occurrence that has not started, and its occurrences before any jitter.
     fn compile(&self) -> Result<(Submission, Recurrence), CliError> {
         let zones = SystemZones::open();
@@ -143,10 +150,7 @@ impl Handover {
 
 /// Takes over the jobs of this machine that are not taken over yet.
 pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
-    let host = match args.require.iter().find(|(key, _)| key == "host") {
-        Some((_, host)) => host.clone(),
-        None => machine::host_name()?,
-    };
+    let host = machine::host_name(args)?;
     let mut jobs = import::read_jobs(args)?;
     jobs.retain(|job| {
         let origin = job.origin.as_ref();
@@ -176,13 +180,40 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
         return Err(refuse("an undo was interrupted; repeat `schedcli import undo` first"));
     }
 
-    let moved = move_jobs(cluster, &mut record, planned).await.inspect_err(|_| {
-        output::print_message("schedcli: the take-over is incomplete; repeat it, or run `schedcli import undo`");
-    })?;
+    let earlier: BTreeSet<u64> = record.jobs.iter().filter_map(|job| job.id).collect();
+    let moved = move_jobs(cluster, &mut record, planned).await;
+    if moved.is_err() {
+        output::print_message(&roll_back(cluster, &mut record, &earlier).await);
+    }
+    let moved = moved?;
     cluster.print(&moved, |moved| match moved.is_empty() {
         true => "There is nothing more to take over.\n".to_owned(),
         false => view::format_apply_results(moved) + "\n`schedcli import undo` gives the jobs back.\n",
     })
+}
+
+/// Gives back the jobs of a failed take-over, but not those with the `earlier` tasks. Returns a message about the state that it leaves.
+async fn roll_back(cluster: &CommandContext, record: &mut Record, earlier: &BTreeSet<u64>) -> String {
+    // An undo that has begun must be completed, so it begins only if the cluster answers.
+    let returned = match running_cluster_id(cluster).await {
+        Ok(_) => return_jobs(cluster, record, earlier).await,
+        Err(error) => Err(error),
+    };
+    let Err(error) = returned else {
+        return "schedcli: the take-over has failed and is rolled back: its originals run, and its tasks are dequeued"
+            .to_owned();
+    };
+    let is_off = |job: &&Handover| machine::is_switched_off(&job.origin, &job.name).unwrap_or(true);
+    let own = record.jobs.iter().filter(|job| !job.is_among(earlier));
+    let names: Vec<&str> = own.filter(is_off).map(|job| job.name.as_str()).collect();
+    let state = match names.split_last() {
+        None => "It has left no original switched off".to_owned(),
+        Some((last, _)) => format!(
+            "The originals of {} are switched off, and {last} may have no task. `schedcli import undo` restores all originals",
+            names.join(", ")
+        ),
+    };
+    format!("schedcli: the take-over is incomplete, and its rollback has failed: {error}\n{state}")
 }
 
 /// Binds the task of a job to this machine, or leaves the job with its original.
@@ -450,17 +481,24 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
             return Err(CliError::About(job.name.clone(), Box::new(error)));
         }
     }
-    let returned = return_jobs(cluster, &mut record).await.inspect_err(|_| {
-        output::print_message("schedcli: the undo is incomplete; repeat it");
-    })?;
+    let returned = return_jobs(cluster, &mut record, &BTreeSet::new())
+        .await
+        .inspect_err(|_| {
+            output::print_message("schedcli: the undo is incomplete; repeat it");
+        })?;
     cluster.print(&returned, |returned| view::format_apply_results(returned))
 }
 
-async fn return_jobs(cluster: &CommandContext, record: &mut Record) -> Result<Vec<AppliedTaskView>, CliError> {
+/// Gives back all jobs but those with the `kept` tasks, the newest first.
+async fn return_jobs(
+    cluster: &CommandContext,
+    record: &mut Record,
+    kept: &BTreeSet<u64>,
+) -> Result<Vec<AppliedTaskView>, CliError> {
     record.is_undoing = true;
     record.save()?;
     let mut returned = Vec::new();
-    while let Some(mut job) = record.jobs.last().cloned() {
+    while let Some(mut job) = record.jobs.iter().rfind(|job| !job.is_among(kept)).cloned() {
         let task = find_task(cluster, &job.task_ref()).await?;
         if !machine::exists(&job.origin, &job.name)? {
             returned.extend(task.map(|task| to_result(task, "kept: its original is gone")));
@@ -473,6 +511,8 @@ async fn return_jobs(cluster: &CommandContext, record: &mut Record) -> Result<Ve
         }
         record.remove(&job)?;
     }
+    record.is_undoing = false;
+    record.save()?;
     returned.reverse();
     Ok(returned)
 }
@@ -499,8 +539,8 @@ async fn return_job(
         // A dequeue cancels the runs that wait for a worker.
         let runs = newest_runs(&cluster.client, &job.task_ref(), &[v1::RunState::Terminated], 1).await?;
         if let Some(run) = runs.first()
-            && run.attempts_count == 0
             && run.ended_at_unix_ms == task.ended_at_unix_ms
+            && !has_started(cluster, run).await?
         {
             let end = Timestamp::from_millis(run.scheduled_at_unix_ms + 1);
             let cancelled = recurrence.latest_in(Timestamp::EPOCH, end);
@@ -516,6 +556,19 @@ async fn return_job(
         ));
     }
     Ok(task)
+}
+
+/// Whether a worker has got a run. A run for each worker has no attempts of its own: its children have them.
+async fn has_started(cluster: &CommandContext, run: &v1::Run) -> Result<bool, CliError> {
+    if run.children.is_none() {
+        return Ok(run.attempts_count > 0);
+    }
+    let request = v1::ListRunsRequest {
+        parent: run.id,
+        ..Default::default()
+    };
+    let children = cluster.client.list_all(request).await?;
+    Ok(children.iter().any(|child| child.attempts_count > 0))
 }
 
 async fn find_task(cluster: &CommandContext, task: &TaskRef) -> Result<Option<v1::Task>, CliError> {

@@ -46,6 +46,24 @@ async fn comparison_counts_same_missed_and_unknown_starts() {
 }
 
 #[tokio::test]
+async fn comparison_names_the_lines_that_it_leaves_out() {
+    let others = b"2026-12-01T00:00:01Z db a: b\n2001-01-01T00:00:00Z web1 a: b\n";
+    let log = [others.to_vec(), log_of_a_day()].concat();
+    let text = compare("--require host=web1", &log).await.expect_success();
+    assert_contains_all(
+        &text,
+        &[
+            "cron missed 4,",
+            "1 line of other hosts than web1",
+            "1 line outside this period",
+        ],
+    );
+    compare("--require host=web2", &log)
+        .await
+        .expect_failure(2, &["several hosts"]);
+}
+
+#[tokio::test]
 async fn comparison_refuses_what_is_no_log() {
     compare("", b"\xff\0\n")
         .await

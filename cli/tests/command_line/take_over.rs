@@ -8,7 +8,7 @@ use sched_tests::cluster::{Cluster, Plan};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 const CRON: &str = "import crontab --from debian --tz UTC --require host=web1";
 const TIMERS: &str = "import systemd --tz UTC --require host=web1";
@@ -17,12 +17,12 @@ const CRONTAB: &str = "0 0 1 1 * ann backup\n@reboot ann mount\n0 0 1 1 * ann te
 const RECORD: &str = "var/lib/sched-import/taken-over.json";
 const DROP_IN: &str = "etc/systemd/system/clean.timer.d/zz-sched-take-over.conf";
 
-/// Shows the files `state` and `properties`, and writes stamp and drop-in to `started`. It cannot stop a timer while `broken` exists.
+/// Shows the files `state` and `properties`, and writes stamp and drop-in to `started`. It cannot stop a timer if the script `hook` fails for it.
 const SYSTEMCTL: &str = r#"#!/bin/sh
 cd "$SCHED_IMPORT_ROOT"
 case $1 in
     show) echo LoadState=loaded; cat state properties ;;
-    stop) [ ! -e broken ] && echo ActiveState=inactive >state ;;
+    stop) { [ ! -e hook ] || sh hook "$4"; } && echo ActiveState=inactive >state ;;
     start) echo ActiveState=active >state
         { stat -c %Y var/lib/systemd/timers/*; cat etc/systemd/system/*.d/*; } >started ;;
 esac
@@ -181,16 +181,48 @@ async fn failed_check_changes_neither_machine_nor_cluster() {
 }
 
 #[tokio::test]
+async fn failed_take_over_gives_back_its_own_jobs_and_keeps_earlier_ones() {
+    let machine = Machine::start().await;
+    machine.take_over(CRON).await.expect_success();
+    let before = (machine.read(CRONTAB_PATH), machine.read(RECORD));
+    machine.write(
+        "etc/systemd/system/a.timer",
+        "[Timer]\nOnCalendar=yearly\nUnit=clean.service\n",
+    );
+    machine.write("hook", "[ $1 = a.timer ]");
+    let ran = machine.take_over(&format!("{TIMERS} -o json")).await;
+    ran.expect_failure(1, &["is rolled back", "systemctl stop"]);
+    assert_eq!((machine.read(CRONTAB_PATH), machine.read(RECORD)), before);
+    assert!(!machine.path(DROP_IN).exists() && !machine.path("etc/systemd/system/a.timer.d").exists());
+    assert_eq!(machine.read("state"), "ActiveState=active\n");
+    let states = machine.states().await;
+    assert_eq!(
+        states.iter().filter(|state| **state == "QUEUED").count(),
+        2,
+        "{states:?}"
+    );
+}
+
+#[tokio::test]
 async fn interrupted_take_over_is_completed_with_the_latest_pending_occurrence() {
     let machine = Machine::start().await;
     machine.write("properties", "LastTriggerUSec=Wed 2020-01-01 00:00:07 UTC\n");
-    machine.write("broken", "");
-    let ran = machine.take_over(TIMERS).await;
-    assert_eq!(ran.code, 1, "{ran:?}");
-    ran.assert_stderr_contains("the take-over is incomplete");
+    // The rollback cannot write the record.
+    machine.write("hook", &format!("mv {RECORD} saved; mkdir {RECORD}; exit 1"));
+    let ran = machine.take_over(&format!("{TIMERS} -o json")).await;
+    ran.expect_failure(
+        1,
+        &[
+            "is incomplete",
+            "originals of web1.clean are switched off",
+            "import undo",
+        ],
+    );
     assert!(machine.states().await.is_empty());
 
-    std::fs::remove_file(machine.path("broken")).expect("a file");
+    machine.write("hook", "");
+    std::fs::remove_dir(machine.path(RECORD)).expect("a folder");
+    std::fs::rename(machine.path("saved"), machine.path(RECORD)).expect("a file");
     machine.take_over(TIMERS).await.expect_success();
     assert_eq!(machine.read("state"), "ActiveState=inactive\n");
     let runs = run_json(&machine.cluster, "runs web1.clean -o json").await;
@@ -221,4 +253,29 @@ async fn undo_starts_the_timer_with_the_stamp_of_its_last_start() {
             is_persistent
         );
     }
+}
+
+#[tokio::test]
+async fn undo_does_not_repeat_a_run_for_each_worker_that_has_started() {
+    let machine = Machine::start().await;
+    let (cluster, limit) = (&machine.cluster, Duration::from_secs(60));
+    let service = "[Service]\nUser=ann\nExecStart=/bin/false\n";
+    machine.write("etc/systemd/system/clean.service", service);
+    let second = UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
+    let id = &machine.take_over(&format!("{TIMERS} -o json")).await.json()[0]["id"];
+    let policies =
+        "--each-worker --overlap skip --delivery at-least-once --tries 2 --retry-delay 1h --retry-delay-max 1h";
+    run_ok(cluster, &format!("update web1.clean {policies}")).await;
+    run_ok(cluster, "run web1.clean").await;
+    // The undo cancels a child that waits for its second try, and with it the parent.
+    let get_child = ["get", &format!("{id}:2")];
+    let waits = cluster.wait_for_json("a failed try", &get_child, limit, |run| run["pending"] == "delayed");
+    waits.await.expect("a child");
+    machine.run("import undo").await.expect_success();
+    let stamp = machine
+        .read("started")
+        .lines()
+        .next()
+        .and_then(|line| line.parse::<u64>().ok());
+    assert!(stamp >= Some(second), "{stamp:?}");
 }
