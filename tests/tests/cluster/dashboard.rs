@@ -134,3 +134,34 @@ fn session_cookie_is_scoped_to_the_proxy_path() {
         Ok(())
     });
 }
+
+#[test]
+fn page_of_a_parent_lists_its_children_which_link_back() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let (parent, workers) = crate::run_on_each_node(cluster).await?;
+        let (task, _) = parent.split_once(':').context("no run")?;
+        // A page shows what its node has applied.
+        eventually("the page lists the finished children", EVENT_TIMEOUT, async || {
+            let (_, page) = cluster.nodes[0].get(&format!("/ui/runs/{parent}")).await?;
+            let section = page.split("<section id=\"children\">").nth(1);
+            let section = section.and_then(|rest| rest.split("</section>").next());
+            let rows: Vec<&str> = section.context("no such section")?.split("<dt>").skip(1).collect();
+            ensure!(rows.len() == workers.len(), "{rows:?}");
+            for ((row, worker), number) in rows.iter().zip(&workers).zip(2..) {
+                let is_linked = row.contains(&format!("runs/{task}:{number}\""));
+                ensure!(
+                    row.starts_with(&format!("{worker}<dd>")) && is_linked && row.contains("FINISHED"),
+                    "{row}"
+                );
+            }
+            Ok(())
+        })
+        .await?;
+        let (_, page) = cluster.nodes[0].get(&format!("/ui/runs/{task}:2")).await?;
+        ensure!(
+            page.contains(&format!("runs/{parent}\"")) && !page.contains("<section id=\"children\">"),
+            "{page}"
+        );
+        Ok(())
+    });
+}

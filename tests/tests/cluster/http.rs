@@ -529,3 +529,39 @@ fn mcp_tools_are_read_only_unless_explicitly_allowed() {
         Ok(())
     });
 }
+
+#[test]
+fn parent_parameter_lists_the_children_of_a_run_in_pages() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let (parent, workers) = crate::run_on_each_node(cluster).await?;
+        let node = &cluster.nodes[0];
+        let get = async |path: &str| node.http(("GET", path), &[], "").await?.json();
+        let all = get("/v1/runs").await?;
+        ensure!(
+            all["runs"].as_array().map(Vec::len) == Some(1),
+            "only the parent: {all}"
+        );
+        ensure!(all["runs"][0]["children"]["finished"] == 3, "{all}");
+
+        let path = format!("/v1/runs?parent={parent}&limit=2");
+        let first = get(&path).await?;
+        let second = get(&format!("{path}&cursor={}", text(&first, "next_cursor")?)).await?;
+        for (page, workers) in [(&first, &workers[..2]), (&second, &workers[2..])] {
+            let children = page["runs"].as_array().context("no runs")?;
+            ensure!(children.len() == workers.len(), "{page}");
+            for (child, worker) in children.iter().zip(workers) {
+                ensure!(
+                    child["parent"] == parent && child["worker"] == *worker && child["state"] == "FINISHED",
+                    "{worker}: {child}"
+                );
+            }
+        }
+        let failed = get(&format!("{path}&state=failed")).await?;
+        ensure!(failed["runs"] == json!([]), "{failed}");
+        for (parent, expected) in [("7", 422), ("7:1", 404)] {
+            let (status, body) = node.get(&format!("/v1/runs?parent={parent}")).await?;
+            ensure!(status == expected, "{parent}: {status} {body}");
+        }
+        Ok(())
+    });
+}

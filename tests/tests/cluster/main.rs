@@ -68,3 +68,20 @@ async fn run_on_data_folder(arguments: &[&str], data: &Path) -> Result<(bool, St
     ensure!(!said.contains("panicked"), "{arguments:?} panicked: {said}");
     Ok((output.status.success(), said))
 }
+
+/// Runs a task on the worker of each node, to its end. Returns the parent run, and the names of the workers in order.
+async fn run_on_each_node(cluster: &Cluster) -> Result<(String, Vec<String>)> {
+    // A node is ready before its own worker is connected.
+    let workers = eventually("all workers are connected", EVENT_TIMEOUT, async || {
+        let list = cluster.json(&["workers"]).await?;
+        let workers = rows(&list)?;
+        ensure!(workers.len() == cluster.nodes.len(), "{list}");
+        let names = workers.iter().map(|worker| Ok(text(worker, "name")?.to_owned()));
+        names.collect::<Result<Vec<String>>>()
+    })
+    .await?;
+    let task = cluster.enqueue(&["--each-worker", "--sample", "ok"]).await?;
+    let parent = format!("{task}:1");
+    cluster.wait_for_state(&parent, "FINISHED", EVENT_TIMEOUT).await?;
+    Ok((parent, workers))
+}
