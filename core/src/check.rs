@@ -339,6 +339,7 @@ fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
         let mut actual = Children {
             first: counted.first,
             total: children.len() as u32,
+            stop_after: counted.stop_after,
             is_stopped: counted.is_stopped,
             ..Children::default()
         };

@@ -39,6 +39,8 @@ pub struct Children {
     pub skipped: u32,
     /// LOST children. They have not ended.
     pub lost: u32,
+    /// The policy `stop_after` of the task when the parent was started or retried.
+    pub stop_after: Option<u32>,
     /// Whether the policy `stop_after` has cancelled the waiting children.
     pub is_stopped: bool,
 }

@@ -435,6 +435,8 @@ pub enum Command {
     Expand {
         /// Parent.
         run: RunId,
+        /// Generation of the task for which the workers were selected.
+        generation: u64,
         /// Names of the workers that get a child. A parent that is retried keeps its own.
         workers: BTreeSet<String>,
     },

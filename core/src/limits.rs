@@ -42,6 +42,8 @@ pub const UNFINISHED_CHILDREN_MAX: usize = 4000;
 pub const CHILD_OUTPUT_TAIL_BYTES_MAX: usize = 1024;
 /// How long the cluster remembers a worker without a session: longer than most repairs take.
 pub const ABSENT_WORKER_AGE_MS_MAX: i64 = 7 * 86_400_000;
+/// Workers without a session that the cluster remembers of one token: they alone cannot give a run too many children.
+pub const ABSENT_WORKERS_PER_TOKEN_MAX: usize = CHILDREN_MAX / 2;
 /// How long replies to requests of the client library are remembered.
 pub const REQUEST_TTL_MS: i64 = 10 * 60 * 1000;
 /// How long replies under a caller's key are remembered.

@@ -3,7 +3,7 @@
 //! One command creates all children of a parent, so a change of leader cannot leave some of them out. The parent ends in the same step as
 //! its last child. A child whose worker cannot take it is [`RunState::Absent`]; each change of a worker updates its waiting children.
 
-use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
+use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use super::retry::begin_new_round;
 use crate::children::{Child, Children, parallel_group_name};
 use crate::codec::Kind;
@@ -25,6 +25,7 @@ const CHILDREN_DELETED_SINGLY_MAX: u32 = 64;
 pub(super) fn expand<V: View>(
     ctx: &mut ApplyContext<'_, V>,
     id: RunId,
+    generation: u64,
     workers: &BTreeSet<String>,
 ) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
@@ -34,6 +35,7 @@ pub(super) fn expand<V: View>(
         return Err(wrong_run_state(&old, "only a ready run for each worker gets children").into());
     }
     let old_status = ctx.status(id.task)?;
+    require_generation(id.task, &old_status, generation)?;
     let mut status = old_status.clone();
     let count = old
         .children
@@ -108,7 +110,7 @@ impl<V: View> ApplyContext<'_, V> {
             total: workers.len() as u32,
             ..Children::default()
         });
-        children.is_stopped = false;
+        (children.stop_after, children.is_stopped) = (status.policy.stop_after, false);
         let mut parent = old.clone();
         parent.state = RunState::Expanded;
         parent.children = Some(children);
@@ -371,7 +373,7 @@ impl<V: View> ApplyContext<'_, V> {
         }
         // A job that takes its machine down must not go on to the next one.
         let failures = children.failed + children.lost;
-        if children.is_stopped || status.policy.stop_after.is_none_or(|limit| failures < limit) {
+        if children.is_stopped || children.stop_after.is_none_or(|limit| failures < limit) {
             return Ok(());
         }
         children.is_stopped = true;

@@ -231,7 +231,11 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         Command::DrainWorker { worker, note } => worker::drain(ctx, &by, worker, note),
         Command::UndrainWorker { worker } => worker::undrain(ctx, worker),
         Command::ForgetWorker { worker } => worker::forget(ctx, worker),
-        Command::Expand { run, workers } => children::expand(ctx, *run, workers),
+        Command::Expand {
+            run,
+            generation,
+            workers,
+        } => children::expand(ctx, *run, *generation, workers),
         Command::Backfill {
             task,
             generation,

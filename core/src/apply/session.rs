@@ -2,6 +2,7 @@
 
 use super::complete::{handle_worker_loss, is_result_recorded};
 use super::ctx::{ApplyContext, HandlerError};
+use super::worker::{delete_absent, find_absent, remember_absent};
 use crate::access::Principal;
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
@@ -44,6 +45,7 @@ pub(super) fn open<V: View>(
                 return Err(Rejection::Denied { problem }.into());
             }
             check_journal(&live, &session, openings)?;
+            check_name_is_free(ctx, &worker)?;
             if live.worker != session.worker {
                 delete_worker_name(ctx, id, &live.worker)?;
                 ctx.update_children_of_worker(&live.worker)?;
@@ -54,6 +56,7 @@ pub(super) fn open<V: View>(
             id
         }
         None => {
+            check_name_is_free(ctx, &worker)?;
             let id = SessionId(bound);
             ctx.meta.sessions += 1;
             ctx.meta.slots += session.user_slots();
@@ -64,7 +67,7 @@ pub(super) fn open<V: View>(
     };
     // Also when it is reopened: a worker with another journal may have had the name meanwhile.
     ctx.put(&Key::Worker(&worker), Kind::WorkerEntry, &id);
-    ctx.delete(&Key::Absent(&worker));
+    delete_absent(ctx, &worker)?;
     ctx.update_children_of_worker(&worker)?;
     let mut dispositions = Vec::with_capacity(held.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX));
     for (run, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
@@ -76,6 +79,23 @@ pub(super) fn open<V: View>(
         bound,
         dispositions,
     })
+}
+
+/// Checks that the caller could have been the worker that is remembered under a name, or will be when its session ends. Otherwise that
+/// machine would drop out of the runs on each worker.
+fn check_name_is_free<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<(), HandlerError> {
+    let holder: Option<Session> = match ctx.get(&Key::Worker(worker), Kind::WorkerEntry)? {
+        Some(id) => ctx.get(&Key::Session(id), Kind::Session)?,
+        None => find_absent(ctx, worker)?.map(|absent| absent.session),
+    };
+    if holder.is_none_or(|holder| !holder.is_remembered() || ctx.caller.can_resume_session(&holder)) {
+        return Ok(());
+    }
+    let problem = format!(
+        "the name {worker:?} belongs to a worker with rights that this token lacks; choose another name, or ask an operator to free it \
+         once that worker is GONE: `schedcli workers forget {worker}`"
+    );
+    Err(Rejection::Denied { problem }.into())
 }
 
 /// Checks that the journal of an opening continues the journal that its session knows.
@@ -179,10 +199,14 @@ pub(super) fn expire<V: View>(
     silent_ms: u64,
 ) -> Result<Reply, HandlerError> {
     let mut session = load_session_unless_reopened(ctx, id, bound)?;
+    // A restore ends all leases with an endless silence, although the worker was in contact until the backup.
+    let ago_ms = if silent_ms == u64::MAX {
+        0
+    } else {
+        silent_ms.min(lease::MAX_MS)
+    };
     let mut silence = session.silence.unwrap_or(WorkerContactLoss {
-        since: ctx
-            .now()
-            .plus_millis(-i64::try_from(silent_ms.min(lease::MAX_MS)).unwrap_or(0)),
+        since: ctx.now().plus_millis(-i64::try_from(ago_ms).unwrap_or(0)),
         ms: 0,
         next_ms: u64::MAX,
         resume: None,
@@ -341,7 +365,7 @@ fn remove<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, session: &Sessi
             since: session.silence.map_or(ctx.now(), |silence| silence.since),
             session: session.clone(),
         };
-        ctx.put(&Key::Absent(&session.worker), Kind::Absent, &absent);
+        remember_absent(ctx, &absent)?;
     }
     ctx.emit_effect(LeaderHint::SessionEnded { session: id });
     Ok(())

@@ -161,6 +161,8 @@ fn requeue_waiting_runs<V: View>(
         ctx.set_run(id, Some(&old), None)?;
         let mut new = old;
         new.policy = status.policy.run.clone();
+        // A run that has had an attempt stays with one worker: its action may still go on, and children would start it again.
+        new.policy.each_worker &= new.attempts_count == 0;
         new.queue = status.queue.clone();
         if matches!(new.state, RunState::Ready | RunState::Blocked) {
             new.state = ctx.state_for_due_run(status, &new)?;

@@ -1,13 +1,14 @@
 //! `DrainWorker`, `UndrainWorker` and `ForgetWorker`: stops and resumes the assignment of runs to a worker, and forgets an absent one.
 
 use super::ctx::{ApplyContext, HandlerError};
+use crate::access::Principal;
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::SessionId;
 use crate::limits;
 use crate::session::{AbsentWorker, DrainedWorker};
-use crate::tables::{Key, Table, View};
+use crate::tables::{Key, Table, View, decode_absent_of_token};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
 /// Draining a drained worker changes nothing.
@@ -68,17 +69,59 @@ pub(super) fn undrain<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> R
 /// Forgets an absent worker, so that its waiting children are skipped and it gets no others. A drain of its name stays.
 pub(super) fn forget<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> Result<Reply, HandlerError> {
     require_worker(ctx, worker)?;
-    if !is_absent(ctx, worker)? {
+    if find_absent(ctx, worker)?.is_none() {
         let expected = "only a worker that is GONE can be forgotten; stop it first";
         return Err(Rejection::wrong_state(format!("worker {worker:?}"), "in a session", expected).into());
     }
-    ctx.delete(&Key::Absent(worker));
+    delete_absent(ctx, worker)?;
     ctx.update_children_of_worker(worker)?;
     Ok(Reply::Done)
 }
 
-fn is_absent<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
-    Ok(ctx.get::<AbsentWorker>(&Key::Absent(worker), Kind::Absent)?.is_some())
+pub(super) fn find_absent<V: View>(
+    ctx: &ApplyContext<'_, V>,
+    worker: &str,
+) -> Result<Option<AbsentWorker>, StorageFault> {
+    ctx.get(&Key::Absent(worker), Kind::Absent)
+}
+
+/// Remembers a worker whose session has ended. If its token has left too many, the one that has been absent longest is forgotten.
+pub(super) fn remember_absent<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    absent: &AbsentWorker,
+) -> Result<(), StorageFault> {
+    let worker = &absent.session.worker;
+    ctx.put(&Key::Absent(worker), Kind::Absent, absent);
+    let Principal::Token(token) = absent.session.principal else {
+        return Ok(());
+    };
+    ctx.put_key(&Key::AbsentOfToken(token, absent.since, worker));
+    let (from, to) = Key::token_absent_workers_range(token);
+    let names = ctx
+        .staged
+        .scan(Table::Sessions, &from, &to, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
+    if let Some((key, _)) = names
+        .first()
+        .filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX)
+    {
+        let oldest = decode_absent_of_token(key)
+            .ok_or_else(|| StorageFault::Inconsistent("invalid key of an absent worker".into()))?;
+        delete_absent(ctx, oldest)?;
+        ctx.update_children_of_worker(oldest)?;
+    }
+    Ok(())
+}
+
+/// Deletes what is remembered of a worker, if anything. The caller updates its children.
+pub(super) fn delete_absent<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> Result<(), StorageFault> {
+    let Some(absent) = find_absent(ctx, worker)? else {
+        return Ok(());
+    };
+    ctx.delete(&Key::Absent(worker));
+    if let Principal::Token(token) = absent.session.principal {
+        ctx.delete(&Key::AbsentOfToken(token, absent.since, worker));
+    }
+    Ok(())
 }
 
 /// Whether an operator has drained the worker.
@@ -92,7 +135,7 @@ pub(super) fn is_drained<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Re
 fn require_worker<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<(), HandlerError> {
     match ctx.get::<SessionId>(&Key::Worker(worker), Kind::WorkerEntry)? {
         Some(_) => Ok(()),
-        None if is_absent(ctx, worker)? => Ok(()),
+        None if find_absent(ctx, worker)?.is_some() => Ok(()),
         None => Err(Rejection::not_found(format!("worker {worker:?}")).into()),
     }
 }

@@ -112,6 +112,8 @@ pub enum Key<'a> {
     Drained(&'a str),
     /// A remembered worker without a session.
     Absent(&'a str),
+    /// Index of the remembered workers of a token, by their last contact.
+    AbsentOfToken(u64, Timestamp, &'a str),
     /// A remembered reply, by request key and its owner, see [`crate::access::Principal::request_key_owner_id`].
     Request(&'a RequestKey, u64),
     /// Expiry of a reply under a caller's key, by namespace, key and owner.
@@ -245,6 +247,7 @@ const TAG_WORKER: u8 = 2;
 const TAG_DRAINED: u8 = 3;
 const TAG_JOURNAL: u8 = 4;
 const TAG_ABSENT: u8 = 5;
+const TAG_ABSENT_OF_TOKEN: u8 = 6;
 const TAG_CLIENT_REQUEST: u8 = 1;
 const TAG_CALLER_REQUEST: u8 = 2;
 const TAG_CALLER_REQUEST_EXPIRY: u8 = 3;
@@ -281,7 +284,8 @@ impl Key<'_> {
             Key::Name(..) => Table::Names,
             Key::Label(..) => Table::Labels,
             Key::Group(..) | Key::Blocked(..) | Key::Dependent(..) => Table::Groups,
-            Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) | Key::Absent(_) => Table::Sessions,
+            Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) => Table::Sessions,
+            Key::Absent(_) | Key::AbsentOfToken(..) => Table::Sessions,
             Key::Request(..) | Key::CallerKeyExpiry(..) | Key::KeyCount(_) => Table::Requests,
             Key::Meta | Key::Config => Table::Meta,
             Key::Calendar(..) | Key::CalendarCount(_) | Key::CalendarUse(..) => Table::Calendars,
@@ -404,6 +408,12 @@ impl Key<'_> {
             }
             Key::Drained(worker) => push_tagged_texts(&mut out, TAG_DRAINED, &[worker]),
             Key::Absent(worker) => push_tagged_texts(&mut out, TAG_ABSENT, &[worker]),
+            Key::AbsentOfToken(token, since, worker) => {
+                out.push(TAG_ABSENT_OF_TOKEN);
+                out.extend_from_slice(&token.to_be_bytes());
+                out.extend_from_slice(&encode_time(since));
+                out.extend_from_slice(worker.as_bytes());
+            }
             Key::Request(RequestKey::Client { expires_at, nonce }, owner) => {
                 out.push(TAG_CLIENT_REQUEST);
                 out.extend_from_slice(&encode_time(*expires_at));
@@ -522,6 +532,12 @@ impl Key<'_> {
     /// Returns the range of all remembered workers without a session.
     pub fn absent_workers_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_ABSENT], vec![TAG_ABSENT + 1])
+    }
+
+    /// Returns the range of the remembered workers of a token.
+    pub fn token_absent_workers_range(token: u64) -> (Vec<u8>, Vec<u8>) {
+        let prefix = |token: u64| [&[TAG_ABSENT_OF_TOKEN][..], &token.to_be_bytes()].concat();
+        (prefix(token), prefix(token.saturating_add(1)))
     }
 
     /// Returns the range of all parents whose children have not all ended.
@@ -932,6 +948,11 @@ pub fn decode_namespace(key: &[u8]) -> Option<&str> {
 /// Decodes the key of a number of request keys into its namespace.
 pub fn decode_key_count(key: &[u8]) -> Option<&str> {
     decode_one_text(TAG_REQUEST_KEY_COUNT, key)
+}
+
+/// Returns the worker of a [`Key::AbsentOfToken`].
+pub fn decode_absent_of_token(key: &[u8]) -> Option<&str> {
+    str::from_utf8(key.strip_prefix(&[TAG_ABSENT_OF_TOKEN])?.get(16..)?).ok()
 }
 
 fn decode_one_text(tag: u8, key: &[u8]) -> Option<&str> {

@@ -208,6 +208,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::ForgetWorker { worker: "w".into() },
         Command::Expand {
             run: RUN,
+            generation: 2,
             workers: ["w".into()].into(),
         },
         Command::Retain {

@@ -250,6 +250,7 @@ fn run() -> Run {
             cancelled: 3,
             skipped: 4,
             lost: 5,
+            stop_after: Some(6),
             is_stopped: true,
         }),
     }

@@ -274,7 +274,13 @@ impl World {
             Some(parent) => (parent.id, any),
             None => (self.run_id(), any),
         };
-        Command::Expand { run, workers }
+        let task = self.tasks().into_iter().find(|(id, _)| *id == run.task);
+        let generation = task.map_or(1, |(_, status)| status.generation);
+        Command::Expand {
+            run,
+            generation,
+            workers,
+        }
     }
 
     fn drain(&mut self) -> Command {

@@ -79,6 +79,8 @@ impl ScriptRunner {
                 "audit" => access::show_audit(&self.tables, &mut out),
                 "lists" => recent::show(&self.tables, &mut out),
                 "minutes" => recent::show_minutes(&self.tables, &mut out),
+                "selected" => self.show_selected_workers(&mut out, line.plain[0]),
+                "come-and-go" => self.open_and_close_sessions(&line),
                 _ => {
                     workers.push((line.verb == "open").then(|| line.plain[0].to_owned()));
                     batch.push(self.item(&line));
@@ -96,6 +98,25 @@ impl ScriptRunner {
             }
         }
         out
+    }
+
+    /// Lets many workers with journals come and go under a token, without output: `come-and-go PREFIX count=N as=TOKEN`.
+    fn open_and_close_sessions(&mut self, line: &Line<'_>) {
+        let (prefix, token) = (line.plain[0], line.number("as").expect("as="));
+        let numbers = 0..line.number("count").expect("count=");
+        // One entry for each verb, because the invariants are checked after each entry.
+        for verb in ["open", "close"] {
+            let command = |number| format!("{verb} {prefix}{number:04} at_record=1 as={token}");
+            let out = self.run(&numbers.clone().map(command).collect::<Vec<_>>().join(" &\n"));
+            assert!(!out.contains("refused"), "{out}");
+        }
+    }
+
+    /// Shows the workers that would get a child of a run.
+    fn show_selected_workers(&self, out: &mut String, run: &str) {
+        let parent: Run = self.read(&Key::Run(run_id(run)), Kind::Run).expect("run exists");
+        let names = sched_core::fleet::select_workers(&self.tables, &parent).expect("readable");
+        let _ = writeln!(out, "  {} workers, the first is {:?}", names.len(), names.first());
     }
 
     fn apply(&mut self, out: &mut String, proposer: u64, items: Vec<CommandWithOrigin>, workers: Vec<Option<String>>) {
@@ -270,6 +291,9 @@ impl ScriptRunner {
             "shutdown" => Command::Shutdown {
                 message: "maintenance".into(),
             },
+            "restored" => Command::Restored {
+                message: "restored".into(),
+            },
             "start" => Command::Start,
             "beat" => Command::Beat,
             "drain" => Command::Drain {
@@ -403,7 +427,15 @@ impl ScriptRunner {
                 let run = run_id(word(0));
                 let parent: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
                 let workers = sched_core::fleet::select_workers(&self.tables, &parent).expect("readable");
-                Command::Expand { run, workers }
+                let status: TaskStatus = self
+                    .read(&Key::Status(run.task), Kind::TaskStatus)
+                    .expect("task exists");
+                let generation = line.number("gen").unwrap_or(status.generation);
+                Command::Expand {
+                    run,
+                    generation,
+                    workers,
+                }
             }
             "close" => {
                 let (session, bound) = self.session_and_open_token(line, word(0));

@@ -152,6 +152,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::CancelAll { task: a.clone() },
         Command::Expand {
             run: RunId::new(TaskId(1), 1),
+            generation: 1,
             workers: ["w".into()].into(),
         },
         Command::ForgetWorker { worker: "w".into() },

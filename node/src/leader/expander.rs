@@ -61,13 +61,22 @@ fn plan_expansions(view: &impl View) -> Result<Vec<Command>, StorageFault> {
         let run = state::decode_run_id(&key)?;
         let parent = state::read_run(view, run)?;
         let parent = parent.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no record")))?;
-        let workers = select_workers(view, &parent)?;
-        commands.push(Command::Expand { run, workers });
+        let status = state::read_task_status(view, run.task)?;
+        let status = status.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no task")))?;
+        commands.push(Command::Expand {
+            run,
+            generation: status.generation,
+            workers: select_workers(view, &parent)?,
+        });
     }
     Ok(commands)
 }
 
 fn plan_forgetting(view: &impl View, now: Timestamp) -> Result<Vec<Command>, StorageFault> {
+    // The backup may be older than the limit, and its workers have had no chance to return.
+    if state::read_counters_and_flags(view)?.restored_from.is_some() {
+        return Ok(Vec::new());
+    }
     let mut absent = absent_workers(view)?;
     absent.retain(|absent| now.millis_since(absent.since) >= ABSENT_WORKER_AGE_MS_MAX);
     let names = absent.into_iter().map(|absent| absent.session.worker);
