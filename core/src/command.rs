@@ -8,7 +8,7 @@ mod spool;
 
 pub use access::AccessChange;
 pub use effect::{LeaderHint, Outcome};
-pub use items::{AssignItem, CalendarSkippedRange, FireItem, MissedRange};
+pub use items::{AssignItem, CalendarSkippedRange, DueOccurrences, FireItem, MissedRange};
 pub use resolution::LostRunOutcome;
 pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
@@ -107,6 +107,8 @@ pub enum Command {
         schedule: Schedule,
         /// Next run time of that schedule.
         next: NextRun,
+        /// Due occurrences of the old schedule, which are recorded as missed.
+        due: Option<DueOccurrences>,
     },
     /// Creates a run now.
     Trigger {
@@ -289,6 +291,8 @@ pub enum Command {
         policy: Box<Policy>,
         /// Next run time of the new schedule; absent if the schedule stays the same.
         next: Option<NextRun>,
+        /// Due occurrences of the old schedule, which are recorded as missed.
+        due: Option<DueOccurrences>,
     },
     /// Changes cluster settings.
     Configure {

@@ -4,21 +4,21 @@ mod demands;
 
 pub use demands::WorkerRequirements;
 
-use crate::command::{CalendarSkippedRange, FireItem, MissedRange};
+use crate::command::{CalendarSkippedRange, DueOccurrences, FireItem, MissedRange};
 use crate::error::Rejection;
 use crate::ids::TaskId;
 use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, MISSED_THRESHOLD_MS, RUNS_PER_TASK_FIRING_MAX};
 use crate::schedule::{
-    Calendars, Interval, NextOccurrence, Occurrences, Recurrence, Schedule, format_approx_duration, format_duration,
+    Calendars, Interval, NextOccurrence, Occurrences, Schedule, format_approx_duration, format_duration,
 };
-use crate::task::{MissedRunPolicy, NextRun, Policy, ScheduleKind, TaskStatus};
+use crate::task::{MissedRunPolicy, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Maximum shift of an occurrence after a data change: a year, if all days in between are closed.
 const OCCURRENCE_SHIFT_MS_MAX: i64 = 366 * 86_400_000;
 /// Delay before a search that reached its limit continues.
 const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
-/// Maximum number of missed occurrences to count. Beyond it, the ledger says "at least".
+/// Maximum number of missed occurrences to count. Beyond it, the ledger says "at least", unless the task has a count of its own.
 const MISSED_COUNT_MAX: u64 = 10_000;
 /// Maximum number of closed occurrences in one `Fire`. The next one continues the same ledger line.
 const CALENDAR_SKIPPED_COUNT_MAX: u64 = 1000;
@@ -99,11 +99,8 @@ pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
 
 /// Computes the run time of a task that leaves the spool or a pause. A one-shot task keeps its time, even if it is past, so that the
 /// missed-run policy applies. A periodic task continues from now.
-pub fn run_time_on_resume(schedule: &Schedule, recurrence: &Recurrence, now: Timestamp) -> NextRun {
-    match schedule.instant() {
-        Some(at) => NextRun::At(at),
-        None => next_run(recurrence.first_from(now), now),
-    }
+pub fn run_time_on_resume(occurrences: &Occurrences<'_>, now: Timestamp) -> NextRun {
+    next_run(occurrences.first_from(now), now)
 }
 
 /// Recomputes the next run time of a task after time zones or calendars have changed. Returns the occurrence nearest to the old one, so
@@ -143,22 +140,69 @@ pub fn next_run_after_clock_reset(
 
 /// Returns the occurrences that a pause suppressed, from the task's cursor to now. One-shot tasks have none: they run after the pause.
 pub fn missed_during_pause(status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<MissedRange> {
-    let (NextRun::At(first), ScheduleKind::Periodic, Some(pause)) = (status.next, status.kind, &status.pause) else {
+    let reason = match status.pause.as_ref()?.note.as_str() {
+        "" => "paused".to_owned(),
+        note => format!("paused: {note}"),
+    };
+    missed_before(status, due, now, &reason)
+}
+
+/// Whether a change of bounds or name keeps the task's due cursor, because `new` has that occurrence too.
+pub fn keeps_due_cursor(
+    status: &TaskStatus,
+    (stored, spec): (&TaskSpec, &TaskSpec),
+    new: &Occurrences<'_>,
+    now: Timestamp,
+) -> bool {
+    (&spec.schedule, spec.bounds.count) == (&stored.schedule, stored.bounds.count)
+        && status.state != TaskState::Spooled
+        && matches!(status.next, NextRun::At(at) if at <= now && new.first_from(at) == NextOccurrence::At(at))
+}
+
+/// Returns the due occurrences of a task's old schedule, when it gets a new one that begins with `next`.
+pub fn due_before_reschedule(
+    status: &TaskStatus,
+    old: &mut Occurrences<'_>,
+    next: NextRun,
+    now: Timestamp,
+) -> Option<DueOccurrences> {
+    // An occurrence of both schedules at this instant belongs to the new one.
+    let to = now.plus_millis(i64::from(next != NextRun::At(now)));
+    let range = match status.pause {
+        Some(_) => missed_during_pause(status, old, to),
+        None => missed_before(status, old, to, "the schedule was changed before it could start"),
+    };
+    let handled = status.occurrences;
+    range.map(|range| DueOccurrences { range, handled })
+}
+
+/// Returns the occurrences from the cursor of a recurring task to before `to`. Those of a task with a count are counted to the end of the
+/// search budget, because they use the count up. A task in the spool has none yet.
+fn missed_before(status: &TaskStatus, due: &Occurrences<'_>, to: Timestamp, reason: &str) -> Option<MissedRange> {
+    if status.kind != ScheduleKind::Periodic || status.state == TaskState::Spooled {
         return None;
+    }
+    let first = match status.next {
+        NextRun::At(at) => at,
+        NextRun::GaveUp { searched_until, .. } => due.next_after(searched_until).at()?,
+        NextRun::Never => return None,
     };
-    limit_to_count(status, due, first, now);
-    let last = due.latest_in(first, now)?;
-    let (count, all) = due.count_in(first, now, MISSED_COUNT_MAX);
-    let note = if pause.note.is_empty() {
-        String::new()
-    } else {
-        format!(": {}", pause.note)
-    };
+    let newest = due.latest_in(first, to)?;
+    let left = status
+        .bounds
+        .count
+        .map(|count| count.saturating_sub(status.occurrences));
+    let (mut last, mut count) = (first, 1);
+    while last < newest && count < left.unwrap_or(MISSED_COUNT_MAX) {
+        let Some(at) = due.next_after(last).at() else { break };
+        (last, count) = (at, count + 1);
+    }
+    let all = last >= newest || Some(count) == left;
     Some(MissedRange {
         first,
-        last,
+        last: if all { last } else { newest },
         count,
-        reason: format!("{}paused{note}", incomplete_count_prefix(all)),
+        reason: format!("{}{reason}", incomplete_count_prefix(all)),
     })
 }
 
@@ -240,19 +284,27 @@ pub fn plan_backfill(
     Ok(times)
 }
 
-/// Ends the schedule after the last occurrence that the task's count allows, if that is before now.
-fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timestamp, now: Timestamp) {
-    let Some(count) = status.bounds.count else { return };
-    let left = count.saturating_sub(status.occurrences).min(MISSED_COUNT_MAX);
+/// Ends the schedule after the last occurrence that the task's count allows, if that is before now. Returns the end, exclusive, of the
+/// occurrences that one `Fire` can count exactly.
+fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timestamp, now: Timestamp) -> Timestamp {
+    let after_now = now.plus_millis(1);
+    let Some(count) = status.bounds.count else {
+        return after_now;
+    };
+    let left = count.saturating_sub(status.occurrences);
     let mut last = cursor;
-    for _ in 1..left {
+    for _ in 1..left.min(MISSED_COUNT_MAX) {
         match due.next_after_or_mark_incomplete(last, now) {
             NextOccurrence::At(at) if at <= now => last = at,
             // Fewer occurrences are due than the count allows.
-            _ => return,
+            _ => return after_now,
         }
     }
+    if left > MISSED_COUNT_MAX {
+        return last.plus_millis(1);
+    }
     due.set_end(last);
+    after_now
 }
 
 fn incomplete_count_prefix(all: bool) -> &'static str {
@@ -288,10 +340,10 @@ pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now
     if status.kind != ScheduleKind::Periodic {
         return plan_single_occurrence(id, status, due.calendars(), NextRun::Never, now);
     }
-    limit_to_count(status, due, cursor, now);
+    let end = limit_to_count(status, due, cursor, now);
     let item = match due.calendars().closed_interval_at(cursor) {
         Some((name, stretch)) => plan_calendar_skipped_range(id, status, due, (name, stretch), now),
-        None => plan_open_range(id, status, due, cursor, now),
+        None => plan_open_range(id, status, due, (cursor, end), now),
     };
     if due.hit_step_limit() {
         let gave_up = NextOccurrence::GaveUp { searched_until: cursor };
@@ -422,19 +474,15 @@ fn plan_calendar_skipped_range(
     Some(item)
 }
 
-/// Decides the occurrences from an open cursor to now, or to the next closed time.
+/// Decides the occurrences from an open cursor to before `end`, or to the next closed time.
 fn plan_open_range(
     id: TaskId,
     status: &TaskStatus,
     due: &Occurrences<'_>,
-    cursor: Timestamp,
+    (cursor, end): (Timestamp, Timestamp),
     now: Timestamp,
 ) -> Option<FireItem> {
-    let after_now = now.plus_millis(1);
-    let end = due
-        .calendars()
-        .next_closed_start(cursor)
-        .map_or(after_now, |at| at.min(after_now));
+    let end = due.calendars().next_closed_start(cursor).map_or(end, |at| at.min(end));
     let fresh_from = now.plus_millis(1 - MISSED_THRESHOLD_MS);
     let old = decide_overdue_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
     let mut runs = old.runs;

@@ -23,7 +23,9 @@ impl Document {
             name::DESCRIPTION,
             Some(&task.description).filter(|text| !text.is_empty()),
         );
-        document.write_field(name::SCHEDULE_TZ, task.time_zone().filter(|zone| *zone != "UTC"));
+        // Cron and rules always have a zone. Other schedules have one only if it was stated.
+        let zone = task.time_zone().filter(|zone| *zone != "UTC" || task.zone.is_some());
+        document.write_field(name::SCHEDULE_TZ, zone);
         document.write_schedule(&task.schedule);
         document.write_schedule_bounds(&task.bounds);
         if let Ok(action) = Action::decode(&task.action.bytes) {

@@ -3,7 +3,7 @@
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::submit::{queue_task, task_reply};
 use crate::codec::Kind;
-use crate::command::Reply;
+use crate::command::{DueOccurrences, MissedRange, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{TaskId, TaskRef};
 use crate::schedule::{RequiredOutcome, Schedule};
@@ -15,7 +15,7 @@ pub(super) fn move_task<V: View>(
     task: &TaskRef,
     generation: u64,
     schedule: &Schedule,
-    next: NextRun,
+    (next, due): (NextRun, Option<&DueOccurrences>),
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
@@ -28,9 +28,35 @@ pub(super) fn move_task<V: View>(
     ctx.put(&Key::Task(id), Kind::Task, &task);
     let mut status = old.clone();
     status.generation += 1;
+    record_due_occurrences(ctx, id, &mut status, due);
     reschedule(ctx, id, &mut status, schedule, Default::default(), next)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(task_reply(id, task.spec.name, &status))
+}
+
+/// Records the due occurrences of a schedule that is replaced, without those that were fired since the plan. The caller writes `status`.
+pub(super) fn record_due_occurrences<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    due: Option<&DueOccurrences>,
+) {
+    let Some(DueOccurrences { range, handled }) = due else {
+        return;
+    };
+    let first = match status.next {
+        NextRun::At(cursor) => cursor,
+        NextRun::Never | NextRun::GaveUp { .. } => range.first,
+    };
+    let count = range.count.saturating_sub(status.occurrences.saturating_sub(*handled));
+    if count > 0 && first <= range.last {
+        let left = MissedRange {
+            first,
+            count,
+            ..range.clone()
+        };
+        ctx.record_missed_occurrences(id, status, &left);
+    }
 }
 
 /// Gives a task another schedule, with the parents and the ending that it waits for. A task in the spool stays there. The caller writes

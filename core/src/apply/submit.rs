@@ -29,7 +29,6 @@ pub(super) fn submit<V: View>(
     (spec, policy): (&TaskSpec, &Policy),
     first: NextRun,
 ) -> Result<Reply, HandlerError> {
-    ctx.require_task_quota(&spec.namespace)?;
     let id = TaskId(ctx.meta.last_task + 1);
     if let Some(name) = &spec.name {
         let key = Key::Name(&spec.namespace, name);
@@ -38,6 +37,8 @@ pub(super) fn submit<V: View>(
         }
         ctx.put(&key, Kind::NameEntry, &id);
     }
+    // After the name: the tasks of a file that is applied again exist, and need no quota.
+    ctx.require_task_quota(&spec.namespace)?;
     ctx.meta.last_task = id.0;
     let task = NewTask {
         spec,
@@ -77,6 +78,16 @@ pub(super) fn queue_task<V: View>(
     status.to_follow = 0;
     if matches!(schedule, Schedule::After { .. }) {
         return ctx.wait_for_parents(id, status);
+    }
+    if let (NextRun::At(at), Some(last)) = (next, status.last_scheduled)
+        && schedule.is_periodic()
+        && (at..=ctx.now()).contains(&last)
+    {
+        // That occurrence was fired since the leader's plan. The ticker searches for the one after it at once.
+        status.next = NextRun::GaveUp {
+            retry_at: ctx.now(),
+            searched_until: last,
+        };
     }
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
         // Earlier occurrences count, whatever the new start is.

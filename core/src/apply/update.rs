@@ -4,10 +4,10 @@
 //! requeued accordingly.
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
-use super::move_task::reschedule;
+use super::move_task::{record_due_occurrences, reschedule};
 use super::submit::task_reply;
 use crate::codec::Kind;
-use crate::command::Reply;
+use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
@@ -22,7 +22,7 @@ pub(super) fn update<V: View>(
     task: &TaskRef,
     generation: u64,
     (spec, policy): (&TaskSpec, &Policy),
-    next: Option<NextRun>,
+    (next, due): (Option<NextRun>, Option<&DueOccurrences>),
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
@@ -59,6 +59,7 @@ pub(super) fn update<V: View>(
         ctx.requeue_waiting_children(id, &status)?;
     }
     if let Some(next) = next {
+        record_due_occurrences(ctx, id, &mut status, due);
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
     }
     ctx.set_status(id, Some(&old), Some(&status))?;

@@ -52,6 +52,15 @@ pub struct MissedRange {
     pub reason: String,
 }
 
+/// Occurrences that are due but not fired when a task gets another schedule.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DueOccurrences {
+    /// The occurrences.
+    pub range: MissedRange,
+    /// [`crate::task::TaskStatus::occurrences`] as the leader saw it. A `Fire` may handle the first ones of the range meanwhile.
+    pub handled: u64,
+}
+
 /// One run of [`super::Command::Assign`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AssignItem {
@@ -72,4 +81,15 @@ impl AssignItem {
             prefetch: false,
         }
     }
+}
+
+/// One needed task of [`super::Command::Release`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NeededOccurrence {
+    /// Needed task.
+    pub task: TaskId,
+    /// Generation that the leader saw; 0 if the task does not exist.
+    pub generation: u64,
+    /// Scheduled time of the occurrence; absent if none was found.
+    pub at: Option<Timestamp>,
 }

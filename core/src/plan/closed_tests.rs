@@ -3,7 +3,7 @@
 use super::tests::{NoZones, compile, every, missed_policy, missed_seconds, seconds, status, t};
 use super::*;
 use crate::calendar::CalendarSpec;
-use crate::schedule::{ClosedTimes, DstPolicy};
+use crate::schedule::{ClosedTimes, DstPolicy, Recurrence};
 use crate::task::MissedRunPolicy::{All, Latest, Skip};
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 use super::*;
-use crate::schedule::{Bounds, Jitter, Zones};
+use crate::schedule::{Bounds, Jitter, Recurrence, Zones};
 use crate::task::MissedRunPolicy::{All, Latest, Skip};
 use crate::task::{EncodedAction, Policy, ScheduleKind, TaskSpec, TaskState};
 
@@ -313,4 +313,52 @@ fn backfill_covers_its_range() {
         let refused = plan(from, to, now).expect_err("refused").to_string();
         assert!(refused.contains(problem), "{refused}");
     }
+}
+
+#[test]
+fn large_count_is_used_up_exactly_by_a_long_pause() {
+    let mut status = status(ScheduleKind::Periodic, t(0), Policy::default());
+    status.pause = Some(crate::task::Pause {
+        note: String::new(),
+        until: None,
+        since: t(0),
+    });
+    let (recurrence, none) = (every(1).1, Calendars::default());
+    for (count, expected) in [
+        (Some(20_000), (t(14_999), 15_000, "paused")),
+        (Some(12_000), (t(11_999), 12_000, "paused")),
+        (None, (t(14_999), 10_000, "at least this many; paused")),
+    ] {
+        status.bounds.count = count;
+        let range =
+            missed_during_pause(&status, &mut Occurrences::new(&recurrence, &none), t(15_000)).expect("a range");
+        assert_eq!((range.last, range.count, range.reason.as_str()), expected);
+    }
+}
+
+#[test]
+fn long_outage_does_not_end_a_task_with_a_large_count() {
+    let mut status = status(ScheduleKind::Periodic, t(0), missed_policy(Skip));
+    status.bounds.count = Some(20_000);
+    let item = plan_fire(TaskId(1), &status, &every(1).1, t(15_000)).expect("due");
+    assert_eq!(missed_seconds(&item), Some((0, 9_999, 10_000)));
+    assert_eq!((item.runs, item.next), (vec![], NextRun::At(t(10_000))));
+}
+
+#[test]
+fn occurrence_at_the_instant_of_a_reschedule_belongs_to_one_schedule() {
+    let status = status(ScheduleKind::Periodic, t(100), Policy::default());
+    let (recurrence, none) = (every(10).1, Calendars::default());
+    let due = |next, now| {
+        let due = due_before_reschedule(
+            &status,
+            &mut Occurrences::new(&recurrence, &none),
+            NextRun::At(next),
+            now,
+        );
+        due.map(|due| (due.range.last, due.range.count))
+    };
+    assert_eq!(due(t(125), t(120)), Some((t(120), 3)));
+    assert_eq!(due(t(120), t(120)), Some((t(110), 2)));
+    assert_eq!(due(t(125), t(99)), None);
 }

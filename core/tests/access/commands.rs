@@ -42,6 +42,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
                 spec,
                 policy,
                 next: None,
+                due: None,
             }
         }
         Call::Dequeue => Command::Dequeue { task, kill: false },
@@ -50,6 +51,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             generation: 1,
             schedule: Schedule::Manual,
             next,
+            due: None,
         },
         Call::Pause => Command::Pause {
             task,

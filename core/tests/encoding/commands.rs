@@ -71,6 +71,7 @@ pub(super) fn commands() -> Vec<Command> {
             generation: 1,
             schedule: rrule,
             next,
+            due: None,
         },
         Command::Move {
             task: task.clone(),
@@ -80,6 +81,7 @@ pub(super) fn commands() -> Vec<Command> {
                 before_ms: 5,
             },
             next,
+            due: None,
         },
         Command::Trigger {
             task: task.clone(),
@@ -222,6 +224,15 @@ pub(super) fn commands() -> Vec<Command> {
             spec: Box::new(spec()),
             policy: Box::new(policy()),
             next: Some(NextRun::At(t(5))),
+            due: Some(sched_core::command::DueOccurrences {
+                range: MissedRange {
+                    first: t(1),
+                    last: t(3),
+                    count: 2,
+                    reason: "paused".into(),
+                },
+                handled: 4,
+            }),
         },
         Command::Configure {
             set: Box::new(config()),

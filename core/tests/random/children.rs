@@ -64,6 +64,7 @@ impl World {
             policy: default_resolved_policy(&spec),
             spec: Box::new(spec),
             next: None,
+            due: None,
         }
     }
 

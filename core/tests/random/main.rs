@@ -312,6 +312,7 @@ impl World {
             policy: default_resolved_policy(&spec),
             spec: Box::new(spec),
             next: self.rng.one_in(2).then(|| self.next_time()),
+            due: None,
         }
     }
 
@@ -353,6 +354,7 @@ impl World {
                     generation,
                     schedule: spec.schedule,
                     next: self.next_time(),
+                    due: None,
                 }
             }
             8 | 9 => Command::Trigger {

@@ -250,6 +250,7 @@ impl ScriptRunner {
                 generation,
                 schedule: schedule(line),
                 next: parse_next_run(line.options.get("next")),
+                due: due_occurrences(line),
             },
             "update" => update(line, word(0), generation),
             "configure" => configure(line),

@@ -1,7 +1,7 @@
 //! Parses the lines of a script.
 
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::command::{CalendarSkippedRange, FireItem, MissedRange, SpoolReleaseItem};
+use sched_core::command::{CalendarSkippedRange, DueOccurrences, FireItem, MissedRange, SpoolReleaseItem};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Bounds, Interval, RequiredOutcome, Schedule};
@@ -198,6 +198,7 @@ pub(super) fn update(line: &Line<'_>, task: &str, generation: u64) -> Command {
         policy: Box::new(default_resolved_policy(&spec)),
         spec: Box::new(spec),
         next: line.options.get("next").map(|at| parse_next_run(Some(at))),
+        due: due_occurrences(line),
     }
 }
 
@@ -263,6 +264,14 @@ pub(super) fn missed_range(text: &str) -> MissedRange {
         count: count.parse().expect("count"),
         reason: "test".into(),
     }
+}
+
+/// `due=FIRST..LAST/COUNT handled=N`.
+pub(super) fn due_occurrences(line: &Line<'_>) -> Option<DueOccurrences> {
+    Some(DueOccurrences {
+        range: missed_range(line.options.get("due")?),
+        handled: line.number("handled").unwrap_or(0),
+    })
 }
 
 pub(super) fn fire_item(line: &Line<'_>, task: &str, generation: u64) -> FireItem {

@@ -142,6 +142,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
             generation: 1,
             schedule: Schedule::At(timestamp(NOW * 3)),
             next: NextRun::At(timestamp(NOW * 3)),
+            due: None,
         },
         Command::Trigger {
             task: TaskRef::Id(TaskId(3)),
@@ -233,6 +234,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
             spec,
             policy,
             next: Some(NextRun::At(timestamp(NOW * 2))),
+            due: None,
         },
         Command::Configure {
             set: Box::default(),

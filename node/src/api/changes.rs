@@ -12,12 +12,12 @@ use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{Command, Reply, StoredReply};
+use sched_core::command::{Command, DueOccurrences, Reply, StoredReply};
 use sched_core::ids::{TaskId, TaskRef};
-use sched_core::plan::{first_run, missed_during_pause, plan_backfill, run_time_on_resume};
+use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, View, read_record};
-use sched_core::task::{NextRun, Task, TaskStatus, compile_schedule};
+use sched_core::task::{NextRun, Policy, Task, TaskStatus, compile_schedule};
 use sched_core::{Rejection, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::check_params_not_redacted;
@@ -256,6 +256,19 @@ pub(super) struct TaskSnapshot {
     calendars: Calendars,
 }
 
+impl TaskSnapshot {
+    /// Returns the due occurrences that the task loses to a new schedule that begins with `next`.
+    pub(super) fn due_occurrences(&self, zones: &SystemZones, next: NextRun, now: Timestamp) -> Option<DueOccurrences> {
+        let recurrence = compile_schedule(&self.task.spec, zones).ok()?;
+        due_before_reschedule(
+            &self.status,
+            &mut Occurrences::new(&recurrence, &self.calendars),
+            next,
+            now,
+        )
+    }
+}
+
 /// Returns a task as the caller may see it.
 pub(super) fn load_task(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Result<TaskSnapshot, ApiError> {
     let view = &api.replica.view();
@@ -347,7 +360,7 @@ fn build_move_command(
         mut task,
         status,
         calendars,
-    } = seen;
+    } = seen.clone();
     let schedule = match task.spec.schedule {
         Schedule::Now | Schedule::At(_) | Schedule::In { .. } | Schedule::After { each: false, .. } => Schedule::At(at),
         Schedule::Before { before_ms, .. } => Schedule::Before { event: at, before_ms },
@@ -378,7 +391,8 @@ fn build_move_command(
         }
     };
     task.spec.schedule = schedule.clone();
-    validate::validate_task_spec(&task.spec, &status.policy)?;
+    // The task keeps its settled policies. They are no defaults: its lists would be added to them again.
+    validate::validate_task_spec(&task.spec, &Policy::default())?;
     let recurrence = compile_schedule(&task.spec, zones)?;
     // `apply` rejects the change if the task has ended or changed by then.
     let occurrences = Occurrences::new(&recurrence, &calendars);
@@ -389,6 +403,7 @@ fn build_move_command(
         generation,
         schedule,
         next,
+        due: seen.due_occurrences(zones, next, now),
     })
 }
 
@@ -403,10 +418,11 @@ pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRe
         task_reply,
         |zones, seen, now| {
             let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
-                Ok(recurrence) => (
-                    run_time_on_resume(&seen.task.spec.schedule, &recurrence, now),
-                    missed_during_pause(&seen.status, &mut Occurrences::new(&recurrence, &seen.calendars), now),
-                ),
+                Ok(recurrence) => {
+                    let mut due = Occurrences::new(&recurrence, &seen.calendars);
+                    let next = run_time_on_resume(&due, now);
+                    (next, missed_during_pause(&seen.status, &mut due, now))
+                }
                 // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
                 Err(_) => {
                     let gave_up = NextRun::GaveUp {

@@ -17,7 +17,7 @@ use sched_core::command::{Command, Reply};
 use sched_core::config::{ALARM_RECEIVERS_KEY, Config};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
-use sched_core::plan::first_run;
+use sched_core::plan::{first_run, keeps_due_cursor};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, Table, View, decode_u64};
 use sched_core::task::{Policy, RunOutcome, TaskSpec, compile_schedule};
@@ -91,8 +91,8 @@ impl UpdateContext {
         asked: &RequestContext,
         now: Timestamp,
     ) -> Result<Command, Rejection> {
-        let stored = seen.task.spec;
-        let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), &stored), now)?;
+        let stored = &seen.task.spec;
+        let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored), now)?;
         if let Some(jitter) = &mut spec.bounds.jitter {
             // Keep the seed, so that a renamed task keeps its times.
             jitter.seed = match stored.bounds.jitter {
@@ -100,7 +100,7 @@ impl UpdateContext {
                 None => jitter_seed(spec.name.as_deref(), asked),
             };
         }
-        if spec == stored {
+        if spec == *stored {
             // `apply` changes nothing, and remembers the answer.
             return Ok(Command::Update {
                 task: TaskRef::Id(seen.id),
@@ -108,6 +108,7 @@ impl UpdateContext {
                 spec: Box::new(spec),
                 policy: Box::new(seen.status.policy),
                 next: None,
+                due: None,
             });
         }
         let policy =
@@ -115,15 +116,20 @@ impl UpdateContext {
         check_task(&self.rules, &spec, &policy)?;
         // `H` in a cron expression depends on the name.
         let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
-        let next = if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
-            None
+        let (next, due) = if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
+            (None, None)
         } else {
             let recurrence = compile_schedule(&spec, zones)?;
             if matches!(spec.schedule, Schedule::In { .. }) {
                 spec.schedule = spec.schedule.resolve_delay(now);
             }
             let occurrences = Occurrences::new(&recurrence, &self.calendars);
-            Some(first_run(&spec.schedule, &occurrences, &policy, call.late_ok, now)?)
+            let first = first_run(&spec.schedule, &occurrences, &policy, call.late_ok, now)?;
+            if keeps_due_cursor(&seen.status, (stored, &spec), &occurrences, now) {
+                (Some(seen.status.next), None)
+            } else {
+                (Some(first), seen.due_occurrences(zones, first, now))
+            }
         };
         Ok(Command::Update {
             task: TaskRef::Id(seen.id),
@@ -131,6 +137,7 @@ impl UpdateContext {
             spec: Box::new(spec),
             policy: Box::new(policy),
             next,
+            due,
         })
     }
 }

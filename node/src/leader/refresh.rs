@@ -93,6 +93,7 @@ async fn recompute_run_times(shared: &Arc<SharedNodeState>, term: &LeaderTerm, w
                 spec: Box::new(task.spec),
                 policy: Box::new(status.policy.clone()),
                 next: Some(next),
+                due: None,
             };
             match propose_until_complete(shared, command).await {
                 Ok(()) => {

@@ -2,12 +2,14 @@
 
 use super::ticker::retry_search_later;
 use super::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::calendars::CalendarCache;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;
 use sched_core::command::{Command, SpoolAction, SpoolReleaseItem};
 use sched_core::ids::TaskId;
 use sched_core::plan::run_time_on_resume;
+use sched_core::schedule::Occurrences;
 use sched_core::tables::View;
 use sched_core::task::{NextRun, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
@@ -52,10 +54,10 @@ fn plan_spool_release(
     if meta.shutdown.is_some() {
         return Ok(Vec::new());
     }
-    let mut items = Vec::new();
+    let (mut items, mut calendars) = (Vec::new(), CalendarCache::default());
     for seq in meta.spool_head..meta.spool_tail.min(meta.spool_head + OPERATIONS_PER_STEP) {
         let (generation, next) = match state::spool_op(view, seq)?.map(|op| op.action) {
-            Some(SpoolAction::Enqueue(task)) => compute_run_time(view, zones, task, now)?,
+            Some(SpoolAction::Enqueue(task)) => compute_run_time(view, zones, &mut calendars, task, now)?,
             Some(SpoolAction::Dequeue { .. } | SpoolAction::Trigger { .. }) => (0, NextRun::Never),
             None => break,
         };
@@ -68,6 +70,7 @@ fn plan_spool_release(
 fn compute_run_time(
     view: &impl View,
     zones: &SystemZones,
+    calendars: &mut CalendarCache,
     id: TaskId,
     now: Timestamp,
 ) -> Result<(u64, NextRun), StorageFault> {
@@ -79,8 +82,9 @@ fn compute_run_time(
     if let Err(e) = &compiled {
         tracing::error!(task = %id, error = %e, "schedule does not compile, will retry later");
     }
+    let calendars = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
     let next = compiled
         .ok()
-        .and_then(|compiled| catch_panic(|| run_time_on_resume(&task.spec.schedule, &compiled, now)));
+        .and_then(|compiled| catch_panic(|| run_time_on_resume(&Occurrences::new(&compiled, &calendars), now)));
     Ok((status.generation, next.unwrap_or_else(|| retry_search_later(now, now))))
 }

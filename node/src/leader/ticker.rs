@@ -459,9 +459,7 @@ impl Planner {
         }
         let as_of = decision_time(&status, firing_since, now);
         round.behind |= as_of < now;
-        let calendars =
-            self.calendars
-                .get_or_compile(view, &*self.zones, &status.namespace, &status.bounds.calendars)?;
+        let calendars = self.calendars_of(view, &status)?;
         let alone = |why: &dyn std::fmt::Display| {
             tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
             // Later occurrences are found once the search works again.
@@ -494,6 +492,11 @@ impl Planner {
             .extend(immediately_assignable_runs(&status, &item, firing_since));
         round.fires.push(item);
         Ok(())
+    }
+
+    fn calendars_of(&mut self, view: &impl View, status: &TaskStatus) -> Result<Calendars, StorageFault> {
+        self.calendars
+            .get_or_compile(view, &*self.zones, &status.namespace, &status.bounds.calendars)
     }
 
     fn recurrence(
@@ -531,14 +534,13 @@ impl Planner {
         status: &TaskStatus,
         now: Timestamp,
     ) -> Result<(NextRun, Option<MissedRange>), StorageFault> {
-        let task = read_waiting_task(view, id)?;
         let compiled = self.recurrence(view, id, status)?.ok();
-        let calendars = Calendars::default();
+        let calendars = self.calendars_of(view, status)?;
         let anew = |compiled: Recurrence| {
-            let next = run_time_on_resume(&task.spec.schedule, &compiled, now);
-            // A pause is recorded as one range, regardless of calendars.
-            let paused = missed_during_pause(status, &mut Occurrences::new(&compiled, &calendars), now);
-            (next, paused)
+            let mut due = Occurrences::new(&compiled, &calendars);
+            let next = run_time_on_resume(&due, now);
+            // A pause is recorded as one range, with the occurrences that calendars close.
+            (next, missed_during_pause(status, &mut due, now))
         };
         let found = compiled.and_then(|compiled| catch_panic(|| anew(compiled)));
         Ok(found.unwrap_or_else(|| (retry_search_later(now, now), None)))
@@ -555,7 +557,9 @@ impl Planner {
         round: &mut DueBatch,
     ) -> Result<(), StorageFault> {
         let compiled = self.recurrence(view, id, status)?.ok();
-        let next = compiled.and_then(|compiled| catch_panic(|| next_run(compiled.next_after(searched_until), now)));
+        let (calendars, from) = (self.calendars_of(view, status)?, searched_until.plus_millis(1));
+        let search = |compiled: Recurrence| next_run(Occurrences::new(&compiled, &calendars).first_from(from), now);
+        let next = compiled.and_then(|compiled| catch_panic(|| search(compiled)));
         let next = next.unwrap_or_else(|| retry_search_later(searched_until, now));
         round.gave_up += u64::from(matches!(next, NextRun::GaveUp { .. }));
         round.others.push(Command::SearchedAgain {

@@ -222,6 +222,7 @@ fn a_run_that_moves_while_it_is_being_assigned_is_planned_again() {
         spec: Box::new(spec),
         policy: Box::default(),
         next: None,
+        due: None,
     });
     assert!(leader.list.has_changes());
     assert_eq!(leader.plan_task_ids(), [0; 0]);
