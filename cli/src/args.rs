@@ -8,7 +8,7 @@ mod lists;
 mod members;
 mod runs;
 
-pub(crate) use definitions::{Config, ConfigVerb, DeleteHistory, UpdateTaskArgs};
+pub(crate) use definitions::{Config, ConfigVerb, DeleteHistory, RevisionsArgs, UpdateTaskArgs};
 pub(crate) use import::{Import, ImportArgs, ImportVerb, KubernetesJobRunMode, SourceSystem};
 pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb, ReplaceNodeArgs};
@@ -140,6 +140,8 @@ pub(crate) enum Verb {
     Move(MoveTask),
     /// Change a task's definition
     Update(Box<UpdateTaskArgs>),
+    /// List, show and compare the definitions that a task has had
+    Revisions(RevisionsArgs),
     /// Run a task now
     Run(RunNow),
     /// Give failed or cancelled runs a new round of tries
@@ -165,7 +167,7 @@ pub(crate) enum Verb {
     List(ListTasksArgs),
     /// List runs, newest first
     Runs(ListRuns),
-    /// Delete ended runs and ledger lines of a task
+    /// Delete ended runs, ledger lines and earlier definitions of a task
     DeleteHistory(DeleteHistory),
     /// Show the output of a run
     Logs(Logs),

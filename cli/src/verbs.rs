@@ -17,6 +17,7 @@ mod members;
 mod namespaces;
 mod next;
 mod order;
+mod revisions;
 mod runs;
 mod secrets;
 mod take_over;
@@ -252,6 +253,7 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Dequeue(dequeue) => tasks::dequeue(cluster, &dequeue).await,
         Verb::Move(to) => tasks::move_task(cluster, &to).await,
         Verb::Update(change) => update::update(cluster, &change).await,
+        Verb::Revisions(args) => revisions::show_revisions(cluster, &args).await,
         Verb::Run(run) => runs::trigger_run(cluster, &run).await,
         Verb::Retry(runs) => runs::retry(cluster, &runs).await,
         Verb::Resolve(resolve) => runs::resolve_lost_runs(cluster, &resolve).await,

@@ -169,6 +169,7 @@ calls! {
     Logout          => Viewer,    Namespace, Changes, Leader,  Short,  "log out";
     Apply           => Submitter, Namespace, Changes, Leader,  Short,  "submit or change tasks";
     CancelAll       => Submitter, Namespace, Changes, Leader,  Short,  "cancel runs";
+    ListRevisions   => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
 }
 
 impl Call {

@@ -88,7 +88,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 22] = [
+const INVARIANTS: [Invariant; 23] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
@@ -103,6 +103,7 @@ const INVARIANTS: [Invariant; 22] = [
     assigned_runs_have_a_session,
     journals_belong_to_one_session,
     spool_has_no_gaps,
+    revisions_belong_to_a_task,
     names_belong_to_one_task,
     group_counters_match_runs,
     parents_list_waiting_tasks,
@@ -598,6 +599,16 @@ fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
     }
 }
 
+/// Each earlier definition is one of the newest of an existing task.
+fn revisions_belong_to_a_task(state: &State, findings: &mut Vec<String>) {
+    for key in state.index(Table::Revisions) {
+        let age = |id: RunId| state.tasks.get(&id.task)?.last_change().revision.checked_sub(id.number);
+        if !matches!(decode_run(key).and_then(age), Some(1..=crate::limits::REVISIONS_MAX)) {
+            findings.push(format!("the earlier definition {key:?} belongs to no task"));
+        }
+    }
+}
+
 /// Calendars with a source have a source status, and others have none.
 fn sources_have_a_status(state: &State, findings: &mut Vec<String>) {
     let (from, to) = Key::source_statuses_range();
@@ -633,7 +644,7 @@ fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
 }
 
 /// Tables of which only the keys are kept.
-const INDEXES: [Table; 10] = [
+const INDEXES: [Table; 11] = [
     Table::Waiting,
     Table::Ready,
     Table::Running,
@@ -644,6 +655,7 @@ const INDEXES: [Table; 10] = [
     Table::Calendars,
     Table::Access,
     Table::Lists,
+    Table::Revisions,
 ];
 
 impl State {

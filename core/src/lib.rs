@@ -24,6 +24,7 @@ pub mod limits;
 pub mod minute;
 pub mod notice;
 pub mod plan;
+pub mod revisions;
 pub mod run;
 pub mod schedule;
 pub mod session;

@@ -89,6 +89,10 @@ pub const DEPENDENTS_MAX: u32 = 1000;
 pub const BACKFILL_MAX: usize = 1000;
 /// Ledger lines kept per task, in addition to its runs.
 pub const LEDGER_LINES_MAX: u64 = 100;
+/// Earlier definitions kept per task: one reply lists them all.
+pub const REVISIONS_MAX: u64 = 20;
+/// Total size of a task's earlier definitions in bytes: a few of the largest. The newest is kept whatever its size.
+pub const REVISIONS_BYTES_MAX: usize = 256 * 1024;
 /// Parameters of a manual trigger.
 pub const TRIGGER_PARAMS_MAX: usize = 32;
 /// Longest duration in a policy: ten years.

@@ -86,6 +86,33 @@ pub struct Task {
     pub by: String,
     /// Trace of the call that submitted it.
     pub trace: Option<TraceContext>,
+    /// The change that gave it this definition; absent for the one that it was accepted with.
+    pub change: Option<DefinitionChange>,
+}
+
+/// A change of a task's definition by `update` or `move`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DefinitionChange {
+    /// Number of the new definition.
+    pub revision: u64,
+    /// Time of the change.
+    pub at: Timestamp,
+    /// Name of the caller.
+    pub by: String,
+    /// When the task got its schedule. A delay counts from then.
+    pub schedule_set_at: Timestamp,
+}
+
+impl Task {
+    /// Returns the last change. The acceptance counts as revision 1.
+    pub fn last_change(&self) -> DefinitionChange {
+        self.change.clone().unwrap_or_else(|| DefinitionChange {
+            revision: 1,
+            at: self.created_at,
+            by: self.by.clone(),
+            schedule_set_at: self.created_at,
+        })
+    }
 }
 
 /// Handling of occurrences that came due while no leader could start them.

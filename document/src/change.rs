@@ -7,6 +7,14 @@ use sched_core::Rejection;
 use sched_core::task::TaskSpec;
 use serde_json::{Map, Value};
 
+impl Document {
+    /// Whether it has a field of a definition, beside those that concern only the request.
+    pub fn has_definition_fields(&self) -> bool {
+        let mut names = fields().iter().map(|field| field.name.as_str());
+        names.any(|given| self.has(given) && ![name::LATE_OK, name::REQUEST_ID].contains(&given))
+    }
+}
+
 /// Returns the stored task with the given fields, and without the fields that are `unset`.
 ///
 /// The task is written as a document, the given fields are merged into it, and the result is read like any other document. The schedule and
@@ -20,9 +28,7 @@ pub fn apply_changes(
     unset: &[String],
     context: &Context<'_>,
 ) -> Result<Task, Rejection> {
-    let beside = |name: &str| ["late_ok", "request_id"].contains(&name);
-    let is_given = |field: &&Field| given.has(&field.name) && !beside(&field.name);
-    if unset.is_empty() && !fields().iter().any(|field| is_given(&field)) {
+    if unset.is_empty() && !given.has_definition_fields() {
         let problem = "names nothing to change; expected for example `policy.tries` 3";
         return Err(Rejection::invalid("update", problem));
     }

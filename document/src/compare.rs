@@ -9,6 +9,7 @@ use sched_core::task::TaskSpec;
 const RELATIVE_START_TOLERANCE_MS: i64 = 60_000;
 
 /// Returns the parts in which a stored task differs from the requested one. `starts_when_accepted` is as in [`crate::Task`].
+/// `accepted_at` is when the task got its schedule.
 pub fn differences(
     wanted: &TaskSpec,
     starts_when_accepted: bool,

@@ -11,6 +11,7 @@ mod change;
 mod cluster;
 mod event;
 mod ledger;
+mod revision;
 mod run;
 mod task;
 mod upcoming;
@@ -27,6 +28,7 @@ pub use change::{
 pub use cluster::{ClusterCheckView, FindingView, LatenessView, NodeView, SettingView, SpoolView, StatusView};
 pub use event::{DeletedTaskOrRunView, EventView, MissedOccurrencesView};
 pub use ledger::{LedgerView, OccurrenceView, list_occurrences_newest_first};
+pub use revision::{FieldDifference, RevisionView, decode_revision_spec};
 pub use run::{AttemptView, ChangedRunView, ProgressView, RunDetails, RunView};
 pub use task::{ChangedTaskView, PauseView, TaskDetails, TaskView, decode_task_spec};
 pub use upcoming::{ConcurrencyGroupView, MinuteTotalsView, UpcomingView};

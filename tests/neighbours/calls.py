@@ -24,7 +24,7 @@ CALLS = [
     ("post", "/tasks/{task}/run", {}, {}, OK),
     ("get", "/runs/{run}", None, {"wait": "30s"}, OK),
     *[("get", f"/runs/{{run}}/{part}", None, {}, OK) for part in ("explain", "output")],
-    *[("get", f"/tasks/{{task}}{part}", None, {}, OK) for part in ("", "/explain", "/ledger", "/next", "/runs")],
+    *[("get", f"/tasks/{{task}}{part}", None, {}, OK) for part in ("", "/explain", "/ledger", "/next", "/revisions", "/runs")],
     ("post", "/runs/{run}/resolve", {"as": "failed"}, {}, REFUSED),
     ("post", "/runs/{run}/cancel", None, {}, REFUSED),
     ("post", "/runs/{run}/retry", None, {}, REFUSED),

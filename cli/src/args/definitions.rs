@@ -25,8 +25,25 @@ pub(crate) struct UpdateTaskArgs {
     /// Remove a field from the task: policy.tries, schedule.until, labels.team; may be repeated
     #[arg(long, value_name = "FIELD")]
     pub(crate) unset: Vec<String>,
+    /// Restore this earlier definition, see `schedcli revisions`; other flags then change it
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u64>)]
+    pub(crate) to_revision: Option<u64>,
     #[command(flatten)]
     pub(crate) task: TaskFlags,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  schedcli revisions report\n  schedcli revisions report --diff 1")]
+pub(crate) struct RevisionsArgs {
+    /// The task
+    #[arg(value_name = "ID|NAME")]
+    pub(crate) task: String,
+    /// Print this revision as a document
+    #[arg(value_name = "REVISION", value_parser = parse_integer::<u64>)]
+    pub(crate) revision: Option<u64>,
+    /// Show what has changed from this revision to REVISION, or to the current one
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u64>)]
+    pub(crate) diff: Option<u64>,
 }
 
 #[derive(Args, Debug)]

@@ -1,6 +1,6 @@
 //! `update`: reads a task, changes the given fields, and writes it back, unless it has changed in between.
 
-use super::{CommandContext, current_folder, document_context, tasks};
+use super::{CommandContext, current_folder, document_context, revisions, tasks};
 use crate::args::UpdateTaskArgs;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, usage_error};
@@ -8,8 +8,8 @@ use crate::view;
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, v1};
 use sched_core::ids::{TaskId, TaskRef};
-use sched_document::apply_changes;
 use sched_document::view::decode_task_spec;
+use sched_document::{Task, apply_changes, name};
 
 /// How often it is read again because it changed in between.
 const CONFLICT_RETRIES_MAX: usize = 5;
@@ -26,10 +26,24 @@ pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> R
                 task.id
             )));
         };
-        let context = document_context(&zones, &folder, &stored.namespace);
-        let changed = apply_changes(&stored, &given, &args.unset, &context).map_err(usage_error)?;
+        let id = TaskRef::Id(TaskId(task.id));
+        let base = match args.to_revision {
+            Some(number) => revisions::find_revision(&revisions::fetch_revisions(cluster, &id).await?, number)?,
+            None => stored,
+        };
+        let changed = if args.to_revision.is_some() && args.unset.is_empty() && !given.has_definition_fields() {
+            Task {
+                spec: base,
+                late_ok: given.has(name::LATE_OK),
+                request_id: None,
+                starts_when_accepted: false,
+            }
+        } else {
+            let context = document_context(&zones, &folder, &base.namespace);
+            apply_changes(&base, &given, &args.unset, &context).map_err(usage_error)?
+        };
         let update = sched_client::Update {
-            task: TaskRef::Id(TaskId(task.id)),
+            task: id,
             generation: args.generation.unwrap_or(task.generation),
             spec: changed.spec,
             late_ok: changed.late_ok,

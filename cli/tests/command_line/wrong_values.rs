@@ -187,6 +187,8 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("move", "tz", "1 --at 2027-01-01", "Mars/Olympus", ZONE),
     invalid_case("move", "generation", "1 --in 1h", "x", NUMBER),
     invalid_case("update", "generation", "1 --tries 2", "x", NUMBER),
+    invalid_case("update", "to-revision", "1", "x", NUMBER),
+    invalid_case("revisions", "diff", "1", "x", NUMBER),
     invalid_case("delete-history", "before", "1 --yes", "noon", INSTANT),
     invalid_case(
         "delete-history",

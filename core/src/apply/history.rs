@@ -28,6 +28,10 @@ pub(super) fn delete<V: View>(
             runs += 1;
         }
     }
+    if let Some(before) = lines_before {
+        // An earlier definition can contain a secret that was entered by mistake.
+        ctx.delete_revisions(id, &ctx.task(id)?, before)?;
+    }
     let lines = match lines_before {
         Some(before) => delete_ledger_lines(ctx, id, before)?,
         None => 0,

@@ -29,6 +29,7 @@ mod requests;
 mod resolve;
 mod retain;
 mod retry;
+mod revisions;
 mod runs;
 mod search;
 mod session;

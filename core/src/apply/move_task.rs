@@ -2,12 +2,11 @@
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::submit::{queue_task, task_reply};
-use crate::codec::Kind;
 use crate::command::{DueOccurrences, MissedRange, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{TaskId, TaskRef};
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::tables::{Key, View};
+use crate::tables::View;
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
 pub(super) fn move_task<V: View>(
@@ -23,9 +22,10 @@ pub(super) fn move_task<V: View>(
     require_generation(id, &old, generation)?;
     // An ended task does not protect its calendars from deletion, but a manual run can revive it.
     ctx.require_calendars(&old.namespace, &old.bounds)?;
-    let mut task = ctx.task(id)?;
-    task.spec.schedule = schedule.clone();
-    ctx.put(&Key::Task(id), Kind::Task, &task);
+    let stored = ctx.task(id)?;
+    let mut spec = stored.spec.clone();
+    spec.schedule = schedule.clone();
+    let task = ctx.replace_definition(id, stored, spec)?;
     let mut status = old.clone();
     status.generation += 1;
     record_due_occurrences(ctx, id, &mut status, due);

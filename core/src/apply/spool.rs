@@ -10,6 +10,7 @@ use crate::limits;
 use crate::run::LedgerLineContent;
 use crate::tables::{Key, View};
 use crate::task::{NextRun, TaskState};
+use crate::time::Timestamp;
 
 /// Applies the oldest operations, in order, with the run times that the leader recomputed.
 pub(super) fn apply_spooled_operations<V: View>(
@@ -119,7 +120,7 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(())
     }
 
-    /// Deletes a task, its name and its labels. The caller deletes its runs and ledger lines.
+    /// Deletes a task, its name, its labels and its earlier definitions. The caller deletes its runs and ledger lines.
     pub(super) fn delete_task(&mut self, id: TaskId) -> Result<(), HandlerError> {
         let task = self.task(id)?;
         let status = self.status(id)?;
@@ -141,6 +142,7 @@ impl<V: View> ApplyContext<'_, V> {
             // An update can make others wait for a task in the spool.
             self.release_dependents(id, TaskState::Terminated)?;
         }
+        self.delete_revisions(id, &task, Timestamp::MAX)?;
         self.delete(&Key::Task(id));
         self.set_status(id, Some(&status), None)?;
         Ok(())

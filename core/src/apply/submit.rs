@@ -9,7 +9,7 @@ use crate::ids::TaskId;
 use crate::run::RunOrigin;
 use crate::schedule::Schedule;
 use crate::tables::{Key, View};
-use crate::task::{NextRun, Policy, TaskSpec, TaskState, TaskStatus};
+use crate::task::{DefinitionChange, NextRun, Policy, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;
@@ -21,6 +21,7 @@ struct NewTask<'a> {
     created_at: Timestamp,
     by: &'a str,
     trace: Option<TraceContext>,
+    change: Option<DefinitionChange>,
 }
 
 pub(super) fn submit<V: View>(
@@ -45,6 +46,7 @@ pub(super) fn submit<V: View>(
         created_at: ctx.now(),
         by: principal,
         trace: ctx.trace,
+        change: None,
     };
     ctx.put(&Key::Task(id), Kind::Task, &task);
     for (label, value) in &spec.labels {

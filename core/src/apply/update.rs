@@ -45,11 +45,7 @@ pub(super) fn update<V: View>(
     let waits_for = resolve_new_parents(ctx, id, &old, spec, next.is_some())?;
     let mut status = old.clone();
     update_name_and_label_indexes(ctx, id, &stored.spec, spec);
-    let task = Task {
-        spec: spec.clone(),
-        ..stored
-    };
-    ctx.put(&Key::Task(id), Kind::Task, &task);
+    let task = ctx.replace_definition(id, stored, spec.clone())?;
     status.generation += 1;
     status.policy = policy.clone();
     status.bounds = spec.bounds.clone();

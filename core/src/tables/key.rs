@@ -60,6 +60,8 @@ impl TaskList {
 pub enum Key<'a> {
     /// A task definition.
     Task(TaskId),
+    /// An earlier definition of a task, by number.
+    Revision(TaskId, u64),
     /// A task status.
     Status(TaskId),
     /// A run.
@@ -272,6 +274,7 @@ impl Key<'_> {
     pub fn table(&self) -> Table {
         match self {
             Key::Task(_) => Table::Tasks,
+            Key::Revision(..) => Table::Revisions,
             Key::Status(_) => Table::Status,
             Key::Run(_) => Table::Runs,
             Key::Spool(_) => Table::Spool,
@@ -305,6 +308,7 @@ impl Key<'_> {
         let mut out = Vec::with_capacity(40);
         match *self {
             Key::Task(id) | Key::Status(id) => out.extend_from_slice(&id.0.to_be_bytes()),
+            Key::Revision(task, number) => push_run_id(&mut out, RunId::new(task, number)),
             Key::Run(id) => push_run_id(&mut out, id),
             Key::Spool(seq) => out.extend_from_slice(&seq.to_be_bytes()),
             Key::Waiting(priority, due, what) => {

@@ -95,6 +95,8 @@ tables! {
     Lists = "lists",
     /// Notifications that wait to be sent, in order, and alarms by name.
     Notices = "notices",
+    /// Earlier definitions of tasks, by task and number.
+    Revisions = "revisions",
 }
 
 /// A stored key and value.

@@ -179,6 +179,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         | Call::GetCalendar
         | Call::ListCalendars
         | Call::ListGroups
+        | Call::ListRevisions
         | Call::Watch
         | Call::ShowSpool
         | Call::GetConfig

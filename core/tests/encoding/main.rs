@@ -389,6 +389,12 @@ fn encodings_match_the_golden_files() {
         created_at: t(1),
         by: "alice".into(),
         trace: Some(TRACE),
+        change: Some(sched_core::task::DefinitionChange {
+            revision: 3,
+            at: t(5),
+            by: "bob".into(),
+            schedule_set_at: t(4),
+        }),
     };
     assert_golden(Kind::Task, &task);
     assert_golden(Kind::TaskStatus, &status());

@@ -74,6 +74,7 @@ impl ScriptRunner {
                 "settings" => self.show_settings(&mut out),
                 "sources" => self.show_sources(&mut out),
                 "ledger" => self.show_ledger(&mut out, line.plain[0]),
+                "revisions" => self.show_revisions(&mut out, line.plain[0]),
                 "explain" => self.explain(&mut out, line.plain[0]),
                 "access" => access::show(&self.tables, &mut out),
                 "audit" => access::show_audit(&self.tables, &mut out),
@@ -621,6 +622,19 @@ impl ScriptRunner {
         };
         for line in lines.expect("readable").unwrap_or_else(|| vec!["there is none".into()]) {
             let _ = writeln!(out, "  {line}");
+        }
+    }
+
+    /// Shows the definitions of a task, newest first.
+    fn show_revisions(&self, out: &mut String, id: &str) {
+        let id = TaskId(id.parse().expect("task id"));
+        let task: Task = self.read(&Key::Task(id), Kind::Task).expect("task");
+        let earlier = sched_core::revisions::read_revisions(&self.tables, id, &task).expect("readable");
+        for task in std::iter::once(task).chain(earlier.into_iter().map(|(task, _)| task)) {
+            let change = task.last_change();
+            let (at, since) = (change.at.as_millis(), change.schedule_set_at.as_millis());
+            let (number, schedule) = (change.revision, task.spec.schedule);
+            let _ = writeln!(out, "  {number} at={at} by={} {schedule} since={since}", change.by);
         }
     }
 

@@ -249,7 +249,8 @@ async fn update_command(
     now: Timestamp,
 ) -> Result<(Command, Vec<String>), ApiError> {
     let (id, state, spec) = (stored.id, stored.status.state, &stored.task.spec);
-    let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, stored.task.created_at);
+    let schedule_set_at = stored.task.last_change().schedule_set_at;
+    let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, schedule_set_at);
     if state.is_ended() && !changed.is_empty() {
         let advice = format!("only a task that can still run can be changed; `schedcli dequeue {id}` frees its name");
         return Err(Rejection::wrong_state(format!("task {id}"), state.as_str(), advice).into());

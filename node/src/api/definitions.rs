@@ -1,9 +1,9 @@
-//! Updates of task definitions, deletion of history, and cluster settings.
+//! Updates and revisions of task definitions, deletion of history, and cluster settings.
 
 use super::changes::{TaskSnapshot, key_reused_error, propose, propose_with_retry, task_reply};
 use super::idempotency::RequestContext;
 use super::submit::jitter_seed;
-use super::{ApiContext, reads};
+use super::{ApiContext, reads, redact};
 use crate::auth::Caller;
 use crate::calendars::CalendarCache;
 use crate::rules::check_task;
@@ -18,10 +18,12 @@ use sched_core::config::{ALARM_RECEIVERS_KEY, Config};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
 use sched_core::plan::{first_run, keeps_due_cursor};
+use sched_core::revisions::read_revisions;
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, Table, View, decode_u64};
-use sched_core::task::{Policy, RunOutcome, TaskSpec, compile_schedule};
+use sched_core::task::{Policy, RunOutcome, Task, TaskSpec, compile_schedule};
 use sched_core::{Rejection, StorageFault, Timestamp, validate};
+use sched_document::differences;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::REDACTED_VALUE;
 use sched_proto::v1::{
@@ -151,6 +153,36 @@ fn keep_stored_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpe
         rule.dtstart_unix_ms.get_or_insert(dtstart.as_millis());
     }
     wire
+}
+
+pub(super) async fn list_revisions(
+    api: &ApiContext,
+    caller: &Caller,
+    call: v1::ListRevisionsRequest,
+) -> Result<v1::ListRevisionsReply, ApiError> {
+    let task = from_wire::task_ref(call.task)?;
+    reads::read_barrier(api).await?;
+    let view = api.replica.view();
+    let access = caller.authorize(&view, Call::ListRevisions)?;
+    let id = reads::resolve_task(&view, &access, &task)?;
+    let (current, _) = reads::task_and_status(&view, id)?;
+    let earlier = read_revisions(&view, id, &current).or_stop();
+    let mut all = vec![current];
+    all.extend(earlier.into_iter().map(|(task, _)| task));
+    let to_revision = |(index, task): (usize, &Task)| {
+        let change = task.last_change();
+        let before = all.get(index + 1).unwrap_or(task);
+        let changed = differences(&task.spec, false, &before.spec, change.at);
+        v1::Revision {
+            number: change.revision,
+            at_unix_ms: change.at.as_millis(),
+            by: change.by,
+            spec: Some(redact::redact_spec(&access, to_wire::task_spec(&task.spec))),
+            changed: changed.into_iter().map(str::to_owned).collect(),
+        }
+    };
+    let revisions = all.iter().enumerate().map(to_revision).collect();
+    Ok(v1::ListRevisionsReply { revisions })
 }
 
 /// Deletes in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues where the

@@ -6,12 +6,16 @@ use sched_proto::v1;
 
 /// Returns a task as the caller may see it.
 pub(super) fn redact_task(access: &Access, mut task: v1::Task) -> v1::Task {
-    if !access.rights.role.can_read_sensitive_values()
-        && let Some(spec) = &mut task.spec
-    {
-        redact(spec);
-    }
+    task.spec = task.spec.map(|spec| redact_spec(access, spec));
     task
+}
+
+/// Returns a definition as the caller may see it.
+pub(super) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSpec {
+    if !access.rights.role.can_read_sensitive_values() {
+        redact(&mut spec);
+    }
+    spec
 }
 
 /// Returns a run as the caller may see it. Its parameters are inputs, too.

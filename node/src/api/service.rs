@@ -83,6 +83,7 @@ serve! {
         set_config(SetConfigRequest) -> ConfigReply = definitions::set_config;
         explain(ExplainRequest) -> ExplainReply = reads::explain_task_or_run;
         get_task(GetTaskRequest) -> GetTaskReply = reads::get_task;
+        list_revisions(ListRevisionsRequest) -> ListRevisionsReply = definitions::list_revisions;
         list_tasks(ListTasksRequest) -> ListTasksReply = task_lists::list;
         get_run(GetRunRequest) -> GetRunReply = reads::get_run;
         list_runs(ListRunsRequest) -> ListRunsReply = lists::list_runs;

@@ -30,6 +30,11 @@ fn http_responses_match_cli_json_output() {
             ("/v1/tasks?label=team=a", &["list", "--label", "team=a"], Some("tasks")),
             ("/v1/tasks/report/runs", &["runs", "report"], Some("runs")),
             ("/v1/tasks/report/ledger", &["ledger", "report"], Some("occurrences")),
+            (
+                "/v1/tasks/report/revisions",
+                &["revisions", "report"],
+                Some("revisions"),
+            ),
             ("/v1/tasks/report/explain", &["explain", "report"], Some("lines")),
             (&format!("/v1/runs/{run}"), &["get", &run], None),
             ("/v1/spool", &["show", "spool"], Some("operations")),

@@ -2,6 +2,7 @@
 
 mod backup;
 mod calendars;
+mod changes;
 mod clocks;
 mod damage;
 mod dashboard;

@@ -14,8 +14,8 @@ use sched_core::task::TaskSpec;
 use sched_core::{Rejection, TaskId, Timestamp};
 use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListTasks, MoveTask, Pause, Time};
 use sched_document::view::{
-    AppliedTaskView, ChangedRunView, ChangedTaskView, DeletedHistoryView, OccurrenceView, TaskDetails, TaskView,
-    decode_task_spec, list_occurrences_newest_first,
+    AppliedTaskView, ChangedRunView, ChangedTaskView, DeletedHistoryView, OccurrenceView, RevisionView, TaskDetails,
+    TaskView, decode_task_spec, list_occurrences_newest_first,
 };
 use sched_document::{Context, Document, ScheduleExplanation, Task};
 use sched_proto::convert::to_wire;
@@ -77,6 +77,10 @@ pub(super) fn routes() -> Vec<Route> {
             "Lists the outcomes of a task's occurrences, newest first")
         .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_paged_response("occurrences"),
+        route!(GET "/tasks/{task}/revisions" [ListRevisions] list_revisions => RevisionView,
+            "Lists a task's current and earlier definitions, newest first; PUT with a document restores it")
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
+        .with_paged_response("revisions"),
         route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] list_next_occurrences(query: NextOccurrencesQuery) => ScheduleExplanation,
             "Lists a task's next occurrences, and describes its schedule")
         .with_namespace_parameter(NamespaceParameterUse::OfNames),
@@ -84,7 +88,7 @@ pub(super) fn routes() -> Vec<Route> {
             .with_namespace_parameter(NamespaceParameterUse::OfNames)
             .with_paged_response("lines"),
         route!(DELETE "/tasks/{task}/history" [DeleteHistory] delete_history(query: DeleteHistory) => DeletedHistoryView,
-            "Deletes ended runs and ledger lines of a task")
+            "Deletes ended runs, ledger lines and earlier definitions of a task")
         .with_namespace_parameter(NamespaceParameterUse::OfNames),
     ]
 }
@@ -322,6 +326,12 @@ async fn backfill(input: &ParsedRequest, request: Backfill) -> HandlerResult {
     let request = request.to_message(input.path_param("task"), &input.request_scope())?;
     let reply = input.call_grpc(request).await?;
     page_response(input, reply.runs.into_iter().map(ChangedRunView::from), "")
+}
+
+async fn list_revisions(input: &ParsedRequest) -> HandlerResult {
+    let task = Some(to_wire::task_ref(&input.task_ref_from_path()));
+    let reply = input.call_grpc(v1::ListRevisionsRequest { task }).await?;
+    page_response(input, reply.revisions.into_iter().map(RevisionView::from), "")
 }
 
 async fn explain(input: &ParsedRequest) -> HandlerResult {

@@ -55,6 +55,8 @@ struct Page {
     history: Vec<HistoryLine>,
     created: String,
     definition: String,
+    /// Each with its time as HTML.
+    revisions: Vec<(v1::Revision, String)>,
 }
 
 /// A run or a line of the ledger.
@@ -80,10 +82,11 @@ pub(super) async fn fetch_task(visit: &PageRequest, task: &str) -> Result<v1::Ge
 pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
     let reply = fetch_task(visit, task).await?;
     let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
-    let (lines, runs, ahead) = tokio::try_join!(
+    let (lines, runs, ahead, revisions) = tokio::try_join!(
         explain(visit, Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
         fetch_newest_runs(visit, task.id, None, RUNS_MAX),
         fetch_upcoming(visit, &task),
+        fetch_revisions(visit, task.id),
     )?;
     let marks = build_chart_marks(visit, &runs, &ledger, (&task, &ahead));
     let history = build_history(visit, task.id, &runs, ledger);
@@ -116,6 +119,7 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
         history,
         created: format_creation_info(&visit.clock, &task),
         definition: definition_yaml(&task)?,
+        revisions,
         name: name.clone(),
     };
     PageContent::new(&name, &page)
@@ -144,6 +148,17 @@ pub(super) async fn explain(visit: &PageRequest, subject: Subject) -> Result<Vec
     let request = v1::ExplainRequest { subject: Some(subject) };
     let lines = visit.read_local(request).await?.lines;
     Ok(lines.iter().map(|line| visit.clock.localize_instants(line)).collect())
+}
+
+/// Returns the definitions that a task has had, each with its time as HTML.
+async fn fetch_revisions(visit: &PageRequest, id: u64) -> Result<Vec<(v1::Revision, String)>, Problem> {
+    let task = task_ref_by_id(id);
+    let revisions = visit.read_local(v1::ListRevisionsRequest { task }).await?.revisions;
+    let with_time = |revision: v1::Revision| {
+        let at = visit.clock.short_html(revision.at_unix_ms);
+        (revision, at)
+    };
+    Ok(revisions.into_iter().map(with_time).collect())
 }
 
 /// Returns the next occurrences.

@@ -139,3 +139,9 @@ fn a_scan_of_the_waiting_queue_merges_its_priorities() {
     assert_eq!(due(&from, 2), [1, 2]);
     assert_eq!(due(&Key::waiting_range_until(Timestamp::from_millis(2)).1, 2), [3, 4]);
 }
+
+#[test]
+fn revisions_sort_by_task_and_number() {
+    let keys = [(1, 2), (1, 256), (2, 1)].map(|(task, number)| Key::Revision(TaskId(task), number).encode());
+    assert!(keys.is_sorted_by(|a, b| a < b));
+}

@@ -1,0 +1,29 @@
+//! Earlier definitions of a task. Each is the [`Task`] record that a change has replaced, so a task that never changes has none.
+
+use crate::codec::Kind;
+use crate::error::StorageFault;
+use crate::ids::TaskId;
+use crate::limits::REVISIONS_MAX;
+use crate::tables::{Key, Table, View, decode_record};
+use crate::task::Task;
+
+/// Returns the earlier definitions of a task, newest first, each with its stored size in bytes.
+///
+/// # Errors
+/// When the tables cannot be read or a record cannot be decoded.
+pub fn read_revisions(view: &impl View, id: TaskId, task: &Task) -> Result<Vec<(Task, usize)>, StorageFault> {
+    let current = task.change.as_ref().map_or(1, |change| change.revision);
+    let mut revisions = Vec::new();
+    for number in (current.saturating_sub(REVISIONS_MAX).max(1)..current).rev() {
+        let key = Key::Revision(id, number).encode();
+        // The oldest ones are deleted first.
+        let Some(value) = view.get(Table::Revisions, &key)? else {
+            break;
+        };
+        revisions.push((decode_record(Table::Revisions, &key, Kind::Task, &value)?, value.len()));
+    }
+    Ok(revisions)
+}
+
+#[cfg(test)]
+mod tests;

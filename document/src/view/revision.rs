@@ -1,0 +1,63 @@
+//! Definitions that a task has had.
+
+use super::{Instant, format_instant};
+use crate::{Document, Field, fields};
+use sched_core::Timestamp;
+use sched_core::task::TaskSpec;
+use sched_proto::convert::from_wire;
+use sched_proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// A definition of a task.
+#[derive(Serialize, JsonSchema, Debug)]
+pub struct RevisionView {
+    pub revision: u64,
+    pub at: Instant,
+    pub by: String,
+    /// The parts that differ from the revision before; empty for the oldest one.
+    pub changed: Vec<String>,
+    /// Absent for a form that this release does not know.
+    pub document: Option<Document>,
+}
+
+/// A field in which two definitions differ, with its items in each.
+#[derive(Serialize, Debug)]
+pub struct FieldDifference {
+    pub field: &'static str,
+    pub from: Vec<String>,
+    pub to: Vec<String>,
+}
+
+/// Returns the definition of a revision, unless it has a form that this release does not know.
+pub fn decode_revision_spec(revision: &v1::Revision) -> Option<TaskSpec> {
+    from_wire::task_spec(revision.spec.clone()?, Timestamp::from_millis(revision.at_unix_ms)).ok()
+}
+
+impl From<v1::Revision> for RevisionView {
+    fn from(revision: v1::Revision) -> Self {
+        Self {
+            document: decode_revision_spec(&revision).map(|spec| Document::from_spec(&spec)),
+            revision: revision.number,
+            at: format_instant(revision.at_unix_ms),
+            by: revision.by,
+            changed: revision.changed,
+        }
+    }
+}
+
+impl FieldDifference {
+    /// Returns the fields in which two documents differ.
+    pub fn between(from: &Document, to: &Document) -> Vec<Self> {
+        let items = |document: &Document, name: &str| match document.bytes(name) {
+            Some(bytes) => vec![bytes.escape_ascii().to_string()],
+            None => document.list(name).to_vec(),
+        };
+        let compare = |field: &'static Field| Self {
+            field: field.name.as_str(),
+            from: items(from, &field.name),
+            to: items(to, &field.name),
+        };
+        fields().iter().map(compare).filter(|one| one.from != one.to).collect()
+    }
+}
