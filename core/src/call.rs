@@ -170,6 +170,7 @@ calls! {
     Apply           => Submitter, Namespace, Changes, Leader,  Short,  "submit or change tasks";
     CancelAll       => Submitter, Namespace, Changes, Leader,  Short,  "cancel runs";
     ListRevisions   => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
+    ListOutcomes    => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
 }
 
 impl Call {

@@ -12,6 +12,7 @@ use crate::command::SpoolOp;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::minute::MinuteTotals;
+use crate::outcomes::OutcomeRecord;
 use crate::run::{Run, RunState};
 use crate::session::Session;
 use crate::tables::{
@@ -88,7 +89,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 23] = [
+const INVARIANTS: [Invariant; 24] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
@@ -97,6 +98,7 @@ const INVARIANTS: [Invariant; 23] = [
     parents_count_their_children,
     children_wait_only_for_a_reason,
     retention_reaches_every_ended_run,
+    tasks_count_their_outcome_records,
     deferred_runs_wait_for_a_live_run,
     task_states_fit_their_runs,
     due_runs_of_paused_tasks_are_paused,
@@ -198,8 +200,10 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     };
     let waiting = task_keys().filter(|key| matches!(key, Key::Waiting(..))).count() as u64;
     let ended = task_keys().filter(|key| matches!(key, Key::EndedTask(..))).count() as u64;
+    let named = task_keys().filter(|key| matches!(key, Key::NamedEndedTask(..))).count() as u64;
     let meta = &state.meta;
     let counts = [
+        ("named ended tasks", meta.named_ended_tasks, named),
         ("ended tasks", meta.ended_tasks, ended),
         ("tasks", meta.tasks, state.statuses.len() as u64),
         ("waiting", meta.waiting, waiting),
@@ -407,6 +411,18 @@ fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) 
         if oldest.is_none_or(|oldest| oldest.number > id.number) {
             findings.push(format!("run {id} has ended, but retention starts at {oldest:?}"));
         }
+    }
+}
+
+/// Each record of outcomes belongs to a task, which counts it.
+fn tasks_count_their_outcome_records(state: &State, findings: &mut Vec<String>) {
+    let owners = state
+        .index(Table::Outcomes)
+        .iter()
+        .map(|key| key.get(..8).and_then(decode_task));
+    let counted = |(id, status): (&TaskId, &TaskStatus)| vec![Some(*id); status.outcome_records as usize];
+    if !owners.eq(state.statuses.iter().flat_map(counted)) {
+        findings.push("the records of outcomes differ from the counters of the tasks".to_owned());
     }
 }
 
@@ -644,7 +660,8 @@ fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
 }
 
 /// Tables of which only the keys are kept.
-const INDEXES: [Table; 11] = [
+const INDEXES: [Table; 12] = [
+    Table::Outcomes,
     Table::Waiting,
     Table::Ready,
     Table::Running,
@@ -703,6 +720,7 @@ impl State {
                     let _: SourceStatus = decode_record(table, key, Kind::SourceStatus, value)?;
                 }
             }
+            Table::Outcomes => drop(decode_record::<OutcomeRecord>(table, key, Kind::Outcomes, value)?),
             Table::Access => self.access.put(&at, value)?,
             Table::Meta if key == Key::Meta.encode() => self.meta = decode_record(table, key, Kind::Meta, value)?,
             Table::Meta if decode_minute(key).is_some() => {

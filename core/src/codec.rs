@@ -56,7 +56,7 @@ pub enum Kind {
     AccessToken = 19,
     /// [`crate::access::Namespace`].
     Namespace = 20,
-    /// Number of tasks in a namespace that have not ended.
+    /// Number of tasks in a namespace that use its quota.
     TaskCount = 21,
     /// [`crate::access::Secret`].
     Secret = 22,
@@ -76,6 +76,8 @@ pub enum Kind {
     KeyCount = 29,
     /// [`crate::session::AbsentWorker`].
     Absent = 30,
+    /// [`crate::outcomes::OutcomeRecord`].
+    Outcomes = 31,
     /// Consensus: a vote.
     Vote = 32,
     /// Consensus: a log entry's header and payload.

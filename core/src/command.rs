@@ -278,6 +278,8 @@ pub enum Command {
         times: Vec<Timestamp>,
         /// Lets all runs start at once instead of one after the other.
         at_once: bool,
+        /// Also runs the occurrences that have finished or have an unfinished run.
+        repeat: bool,
     },
     /// Replaces the definition of a task.
     Update {
@@ -434,6 +436,8 @@ pub enum Command {
     CancelAll {
         /// Task.
         task: TaskRef,
+        /// Cancels only the runs of backfills.
+        only_backfills: bool,
     },
     /// Creates the children of a ready parent run.
     Expand {
@@ -514,7 +518,7 @@ impl Command {
             | Command::Trigger { task, .. }
             | Command::Pause { task, .. }
             | Command::Resume { task, .. }
-            | Command::CancelAll { task }
+            | Command::CancelAll { task, .. }
             | Command::Backfill { task, .. }
             | Command::DeleteHistory { task, .. } => Some(task),
             _ => None,
@@ -583,8 +587,15 @@ pub enum Reply {
         /// What the worker must do with each attempt it holds.
         dispositions: Vec<(RunId, AttemptToken, HeldAttemptAction)>,
     },
-    /// Runs that `Backfill` has created, or `CancelAll` has cancelled.
+    /// Runs that `CancelAll` has cancelled.
     Runs(Vec<RunId>),
+    /// Result of `Backfill`.
+    Backfilled {
+        /// Created runs, with their scheduled times.
+        runs: Vec<(RunId, Timestamp)>,
+        /// Number of occurrences that have finished or have an unfinished run.
+        left_out: u64,
+    },
     /// Result of `Configure`: all settings.
     Config(Box<Config>),
     /// Result of `DeleteHistory`.

@@ -93,6 +93,14 @@ pub const LEDGER_LINES_MAX: u64 = 100;
 pub const REVISIONS_MAX: u64 = 20;
 /// Total size of a task's earlier definitions in bytes: a few of the largest. The newest is kept whatever its size.
 pub const REVISIONS_BYTES_MAX: usize = 256 * 1024;
+/// Age after which the outcome of an occurrence may be deleted: a year, plus time to review it.
+pub const OUTCOME_AGE_MS_MAX: i64 = 400 * 86_400_000;
+/// Spans in one record of outcomes, which the end of each run writes again. A record with more is split in halves.
+pub const OUTCOME_SPANS_PER_RECORD_MAX: usize = 64;
+/// Records of outcomes of one task: enough for a new span in each minute of 400 days. Beyond it, the oldest are deleted.
+pub const OUTCOME_RECORDS_MAX: u32 = 20_000;
+/// How long newer runs do not displace a retried run that has ended: time to read its result. Retention reads it again meanwhile.
+pub const RETRIED_RUN_KEPT_MS: i64 = 60 * 60 * 1000;
 /// Parameters of a manual trigger.
 pub const TRIGGER_PARAMS_MAX: usize = 32;
 /// Longest duration in a policy: ten years.

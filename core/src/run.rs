@@ -35,6 +35,11 @@ impl RunOrigin {
     pub fn is_scheduled(&self) -> bool {
         matches!(self, RunOrigin::Scheduled | RunOrigin::CatchUp)
     }
+
+    /// Whether a backfill created the run.
+    pub fn is_backfill(&self) -> bool {
+        matches!(self, RunOrigin::Backfill(_))
+    }
 }
 
 /// State of a run.
@@ -389,6 +394,11 @@ impl Run {
             child: None,
             children: None,
         }
+    }
+
+    /// Whether the run stands for an occurrence of its task. A manual run does not.
+    pub fn has_occurrence(&self) -> bool {
+        !matches!(self.occurrence, RunOrigin::Manual(_))
     }
 
     /// Returns how much of its output the record keeps, in bytes.

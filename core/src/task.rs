@@ -15,7 +15,7 @@ pub use notify::{NotifyEvent, NotifyRule, NotifyTarget};
 pub use placement::{ConcurrencyGroup, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
-pub use status::{Pause, RetentionCursor, RunOutcome};
+pub use status::{CurrentRun, Pause, RetentionCursor, RunOutcome};
 
 use crate::ids::TaskId;
 use crate::schedule::{Bounds, RequiredOutcome, Schedule};
@@ -366,6 +366,12 @@ pub struct TaskStatus {
     pub failed_kept: u32,
     /// Where the kept finished and failed runs begin; see [`retention_cursor_mut`](Self::retention_cursor_mut).
     pub oldest: [Option<RetentionCursor>; 2],
+    /// Ended runs that retention keeps, see [`CurrentRun`].
+    pub current: [Option<CurrentRun>; 4],
+    /// Number of its records of outcomes ([`crate::outcomes`]).
+    pub outcome_records: u32,
+    /// Whether the definition has a name.
+    pub is_named: bool,
     /// Ledger lines ever written; the newest [`crate::limits::LEDGER_LINES_MAX`] are kept.
     pub ledger_lines: u64,
     /// When it entered an ended state; for retention.

@@ -6,7 +6,7 @@ mod tasks;
 mod value;
 
 pub use runs::{ListRuns, ResolveLostRun};
-pub use tasks::{Backfill, DeleteHistory, Dequeue, ListTasks, MoveTask, Pause};
+pub use tasks::{Backfill, DeleteHistory, Dequeue, ListOutcomes, ListTasks, MoveTask, Pause};
 pub use value::{Duration, InstantOrAge, Label, Time};
 
 use jiff::tz::TimeZone;

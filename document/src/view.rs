@@ -29,7 +29,7 @@ pub use cluster::{ClusterCheckView, FindingView, LatenessView, NodeView, Setting
 pub use event::{DeletedTaskOrRunView, EventView, MissedOccurrencesView};
 pub use ledger::{LedgerView, OccurrenceView, list_occurrences_newest_first};
 pub use revision::{FieldDifference, RevisionView, decode_revision_spec};
-pub use run::{AttemptView, ChangedRunView, ProgressView, RunDetails, RunView};
+pub use run::{AttemptView, BackfillView, BackfilledRunView, ChangedRunView, ProgressView, RunDetails, RunView};
 pub use task::{ChangedTaskView, PauseView, TaskDetails, TaskView, decode_task_spec};
 pub use upcoming::{ConcurrencyGroupView, MinuteTotalsView, UpcomingView};
 pub use workers::WorkerView;

@@ -162,7 +162,11 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
     page.gauge("tasks", "Tasks kept", meta.tasks);
-    page.gauge("tasks_ended", "Ended tasks kept", meta.ended_tasks);
+    page.gauge(
+        "tasks_ended",
+        "Ended tasks kept",
+        meta.ended_tasks + meta.named_ended_tasks,
+    );
     page.gauge(
         "replies",
         "Replies kept for repeated calls of the clients",

@@ -197,7 +197,7 @@ pub(crate) struct SetNamespace {
     /// ends with a slash
     #[arg(long, value_name = "IMAGE,…", value_delimiter = ',')]
     pub(crate) images: Vec<String>,
-    /// Maximum number of tasks that have not ended, or none for no limit
+    /// Maximum number of tasks that have not ended, or have a name and are not dequeued; none for no limit
     #[arg(long, value_name = "N|none")]
     pub(crate) tasks_max: Option<String>,
 }

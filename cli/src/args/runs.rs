@@ -26,12 +26,15 @@ pub(crate) struct RunNow {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Each run gets its scheduled time as SCHED_SCHEDULED_AT.\n\nExample:\n  schedcli backfill report --from 2027-03-01T00:00:00Z --to 2027-03-07T23:59:59Z"
+    after_help = "Occurrences that have finished or have an unfinished run are left out.\n\
+                  Each run gets its scheduled time as SCHED_SCHEDULED_AT.\n\
+                  `schedcli cancel --all --backfills TASK` ends a backfill.\n\n\
+                  Example:\n  schedcli backfill report --from 2027-03-01T00:00:00Z --to 2027-03-07T23:59:59Z"
 )]
 pub(crate) struct Backfill {
-    /// The task
-    #[arg(value_name = "ID|NAME")]
-    pub(crate) task: String,
+    /// The tasks
+    #[arg(value_name = "ID|NAME", required = true)]
+    pub(crate) tasks: Vec<String>,
     #[command(flatten)]
     pub(crate) request: request::Backfill,
     #[command(flatten)]
@@ -48,7 +51,8 @@ pub(crate) struct ExplainArgs {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Runs are listed as long as they are kept. Of the other lines, the newest 100 are listed.\n\nExample:\n  schedcli ledger report --limit 20"
+    after_help = "Runs are listed as long as they are kept. Of the other lines, the newest 100 are listed. The outcomes of older\n\
+                  occurrences are listed for 400 days.\n\nExample:\n  schedcli ledger report --limit 20"
 )]
 pub(crate) struct LedgerArgs {
     /// The task
@@ -57,6 +61,10 @@ pub(crate) struct LedgerArgs {
     /// Maximum number of lines
     #[arg(long, value_name = "N", default_value = "100", value_parser = parse_positive)]
     pub(crate) limit: u32,
+    #[command(flatten)]
+    pub(crate) request: request::ListOutcomes,
+    #[command(flatten)]
+    pub(crate) zone: TimeZoneArgs,
 }
 
 #[derive(Args, Debug)]
@@ -74,6 +82,9 @@ pub(crate) struct Cancel {
     /// Cancel all runs of these tasks that have not ended, not only the newest; the tasks stay scheduled
     #[arg(long)]
     pub(crate) all: bool,
+    /// With --all: only the runs of backfills
+    #[arg(long, requires = "all")]
+    pub(crate) backfills: bool,
 }
 
 #[derive(Args, Debug)]

@@ -14,7 +14,8 @@ use futures::StreamExt as _;
 use sched_client::{LogsQuery, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_document::view::{
-    ChangedRunView, DeletedHistoryView, RunView, State, TaskView, decode_task_spec, format_run_id,
+    BackfillView, BackfilledRunView, ChangedRunView, DeletedHistoryView, RunView, State, TaskView, decode_task_spec,
+    format_run_id,
 };
 use sched_proto::convert::to_wire;
 use std::time::Duration;
@@ -61,7 +62,7 @@ pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLo
 
 pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<(), CliError> {
     if args.all {
-        return cancel_all(cluster, &args.runs.runs).await;
+        return cancel_all(cluster, &args.runs.runs, args.backfills).await;
     }
     let client = &cluster.client;
     let alive = [
@@ -79,7 +80,7 @@ pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<()
     .await
 }
 
-async fn cancel_all(cluster: &CommandContext, tasks: &[String]) -> Result<(), CliError> {
+async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool) -> Result<(), CliError> {
     if let Some(run) = tasks.iter().find(|word| word.parse::<RunId>().is_ok()) {
         return Err(CliError::Usage(format!(
             "--all: {run} is a run; expected the id or name of a task"
@@ -87,7 +88,11 @@ async fn cancel_all(cluster: &CommandContext, tasks: &[String]) -> Result<(), Cl
     }
     let cancel = |task| {
         let task = Some(to_wire::task_ref(&task));
-        cluster.client.call(v1::CancelAllRequest { request: None, task })
+        cluster.client.call(v1::CancelAllRequest {
+            request: None,
+            task,
+            backfills,
+        })
     };
     let (replies, outcome) = call_for_each(cluster.task_refs(tasks), cancel).await;
     let runs = replies.into_iter().flat_map(|reply| reply.runs);
@@ -101,13 +106,53 @@ async fn cancel_all(cluster: &CommandContext, tasks: &[String]) -> Result<(), Cl
 
 pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Result<(), CliError> {
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;
-    let request = args
-        .request
-        .to_message(&args.task, &scope)
-        .map_err(request_field_usage_error)?;
-    let reply = cluster.client.call(request).await?;
-    let handles: Vec<ChangedRunView> = reply.runs.into_iter().map(ChangedRunView::from).collect();
-    print_run_handles(cluster, &handles, false)
+    // The tasks are backfilled in the order of this list.
+    let mut requests: Vec<(&str, v1::BackfillRequest)> = Vec::new();
+    for task in &args.tasks {
+        let request = args
+            .request
+            .to_message(task, &scope)
+            .map_err(request_field_usage_error)?;
+        if requests.iter().all(|(_, earlier)| earlier.task != request.task) {
+            requests.push((task.as_str(), request));
+        }
+    }
+    let (is_dry_run, has_several) = (args.request.dry_run, requests.len() > 1);
+    // A task that would be refused keeps all from being backfilled.
+    if has_several && !is_dry_run {
+        let check = |request| {
+            cluster.client.call(v1::BackfillRequest {
+                dry_run: true,
+                ..request
+            })
+        };
+        call_for_each(requests.iter().cloned(), check).await.1?;
+    }
+    let (mut runs, mut outcome) = (Vec::new(), Ok(()));
+    for (task, request) in requests {
+        let done = match cluster.client.call(request).await {
+            Ok(reply) => BackfillView::new(reply, is_dry_run),
+            Err(error) if !has_several => return Err(error.into()),
+            // Later tasks may need this one.
+            Err(error) => {
+                outcome = Err(CliError::About(format!("stopped at {task}"), Box::new(error)));
+                break;
+            }
+        };
+        if done.left_out > 0 {
+            let (task, count) = (output::escape_controls(task), done.left_out);
+            output::print_message(&format!(
+                "schedcli: {task}: occurrences left out: {count}; they have finished or have an unfinished run, and --repeat runs them too"
+            ));
+        }
+        runs.extend(done.runs);
+    }
+    let line = |one: &BackfilledRunView| match &one.run {
+        Some(run) => format!("{run}\n"),
+        None => format!("task {} would run for {}\n", one.task, one.scheduled_at),
+    };
+    cluster.print(&runs, |runs| runs.iter().map(line).collect())?;
+    outcome
 }
 
 /// Does the same to each run; a task stands for its newest run in one of these states.

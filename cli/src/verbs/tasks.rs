@@ -253,8 +253,18 @@ pub(super) async fn explain(cluster: &CommandContext, args: &ExplainArgs) -> Res
 /// Shows the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
 pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> Result<(), CliError> {
     let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
+    let scope = cluster.request_scope(args.zone.tz.as_deref())?;
+    let request = args
+        .request
+        .to_message(&args.task, &scope)
+        .map_err(request_field_usage_error)?;
     let reply = client.task(&task).await?;
     let zone = (cluster.global.output != Format::Wide).then(|| task_time_zone(&reply));
+    let before = request.before_unix_ms;
+    let outcomes = client.call(request).await?;
+    if outcomes.is_cut {
+        output::print_message("schedcli: this task has more outcomes than one list reads; --before shows older ones");
+    }
     let mut lines = reply.ledger;
     let mut readings = 1;
     // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
@@ -268,7 +278,7 @@ pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> 
         }
         readings += 1;
     };
-    let mut list = list_occurrences_newest_first(runs, lines);
+    let mut list = list_occurrences_newest_first(runs, lines, &outcomes, before);
     list.truncate(usize::try_from(args.limit).unwrap_or(usize::MAX));
     cluster.print(&list, |list| view::occurrence_table(list, zone.as_deref()))
 }

@@ -310,7 +310,10 @@ fn script_tasks_and_runs(cluster: &Fixture) {
     cluster.set_fixed_reply::<v1::TriggerRequest>(run_reply(1));
     cluster.set_fixed_reply::<v1::BackfillRequest>(v1::BackfillReply {
         runs: vec![run_id(1), run_id(2)],
+        scheduled_at_unix_ms: vec![NOW - 2000, NOW - 1000],
+        left_out: 0,
     });
+    cluster.set_fixed_reply::<v1::ListOutcomesRequest>(v1::ListOutcomesReply::default());
     cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
         runs: 3,
         ledger_lines: 1,

@@ -225,6 +225,8 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("runs", "label", "", "nonsense", "gpu=yes"),
     invalid_case("runs", "limit", "", "x", NUMBER),
     invalid_case("ledger", "limit", "report", "0", NUMBER),
+    invalid_case("ledger", "before", "report", "noon", INSTANT),
+    invalid_case("ledger", "tz", "report", "Mars/Olympus", ZONE),
     invalid_case("logs", "attempt", "1:1", "0", NUMBER),
     invalid_case("logs", "tail", "1:1", "x", NUMBER),
     invalid_case("wait", "timeout", "1", "soon", DURATION),

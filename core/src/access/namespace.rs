@@ -77,7 +77,7 @@ pub struct NamespaceRules {
     pub http: Option<EgressRule>,
     /// Domains to which mails may go, of tasks and notifications.
     pub mail_domains: AllowList,
-    /// Maximum number of tasks that have not ended.
+    /// Maximum number of tasks that have a name or have not ended. Dequeued ones do not count.
     pub tasks_max: Option<u64>,
     /// Images that containers and Jobs may have: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup` with any tag, or all below `ghcr.io/acme/`.
     pub images: AllowList,

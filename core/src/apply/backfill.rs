@@ -4,12 +4,14 @@ use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_stat
 use super::runs::{InitialRunState, NewRun};
 use crate::command::{CommandWithOrigin, Reply};
 use crate::error::Rejection;
-use crate::ids::TaskRef;
+use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
+use crate::outcomes::outcome_at;
 use crate::run::RunOrigin;
 use crate::tables::View;
-use crate::task::{ScheduleKind, TaskState};
+use crate::task::{OccurrenceOutcome, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
+use std::collections::BTreeSet;
 
 pub(super) fn backfill<V: View>(
     ctx: &mut ApplyContext<'_, V>,
@@ -17,7 +19,7 @@ pub(super) fn backfill<V: View>(
     task: &TaskRef,
     generation: u64,
     times: &[Timestamp],
-    at_once: bool,
+    (at_once, repeat): (bool, bool),
 ) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
     let id = ctx.resolve_task_ref(task)?;
@@ -27,6 +29,11 @@ pub(super) fn backfill<V: View>(
         return Err(wrong_task_state(id, &old, expected).into());
     }
     require_generation(id, &old, generation)?;
+    let asked = times.len();
+    let times = match repeat {
+        true => times.to_vec(),
+        false => open_occurrences(ctx, id, &old, times)?,
+    };
     let alive = old.live.len() + old.deferred.len();
     if alive + times.len() > limits::LIVE_RUNS_MAX {
         let what = format!(
@@ -38,7 +45,7 @@ pub(super) fn backfill<V: View>(
     }
     let mut status = old.clone();
     let mut created = Vec::with_capacity(times.len());
-    for at in times {
+    for at in &times {
         let place = if at_once || status.can_start_sequential_run() {
             InitialRunState::Ready
         } else {
@@ -49,9 +56,34 @@ pub(super) fn backfill<V: View>(
             scheduled_at: *at,
             params: Vec::new(),
         };
-        created.push(ctx.create_run(id, &mut status, new, place)?);
+        created.push((ctx.create_run(id, &mut status, new, place)?, *at));
     }
     ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(Reply::Runs(created))
+    Ok(Reply::Backfilled {
+        runs: created,
+        left_out: (asked - times.len()) as u64,
+    })
+}
+
+/// Returns the occurrences that have not finished and have no unfinished run. A LOST run is unfinished: it may still run.
+fn open_occurrences<V: View>(
+    ctx: &ApplyContext<'_, V>,
+    id: TaskId,
+    status: &TaskStatus,
+    times: &[Timestamp],
+) -> Result<Vec<Timestamp>, HandlerError> {
+    let mut open: BTreeSet<Timestamp> = times.iter().copied().collect();
+    for number in status.live.iter().chain(&status.deferred).chain(&status.lost) {
+        let run = ctx.run(RunId::new(id, *number))?;
+        if run.has_occurrence() {
+            open.remove(&run.scheduled_at);
+        }
+    }
+    for at in times {
+        if outcome_at(&*ctx.staged, id, *at)? == Some(OccurrenceOutcome::Finished) {
+            open.remove(at);
+        }
+    }
+    Ok(open.into_iter().collect())
 }

@@ -21,15 +21,23 @@ pub(super) fn cancel<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Resul
     })
 }
 
-pub(super) fn cancel_all<V: View>(ctx: &mut ApplyContext<'_, V>, task: &TaskRef) -> Result<Reply, HandlerError> {
+pub(super) fn cancel_all<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    task: &TaskRef,
+    only_backfills: bool,
+) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     // Deferred runs come first: the end of a live one would start them.
     let numbers = old.deferred.iter().chain(&old.live).chain(&old.lost);
-    let mut runs: Vec<RunId> = numbers.map(|number| RunId::new(id, *number)).collect();
+    let mut runs = Vec::new();
     let mut status = old.clone();
-    for run in &runs {
-        let run = ctx.run(*run)?;
+    for number in numbers {
+        let run = ctx.run(RunId::new(id, *number))?;
+        if only_backfills && !run.occurrence.is_backfill() {
+            continue;
+        }
+        runs.push(run.id);
         if !run.state.is_terminal() {
             ctx.stop_run(&mut status, &run, RunState::Terminated, "cancelled")?;
         }

@@ -7,7 +7,7 @@ use crate::ids::RunId;
 use crate::limits;
 use crate::run::RunOrigin;
 use crate::tables::{BacklogPeriod, SchedulerMetadata, View};
-use crate::task::{NextRun, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
+use crate::task::{NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 pub(super) fn fire_due_tasks<V: View>(
@@ -96,7 +96,7 @@ fn fire_task<V: View>(
     status.next = item.next;
     let is_end = status.kind == ScheduleKind::Chained && status.fail_reason.is_some();
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
-        ctx.record_missed_occurrences(id, &mut status, missed);
+        ctx.record_missed_occurrences(id, &mut status, missed)?;
     }
     if let Some(closed) = &item.closed {
         ctx.record_calendar_skipped_occurrences(id, &mut status, closed)?;
@@ -119,6 +119,7 @@ fn fire_task<V: View>(
             Ok(place) => place,
             Err(reason) => {
                 ctx.record_skipped(id, &mut status, *at, reason);
+                ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
                 continue;
             }
         };

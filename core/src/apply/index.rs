@@ -16,6 +16,7 @@ use crate::time::Timestamp;
 pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
     match status.state {
         TaskState::Spooled => None,
+        _ if status.is_kept_for_name() => Some(Key::NamedEndedTask(status.ended_at?, id)),
         state if state.is_ended() => Some(Key::EndedTask(status.ended_at?, id)),
         _ => {
             let due = match (&status.pause, status.next) {
@@ -144,6 +145,8 @@ impl<V: View> ApplyContext<'_, V> {
         self.meta.waiting = self.meta.waiting + waits(&after) - waits(&before);
         let is_over = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::EndedTask(..))));
         self.meta.ended_tasks = self.meta.ended_tasks + is_over(&after) - is_over(&before);
+        let is_kept = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::NamedEndedTask(..))));
+        self.meta.named_ended_tasks = self.meta.named_ended_tasks + is_kept(&after) - is_kept(&before);
         self.meta.tasks = self.meta.tasks + u64::from(new.is_some()) - u64::from(old.is_some());
         if old.map(|s| (s.state, s.next)) != new.map(|s| (s.state, s.next)) {
             self.emit_effect(LeaderHint::TaskChanged { task: id });

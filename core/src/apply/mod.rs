@@ -24,6 +24,7 @@ mod history;
 mod index;
 mod move_task;
 mod notice;
+mod outcomes;
 mod pause;
 mod requests;
 mod resolve;
@@ -142,7 +143,7 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         Command::Trigger { task, params } => trigger::trigger(ctx, item, task, params),
         Command::Retry { run } => retry::retry(ctx, *run),
         Command::Cancel { run } => cancel::cancel(ctx, *run),
-        Command::CancelAll { task } => cancel::cancel_all(ctx, task),
+        Command::CancelAll { task, only_backfills } => cancel::cancel_all(ctx, task, *only_backfills),
         Command::Pause { task, until, note } => pause::pause(ctx, task, *until, note),
         Command::Resume {
             task,
@@ -243,7 +244,8 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
             generation,
             times,
             at_once,
-        } => backfill::backfill(ctx, item, task, *generation, times, *at_once),
+            repeat,
+        } => backfill::backfill(ctx, item, task, *generation, times, (*at_once, *repeat)),
         Command::Update {
             task,
             generation,

@@ -28,7 +28,7 @@ pub(super) fn move_task<V: View>(
     let task = ctx.replace_definition(id, stored, spec)?;
     let mut status = old.clone();
     status.generation += 1;
-    record_due_occurrences(ctx, id, &mut status, due);
+    record_due_occurrences(ctx, id, &mut status, due)?;
     reschedule(ctx, id, &mut status, schedule, Default::default(), next)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(task_reply(id, task.spec.name, &status))
@@ -40,9 +40,9 @@ pub(super) fn record_due_occurrences<V: View>(
     id: TaskId,
     status: &mut TaskStatus,
     due: Option<&DueOccurrences>,
-) {
+) -> Result<(), StorageFault> {
     let Some(DueOccurrences { range, handled }) = due else {
-        return;
+        return Ok(());
     };
     let first = match status.next {
         NextRun::At(cursor) => cursor,
@@ -55,8 +55,9 @@ pub(super) fn record_due_occurrences<V: View>(
             count,
             ..range.clone()
         };
-        ctx.record_missed_occurrences(id, status, &left);
+        ctx.record_missed_occurrences(id, status, &left)?;
     }
+    Ok(())
 }
 
 /// Gives a task another schedule, with the parents and the ending that it waits for. A task in the spool stays there. The caller writes

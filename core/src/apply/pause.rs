@@ -59,7 +59,7 @@ pub(super) fn resume<V: View>(
     status.generation += 1;
     if status.state != TaskState::Spooled {
         if let Some(range) = paused {
-            ctx.record_missed_occurrences(id, &mut status, range);
+            ctx.record_missed_occurrences(id, &mut status, range)?;
         }
         if matches!(task.spec.schedule, Schedule::After { .. }) {
             // It keeps waiting for its parents, paused or not.

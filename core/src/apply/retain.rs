@@ -1,4 +1,7 @@
 //! `Retain`: applies the retention rules, in bounded steps.
+//!
+//! History is not state: the current runs of a task ([`crate::task::CurrentRun`]) and ended tasks with a name stay. Neither has an entry
+//! that is due in the index of expiries, so the janitor does not come back for them.
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::requests::update_key_count;
@@ -51,7 +54,10 @@ fn prune_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, too_many: bool
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
-    if old.expires_at().is_some_and(|at| too_many || at <= ctx.now()) {
+    if old
+        .expires_at()
+        .is_some_and(|at| too_many && !old.is_kept_for_name() || at <= ctx.now())
+    {
         delete_ended_task(ctx, id, &old)?;
         return Ok(true);
     }
@@ -92,8 +98,22 @@ fn expire_runs<V: View>(
             let ended_at = run.ended_at.unwrap_or(until);
             next = number + 1;
             if ended_at <= until {
-                ctx.delete_run(status, &run)?;
-                has_deleted = true;
+                let mut is_current = false;
+                for current in status
+                    .current
+                    .iter_mut()
+                    .flatten()
+                    .filter(|current| current.number == number)
+                {
+                    (current.is_overdue, is_current) = (true, true);
+                }
+                if is_current {
+                    let ended_at = Timestamp::MAX;
+                    left = Some(RetentionCursor { number, ended_at }.merge(left));
+                } else {
+                    ctx.delete_run(status, &run)?;
+                    has_deleted = true;
+                }
                 continue;
             }
             let bounds = RetentionCursor { number, ended_at }.merge(left);
@@ -115,7 +135,8 @@ fn expire_runs<V: View>(
     Ok(())
 }
 
-/// Deletes an ended task and everything that belongs to it. One with many runs takes several steps.
+/// Deletes an ended task and everything that belongs to it. One with many runs takes several steps. Of a task that is kept for its name,
+/// it only ends the LOST runs.
 fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
     let mut status = old.clone();
     for number in &old.lost {
@@ -126,6 +147,21 @@ fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &T
         if let Some(run) = ctx.find_run(RunId::new(id, *number))? {
             let reason = "lost, and no result was reported".to_owned();
             ctx.end_run(&mut status, &run, run.clone(), RunState::Failed, reason)?;
+        }
+    }
+    if status.is_kept_for_name() {
+        return Ok(ctx.set_status(id, Some(old), Some(&status))?);
+    }
+    for is_range in [false, true] {
+        if status.outcome_records > 0 {
+            let (from, to) = Key::outcomes_range(id, is_range, Timestamp::MIN, Timestamp::MAX);
+            for (key, _) in ctx
+                .staged
+                .scan(Table::Outcomes, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?
+            {
+                ctx.staged.delete(Table::Outcomes, key);
+                status.outcome_records = status.outcome_records.saturating_sub(1);
+            }
         }
     }
     for outcome in OUTCOMES {
@@ -139,7 +175,7 @@ fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &T
             ctx.delete_run(&mut status, &ctx.ended_run(RunId::new(id, number))?)?;
         }
     }
-    if status.finished_kept > 0 || status.failed_kept > 0 || !status.lost.is_empty() {
+    if status.finished_kept > 0 || status.failed_kept > 0 || status.outcome_records > 0 || !status.lost.is_empty() {
         // More runs than one step deletes: a later step deletes the task.
         return Ok(ctx.set_status(id, Some(old), Some(&status))?);
     }

@@ -156,6 +156,8 @@ impl<V: View> ApplyContext<'_, V> {
             status.turn = None;
         }
         status.lost.retain(|number| *number != new.id.number);
+        self.record_run_outcome(status, &new)?;
+        status.update_current_runs(&new, now);
         let (number, oldest) = (new.id.number, status.retention_cursor_mut(run_outcome(state)));
         *oldest = Some(RetentionCursor { number, ended_at: now }.merge(*oldest));
         match run_outcome(state) {
@@ -180,7 +182,7 @@ impl<V: View> ApplyContext<'_, V> {
             };
             status.dependents = self.update_dependents_after_run(new.id.task, ended)?;
         }
-        self.prune_ended_runs(status, new.id.task)
+        self.prune_ended_runs(status, new.id)
     }
 
     /// Releases the oldest deferred run if no other run is in its way. If runs may overlap, only runs that must run one after the other
@@ -231,50 +233,47 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     /// Deletes the oldest ended runs beyond the task's limits: normally one per ended run. After a change of the limits there may be many,
-    /// of which each ended run deletes a part.
-    fn prune_ended_runs(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), StorageFault> {
+    /// of which each ended run deletes a part. The run that has just ended, the current runs and recently retried ones stay in addition.
+    fn prune_ended_runs(&mut self, status: &mut TaskStatus, ended: RunId) -> Result<(), StorageFault> {
         let retention = status.policy.retention;
-        for (outcome, max) in [
-            (RunOutcome::Finished, retention.finished_max),
-            (RunOutcome::Failed, retention.failed_max),
+        let retried_since = self.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
+        for (outcome, kept, max) in [
+            (RunOutcome::Finished, status.finished_kept, retention.finished_max),
+            (RunOutcome::Failed, status.failed_kept, retention.failed_max),
         ] {
             // The newest run always stays, because `get` and `wait` read it.
-            let max = max.max(1);
-            for _ in 0..limits::PRUNED_RUNS_MAX {
-                let kept = if outcome == RunOutcome::Finished {
-                    status.finished_kept
+            let excess = kept.saturating_sub(max.max(1)).min(limits::PRUNED_RUNS_MAX) as usize;
+            let Some(oldest) = status.retention_cursor_mut(outcome).filter(|_| excess > 0) else {
+                continue;
+            };
+            // Most runs end like the one before, which saves a scan.
+            let is_listed =
+                |run: &Run| run.child.is_none() && run.state.is_terminal() && run_outcome(run.state) == outcome;
+            let runs: Vec<Run> = match self.find_run(RunId::new(ended.task, oldest.number))? {
+                Some(run) if excess == 1 && is_listed(&run) => vec![run],
+                _ => {
+                    let numbers = self.ended_run_numbers(ended.task, outcome, oldest.number, excess)?;
+                    let read = |number| self.ended_run(RunId::new(ended.task, number));
+                    numbers.into_iter().map(read).collect::<Result<_, _>>()?
+                }
+            };
+            let mut number = runs.last().map_or(oldest.number, |run| run.id.number + 1);
+            for run in &runs {
+                let is_current = status
+                    .current
+                    .iter()
+                    .flatten()
+                    .any(|current| current.number == run.id.number);
+                let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
+                if run.id == ended || is_current || is_retried {
+                    number = number.min(run.id.number);
                 } else {
-                    status.failed_kept
-                };
-                if kept <= max || !self.delete_oldest_run(status, task, outcome)? {
-                    break;
+                    self.delete_run(status, run)?;
                 }
             }
+            *status.retention_cursor_mut(outcome) = Some(RetentionCursor { number, ..oldest });
         }
         Ok(())
-    }
-
-    fn delete_oldest_run(
-        &mut self,
-        status: &mut TaskStatus,
-        task: TaskId,
-        outcome: RunOutcome,
-    ) -> Result<bool, StorageFault> {
-        let Some(oldest) = *status.retention_cursor_mut(outcome) else {
-            return Ok(false);
-        };
-        // Most runs end like the one before, which saves a scan.
-        let run = match self.find_run(RunId::new(task, oldest.number))? {
-            Some(run) if run.child.is_none() && run.state.is_terminal() && run_outcome(run.state) == outcome => run,
-            _ => match self.ended_run_numbers(task, outcome, oldest.number, 1)?.pop() {
-                Some(number) => self.ended_run(RunId::new(task, number))?,
-                None => return Ok(false),
-            },
-        };
-        let number = run.id.number + 1;
-        *status.retention_cursor_mut(outcome) = Some(RetentionCursor { number, ..oldest });
-        self.delete_run(status, &run)?;
-        Ok(true)
     }
 
     /// Returns the numbers of a task's ended runs with one outcome, from `first` on.
@@ -361,7 +360,12 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     /// Records occurrences that were missed for the same reason. The caller writes `status`.
-    pub(super) fn record_missed_occurrences(&mut self, task: TaskId, status: &mut TaskStatus, range: &MissedRange) {
+    pub(super) fn record_missed_occurrences(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        range: &MissedRange,
+    ) -> Result<(), StorageFault> {
         status.last_scheduled = status.last_scheduled.max(Some(range.last));
         status.occurrences += range.count;
         status.recent.missed_at = Some(self.now());
@@ -372,6 +376,12 @@ impl<V: View> ApplyContext<'_, V> {
             reason: range.reason.clone(),
         };
         self.append_ledger_line(task, status, fact);
+        self.record_outcome_without_run(
+            task,
+            status,
+            (range.first, range.last, range.count),
+            OccurrenceOutcome::Missed,
+        )
     }
 
     /// Records occurrences that a calendar closes. Extends the newest ledger line if they directly follow its occurrences. The caller
@@ -417,7 +427,12 @@ impl<V: View> ApplyContext<'_, V> {
             .recent
             .record_occurrences_without_run(OccurrenceOutcome::Skipped, range.count);
         self.append_ledger_line(task, status, fact);
-        Ok(())
+        self.record_outcome_without_run(
+            task,
+            status,
+            (range.first, range.last, range.count),
+            OccurrenceOutcome::Skipped,
+        )
     }
 
     /// Records a skipped occurrence. The caller writes `status`.

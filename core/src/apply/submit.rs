@@ -4,12 +4,13 @@ use super::ctx::{ApplyContext, HandlerError};
 use super::runs::{InitialRunState, NewRun};
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply, SpoolAction};
+use crate::config::Config;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
 use crate::run::RunOrigin;
 use crate::schedule::Schedule;
 use crate::tables::{Key, View};
-use crate::task::{DefinitionChange, NextRun, Policy, TaskSpec, TaskState, TaskStatus};
+use crate::task::{DefinitionChange, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;
@@ -40,6 +41,18 @@ pub(super) fn submit<V: View>(
     }
     // After the name: the tasks of a file that is applied again exist, and need no quota.
     ctx.require_task_quota(&spec.namespace)?;
+    if spec.name.is_some() && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
+        let (kept, most) = (
+            ctx.meta.named_ended_tasks,
+            Config::read(&*ctx.staged)?.ended_tasks_max(),
+        );
+        if kept >= most {
+            let problem = format!(
+                "{kept} ended tasks have a name, and keep_ended_tasks is {most}; dequeue some, raise the setting, or omit the name"
+            );
+            return Err(Rejection::invalid("name", problem).into());
+        }
+    }
     ctx.meta.last_task = id.0;
     let task = NewTask {
         spec,

@@ -10,11 +10,12 @@ use crate::limits::{
     CHANGES_PER_COMMAND_MAX, DEPENDENTS_MAX, ENTRY_CHANGES_MAX, ITEMS_PER_COMMAND_MAX, LIVE_RUNS_MAX,
     RUNS_PER_SESSION_EXPIRY_MAX, RUNS_PER_TASK_FIRING_MAX,
 };
+use crate::outcomes::{list_outcomes, outcome_at};
 use crate::run::{RunResult, Verdict};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::session::HeldAttemptAction;
 use crate::tables::{Change, Key, MemTables, Pair, SchedulerMetadata, StagedView, Table, View, read_record};
-use crate::task::{EncodedAction, NextRun, OverlapPolicy, Policy, TaskSpec};
+use crate::task::{EncodedAction, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, TaskSpec};
 use crate::time::Timestamp;
 use std::cell::Cell;
 
@@ -135,6 +136,7 @@ impl State {
             generation: 1,
             times: (0..LIVE_RUNS_MAX as i64).map(at_ms).collect(),
             at_once: true,
+            repeat: false,
         };
         self.apply_one(backfill);
         task
@@ -559,5 +561,122 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
         state.now += 1000;
     }
     // Six writes put and delete the keys of an unfinished run. They cancel out in the write-back buffer.
-    assert_eq!(cost, ((5, 0), 17), "(reads of a run, scans of all), writes of a run");
+    assert_eq!(cost, ((6, 0), 18), "(reads of a run, scans of all), writes of a run");
+}
+
+/// Gives occurrences an outcome, in this order: `Finished` or `Failed`.
+fn end_occurrences(state: &mut State, task: TaskId, session: SessionId, outcomes: &[(Timestamp, OccurrenceOutcome)]) {
+    let backfill = Command::Backfill {
+        task: TaskRef::Id(task),
+        generation: 1,
+        times: outcomes.iter().map(|(at, _)| *at).collect(),
+        at_once: true,
+        repeat: true,
+    };
+    let (Reply::Backfilled { runs, .. }, _) = state.apply_one(backfill) else {
+        panic!("not backfilled");
+    };
+    let runs: Vec<RunId> = runs.into_iter().map(|(run, _)| run).collect();
+    for ((run, token), (at, outcome)) in state.assign(&runs, session).into_iter().zip(outcomes) {
+        let verdict = match outcome {
+            OccurrenceOutcome::Finished => Verdict::Success,
+            _ => Verdict::Failure { reason: String::new() },
+        };
+        state.apply_one(Command::Complete {
+            run,
+            token,
+            session,
+            position: None,
+            result: Box::new(RunResult::new(verdict, *at, *at)),
+        });
+    }
+}
+
+fn outcome_bytes(state: &State) -> usize {
+    let records = state.tables.scan(Table::Outcomes, &[], &[0xff], usize::MAX).unwrap();
+    records.iter().map(|(key, value)| key.len() + value.len()).sum()
+}
+
+#[test]
+fn outcomes_in_any_order_match_a_plain_map() {
+    let mut state = State::new();
+    let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
+    let mut expected = std::collections::BTreeMap::new();
+    for round in 0..6u64 {
+        let pick = |n: u64| {
+            let random = crate::hash::splitmix64_finalize(round * 1000 + n);
+            let outcome = [OccurrenceOutcome::Finished, OccurrenceOutcome::Failed][usize::from(random >> 62 == 0)];
+            (at_ms((random % 800) as i64), outcome)
+        };
+        let outcomes: Vec<_> = (0..200).map(pick).collect();
+        end_occurrences(&mut state, task, session, &outcomes);
+        expected.extend(outcomes);
+        for at in (0..800).map(at_ms) {
+            assert_eq!(
+                outcome_at(&state.tables, task, at).unwrap(),
+                expected.get(&at).copied(),
+                "{at}"
+            );
+        }
+    }
+    let listed = list_outcomes(&state.tables, task, at_ms(400)).unwrap().spans;
+    let count: u64 = listed.iter().map(|span| span.count).sum();
+    assert_eq!(count, expected.range(..=at_ms(400)).count() as u64);
+    state.check();
+}
+
+#[test]
+fn outcomes_take_ten_bytes_at_worst_and_stay_for_400_days() {
+    let mut state = State::new();
+    let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
+    let add_minutes = |state: &mut State, count: i64| {
+        let outcome = |n: i64| [OccurrenceOutcome::Finished, OccurrenceOutcome::Failed][(n % 2) as usize];
+        let minute = |n: i64| (at_ms(state.now + n * 60_000 + n * n % 50_000), outcome(n));
+        let outcomes: Vec<_> = (0..count).map(minute).collect();
+        state.now += count * 60_000;
+        end_occurrences(state, task, session, &outcomes);
+        outcomes[0].0
+    };
+    state.now = 20_000 * DAY_MS;
+    let first = add_minutes(&mut state, 1000);
+    assert!(outcome_bytes(&state) <= 10_000, "{}", outcome_bytes(&state));
+    for (days, expected) in [(399, Some(OccurrenceOutcome::Finished)), (2, None)] {
+        state.now += days * DAY_MS;
+        add_minutes(&mut state, 100);
+        assert_eq!(outcome_at(&state.tables, task, first).unwrap(), expected);
+    }
+    state.check();
+}
+
+#[test]
+fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
+    let mut state = State::new();
+    let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
+    let outcomes = [
+        (at_ms(1), OccurrenceOutcome::Finished),
+        (at_ms(2), OccurrenceOutcome::Failed),
+    ];
+    end_occurrences(&mut state, task, session, &outcomes);
+    let spec = TaskSpec {
+        name: Some("once".into()),
+        ..TaskSpec::new(Schedule::Now, EncodedAction::default())
+    };
+    state.apply_one(Command::Submit {
+        spec: Box::new(spec),
+        policy: Box::default(),
+        first: NextRun::Never,
+    });
+    let run = RunId::new(TaskId(2), 1);
+    state.apply_one(Command::Cancel { run });
+    state.now += 30 * DAY_MS;
+    state.apply_one(Command::Retain {
+        expired: vec![task, run.task],
+        oldest: Vec::new(),
+        requests_until: Timestamp::EPOCH,
+    });
+    let meta = state.meta();
+    assert_eq!((meta.tasks, meta.finished, meta.failed, meta.ended_tasks), (2, 1, 1, 0));
+    let (from, to) = Key::task_expiries_range_until(at_ms(state.now + 9999 * DAY_MS));
+    assert_eq!(state.tables.scan(Table::Ended, &from, &to, 1).unwrap(), []);
+    state.check();
 }

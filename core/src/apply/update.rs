@@ -48,6 +48,7 @@ pub(super) fn update<V: View>(
     let task = ctx.replace_definition(id, stored, spec.clone())?;
     status.generation += 1;
     status.policy = policy.clone();
+    status.is_named = spec.name.is_some();
     status.bounds = spec.bounds.clone();
     status.queue = spec.action.queue.clone();
     if (&old.policy.run, &old.queue) != (&status.policy.run, &status.queue) {
@@ -55,7 +56,7 @@ pub(super) fn update<V: View>(
         ctx.requeue_waiting_children(id, &status)?;
     }
     if let Some(next) = next {
-        record_due_occurrences(ctx, id, &mut status, due);
+        record_due_occurrences(ctx, id, &mut status, due)?;
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
     }
     ctx.set_status(id, Some(&old), Some(&status))?;

@@ -71,10 +71,10 @@ pub(super) fn access_records_are_indexed(state: &State, findings: &mut Vec<Strin
     }
 }
 
-/// Each namespace counts its tasks that have not ended.
+/// Each namespace counts its tasks that use its quota.
 pub(super) fn namespaces_count_their_tasks(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-    for status in state.statuses.values().filter(|status| !status.state.is_ended()) {
+    for status in state.statuses.values().filter(|status| status.uses_task_quota()) {
         *expected.entry(Key::TaskCount(&status.namespace).encode()).or_default() += 1;
     }
     if expected != state.access.task_counts {

@@ -90,10 +90,14 @@ pub enum Key<'a> {
     EndedOfTask(TaskId, RunOutcome, u64),
     /// An ended task, by end time, for retention by count.
     EndedTask(Timestamp, TaskId),
+    /// An ended task that stays because of its name, by end time.
+    NamedEndedTask(Timestamp, TaskId),
     /// A task, by [`TaskStatus::next_expiry`](crate::task::TaskStatus::next_expiry), for retention by age.
     Expiry(Timestamp, TaskId),
     /// A ledger line.
     Ledger(TaskId, u64),
+    /// Outcomes of a task's occurrences up to an instant: spans, or a range (`true`).
+    Outcomes(TaskId, bool, Timestamp),
     /// A task name, by namespace.
     Name(&'a str, &'a str),
     /// A task with a label, by namespace, label and value.
@@ -140,7 +144,7 @@ pub enum Key<'a> {
     TokenExpiry(Timestamp, u64),
     /// Rules of a namespace.
     Namespace(&'a str),
-    /// Number of tasks in a namespace that have not ended.
+    /// Number of tasks in a namespace that use its quota.
     TaskCount(&'a str),
     /// A secret, by namespace and name.
     Secret(&'a str, &'a str),
@@ -239,6 +243,7 @@ const TAG_ENDED: u8 = 1;
 const TAG_ENDED_OF_TASK: u8 = 2;
 const TAG_ENDED_TASK: u8 = 3;
 const TAG_EXPIRY: u8 = 4;
+const TAG_NAMED_ENDED_TASK: u8 = 5;
 const TAG_WAITING_TASK: u8 = 1;
 const TAG_WAITING_RUN: u8 = 2;
 const TAG_GROUP: u8 = 1;
@@ -283,7 +288,9 @@ impl Key<'_> {
             Key::Running(..) | Key::Lost(_) | Key::Unfinished(..) => Table::Running,
             Key::Expanded(_) | Key::UnfinishedChild(_) | Key::WorkerChild(..) => Table::Running,
             Key::Ended(..) | Key::EndedOfTask(..) | Key::EndedTask(..) | Key::Expiry(..) => Table::Ended,
+            Key::NamedEndedTask(..) => Table::Ended,
             Key::Ledger(..) => Table::Ledger,
+            Key::Outcomes(..) => Table::Outcomes,
             Key::Name(..) => Table::Names,
             Key::Label(..) => Table::Labels,
             Key::Group(..) | Key::Blocked(..) | Key::Dependent(..) => Table::Groups,
@@ -368,11 +375,11 @@ impl Key<'_> {
                 out.push(outcome as u8);
                 out.extend_from_slice(&number.to_be_bytes());
             }
-            Key::EndedTask(at, task) | Key::Expiry(at, task) => {
-                out.push(if matches!(self, Key::Expiry(..)) {
-                    TAG_EXPIRY
-                } else {
-                    TAG_ENDED_TASK
+            Key::EndedTask(at, task) | Key::NamedEndedTask(at, task) | Key::Expiry(at, task) => {
+                out.push(match self {
+                    Key::Expiry(..) => TAG_EXPIRY,
+                    Key::NamedEndedTask(..) => TAG_NAMED_ENDED_TASK,
+                    _ => TAG_ENDED_TASK,
                 });
                 out.extend_from_slice(&encode_time(at));
                 out.extend_from_slice(&task.0.to_be_bytes());
@@ -380,6 +387,11 @@ impl Key<'_> {
             Key::Ledger(task, line) => {
                 out.extend_from_slice(&task.0.to_be_bytes());
                 out.extend_from_slice(&line.to_be_bytes());
+            }
+            Key::Outcomes(task, is_range, until) => {
+                out.extend_from_slice(&task.0.to_be_bytes());
+                out.push(u8::from(is_range));
+                out.extend_from_slice(&encode_time(until));
             }
             Key::Name(namespace, name) => {
                 push_text(&mut out, namespace);
@@ -596,6 +608,11 @@ impl Key<'_> {
         tag_range_until(TAG_ENDED_TASK, until)
     }
 
+    /// Returns the range of the ended tasks that stay because of their names.
+    pub fn named_ended_tasks_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_NAMED_ENDED_TASK], vec![TAG_NAMED_ENDED_TASK + 1])
+    }
+
     /// Returns the range of the tasks whose next expiry is at or before `until`.
     pub fn task_expiries_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         tag_range_until(TAG_EXPIRY, until)
@@ -604,6 +621,12 @@ impl Key<'_> {
     /// Returns the range of a task's ledger lines from number `first` on.
     pub fn ledger_range(task: TaskId, first: u64) -> (Vec<u8>, Vec<u8>) {
         (Key::Ledger(task, first).encode(), (task.0 + 1).to_be_bytes().to_vec())
+    }
+
+    /// Returns the range of a task's records of outcomes between two instants, both included.
+    pub fn outcomes_range(task: TaskId, is_range: bool, from: Timestamp, to: Timestamp) -> (Vec<u8>, Vec<u8>) {
+        let key = |until| Key::Outcomes(task, is_range, until).encode();
+        (key(from), [key(to), vec![0]].concat())
     }
 
     /// Returns the range of the task names of a namespace that begin with `prefix`.
@@ -896,6 +919,11 @@ pub fn decode_trailing_task_id(key: &[u8]) -> Option<TaskId> {
 pub fn decode_task_list_entry(key: &[u8]) -> Option<(Timestamp, TaskId)> {
     let at = key.len().checked_sub(16)?;
     Some((time_at(key, at)?, TaskId(u64_at(key, at + 8)?)))
+}
+
+/// Decodes the instant in the key of a record of outcomes.
+pub fn decode_outcomes_key(key: &[u8]) -> Option<Timestamp> {
+    time_at(key, 9)
 }
 
 /// Decodes the key of a minute's totals into its beginning.

@@ -15,8 +15,8 @@ pub use inline_key::InlineKey;
 pub use key::{
     Key, ReadyPosition, TaskList, WaitingEntry, decode_absent_of_token, decode_access_token, decode_calendar,
     decode_due_time, decode_ended_run_key, decode_group, decode_key_count, decode_label, decode_minute,
-    decode_namespace, decode_notice, decode_ready_list_key, decode_run, decode_secret, decode_session,
-    decode_source_status, decode_task, decode_task_list_entry, decode_trailing_task_id, decode_u64,
+    decode_namespace, decode_notice, decode_outcomes_key, decode_ready_list_key, decode_run, decode_secret,
+    decode_session, decode_source_status, decode_task, decode_task_list_entry, decode_trailing_task_id, decode_u64,
     decode_waiting_queue_key, scan_waiting_queue,
 };
 pub use memory::MemTables;
@@ -73,6 +73,8 @@ tables! {
     Ended = "ended",
     /// Ledger lines, by task.
     Ledger = "ledger",
+    /// Outcomes of occurrences, by task and time.
+    Outcomes = "outcomes",
     /// Tasks by namespace and name.
     Names = "names",
     /// Tasks by label.
@@ -193,8 +195,10 @@ pub struct SchedulerMetadata {
     pub tasks: u64,
     /// Remembered replies to the client library.
     pub requests: u64,
-    /// Ended tasks in the tables.
+    /// Ended tasks that retention may delete.
     pub ended_tasks: u64,
+    /// Ended tasks that stay because of their names.
+    pub named_ended_tasks: u64,
     /// Calendars in the tables.
     pub calendars: u64,
     /// Newest generation of any calendar.

@@ -4,6 +4,7 @@ use super::{
     ExecutionLocation, NextRun, OverlapPolicy, Policy, RecentActivity, ScheduleKind, TaskSpec, TaskState, TaskStatus,
 };
 use crate::lease;
+use crate::run::{Run, RunState};
 use crate::schedule::RequiredOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,23 @@ impl RetentionCursor {
     }
 }
 
+/// An ended run that is still the state of its task, so that retention keeps it. A task that can run again has four, which are
+/// mostly the same:
+///
+/// 1. the one with the highest number, which `logs` and `wait` read;
+/// 2. the one with the latest scheduled time;
+/// 3. the latest that finished;
+/// 4. the latest that finished and has an occurrence, which other tasks may need.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CurrentRun {
+    /// Run number.
+    pub number: u64,
+    /// Due time.
+    pub scheduled_at: Timestamp,
+    /// Whether retention by age has passed it, and must come back once another run replaces it.
+    pub is_overdue: bool,
+}
+
 impl TaskStatus {
     /// Returns the status of a task that was just accepted.
     pub(crate) fn new(spec: &TaskSpec, policy: &Policy, next: NextRun) -> Self {
@@ -70,6 +88,9 @@ impl TaskStatus {
             finished_kept: 0,
             failed_kept: 0,
             oldest: [None; 2],
+            current: [None; 4],
+            outcome_records: 0,
+            is_named: spec.name.is_some(),
             ledger_lines: 0,
             ended_at: None,
             turn: None,
@@ -83,8 +104,55 @@ impl TaskStatus {
         &mut self.oldest[usize::from(outcome == RunOutcome::Failed)]
     }
 
-    /// Returns when an ended task is deleted. One that was dequeued during a run stays until the run ends.
+    /// Lets a run that has just ended replace the current runs that are older.
+    pub(crate) fn update_current_runs(&mut self, run: &Run, now: Timestamp) {
+        if self.kind == ScheduleKind::OneShot {
+            return;
+        }
+        let new = CurrentRun {
+            number: run.id.number,
+            scheduled_at: run.scheduled_at,
+            is_overdue: false,
+        };
+        // Only the times of a schedule show whether a backfill is of an older day.
+        let is_dated = !run.occurrence.is_backfill() || self.kind == ScheduleKind::Periodic;
+        // A run from the future is from before the clock was set back.
+        let is_later = |old: CurrentRun| {
+            is_dated && (new.scheduled_at, new.number) >= (old.scheduled_at, old.number) || old.scheduled_at > now
+        };
+        let has_finished = run.state == RunState::Finished;
+        let replaces = [
+            self.current[0].is_none_or(|old| new.number >= old.number),
+            self.current[1].is_none_or(is_later),
+            self.current[2].is_none_or(is_later) && has_finished,
+            self.current[3].is_none_or(is_later) && has_finished && run.has_occurrence(),
+        ];
+        for (current, replaces) in self.current.iter_mut().zip(replaces) {
+            if replaces && current.replace(new).is_some_and(|old| old.is_overdue) {
+                self.oldest
+                    .iter_mut()
+                    .flatten()
+                    .for_each(|oldest| oldest.ended_at = Timestamp::MIN);
+            }
+        }
+    }
+
+    /// Whether the task has ended, and stays until it is dequeued. Its name would otherwise be free, and its file would run it again.
+    pub fn is_kept_for_name(&self) -> bool {
+        self.is_named && matches!(self.state, TaskState::Finished | TaskState::Failed)
+    }
+
+    /// Whether the task counts against the limit of its namespace.
+    pub fn uses_task_quota(&self) -> bool {
+        !self.state.is_ended() || self.is_kept_for_name()
+    }
+
+    /// Returns when the LOST runs of an ended task fail, and the task is deleted unless it is kept for its name. One that was dequeued
+    /// during a run stays until the run ends.
     pub fn expires_at(&self) -> Option<Timestamp> {
+        if self.is_kept_for_name() && self.lost.is_empty() {
+            return None;
+        }
         let ended_at = self.ended_at.filter(|_| self.state.is_ended() && !self.is_busy())?;
         Some(ended_at.plus_millis(self.policy.retention.age_ms_max(self.state != TaskState::Failed)))
     }

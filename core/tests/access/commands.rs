@@ -73,6 +73,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             generation: 1,
             times: Vec::new(),
             at_once: false,
+            repeat: false,
         },
         Call::DeleteHistory => Command::DeleteHistory {
             task,
@@ -81,7 +82,10 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         },
         Call::Retry => Command::Retry { run },
         Call::Cancel => Command::Cancel { run },
-        Call::CancelAll => Command::CancelAll { task },
+        Call::CancelAll => Command::CancelAll {
+            task,
+            only_backfills: false,
+        },
         Call::Resolve => Command::Resolve {
             run,
             resolution: LostRunOutcome::Failed,
@@ -180,6 +184,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         | Call::ListCalendars
         | Call::ListGroups
         | Call::ListRevisions
+        | Call::ListOutcomes
         | Call::Watch
         | Call::ShowSpool
         | Call::GetConfig

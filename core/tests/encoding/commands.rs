@@ -99,6 +99,7 @@ pub(super) fn commands() -> Vec<Command> {
             generation: 2,
             times: vec![t(1), t(2)],
             at_once: true,
+            repeat: true,
         },
         Command::SearchedAgain {
             task: TaskId(7),
@@ -266,6 +267,7 @@ pub(super) fn commands() -> Vec<Command> {
     .chain(changes().into_iter().map(|change| Command::Access(Box::new(change))))
     .chain([Command::CancelAll {
         task: TaskRef::Id(TaskId(1)),
+        only_backfills: true,
     }])
     .collect()
 }

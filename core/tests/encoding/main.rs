@@ -161,6 +161,18 @@ fn status() -> TaskStatus {
             }),
             None,
         ],
+        current: [
+            None,
+            Some(sched_core::task::CurrentRun {
+                number: 2,
+                scheduled_at: t(7),
+                is_overdue: true,
+            }),
+            None,
+            None,
+        ],
+        outcome_records: 2,
+        is_named: true,
         failed_kept: 1,
         ledger_lines: 6,
         ended_at: None,
@@ -485,6 +497,13 @@ fn encodings_match_the_golden_files() {
         reason: "old".into(),
     };
     assert_golden(Kind::LedgerLine, &LedgerLine { at: t(1), fact });
+    let span = sched_core::outcomes::Span {
+        first: t(1),
+        last: t(5),
+        count: 3,
+        outcome: OccurrenceOutcome::Failed,
+    };
+    assert_golden(Kind::Outcomes, &sched_core::outcomes::OutcomeRecord::new(t(6), &[span]));
     assert_golden(Kind::Config, &config());
     let calendar = Calendar {
         spec: calendar(),

@@ -374,6 +374,7 @@ impl World {
             12 => match self.run_id() {
                 run if run.number % 3 == 0 => Command::CancelAll {
                     task: TaskRef::Id(run.task),
+                    only_backfills: run.number % 2 == 0,
                 },
                 run => Command::Cancel { run },
             },
@@ -472,6 +473,7 @@ impl World {
                     .map(|n| Timestamp::from_millis(n as i64))
                     .collect(),
                 at_once: self.rng.one_in(2),
+                repeat: self.rng.one_in(2),
             },
             34 | 35 => self.update(),
             36 => self.configure(),

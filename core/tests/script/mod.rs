@@ -79,6 +79,7 @@ impl ScriptRunner {
                 "access" => access::show(&self.tables, &mut out),
                 "audit" => access::show_audit(&self.tables, &mut out),
                 "lists" => recent::show(&self.tables, &mut out),
+                "outcomes" => recent::show_outcomes(&self.tables, &mut out, line.plain[0]),
                 "minutes" => recent::show_minutes(&self.tables, &mut out),
                 "selected" => self.show_selected_workers(&mut out, line.plain[0]),
                 "come-and-go" => self.open_and_close_sessions(&line),
@@ -269,7 +270,10 @@ impl ScriptRunner {
             },
             "retry" => Command::Retry { run: run_id(word(0)) },
             "cancel" => Command::Cancel { run: run_id(word(0)) },
-            "cancel-all" => Command::CancelAll { task: nth_task() },
+            "cancel-all" => Command::CancelAll {
+                task: nth_task(),
+                only_backfills: line.has("backfills"),
+            },
             "pause" => Command::Pause {
                 task: nth_task(),
                 until: line.timestamp("until"),
@@ -286,6 +290,7 @@ impl ScriptRunner {
                 generation,
                 times: times(line, "times"),
                 at_once: line.has("at-once"),
+                repeat: line.has("repeat"),
             },
             "clear-spool" => Command::ClearSpool {
                 upto: line.number("upto").unwrap_or(u64::MAX),

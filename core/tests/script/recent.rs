@@ -53,3 +53,15 @@ pub(super) fn show_minutes(tables: &MemTables, out: &mut String) {
         );
     }
 }
+
+/// Shows the outcomes of a task's occurrences.
+pub(super) fn show_outcomes(tables: &MemTables, out: &mut String, task: &str) {
+    let task = TaskId(task.parse().expect("task id"));
+    let list = sched_core::outcomes::list_outcomes(tables, task, Timestamp::MAX).expect("readable");
+    for (kind, spans) in [("span", list.spans), ("range", list.ranges)] {
+        for span in spans {
+            let (first, last, outcome) = (span.first.as_millis(), span.last.as_millis(), span.outcome.as_str());
+            let _ = writeln!(out, "  {kind} {first}..{last}/{} {outcome}", span.count);
+        }
+    }
+}

@@ -65,6 +65,13 @@ pub(super) fn show_reply(reply: &Reply) -> String {
             let runs: Vec<String> = runs.iter().map(RunId::to_string).collect();
             format!("runs [{}]", runs.join(", "))
         }
+        Reply::Backfilled { runs, left_out } => {
+            let runs = show_reply(&Reply::Runs(runs.iter().map(|(run, _)| *run).collect()));
+            match left_out {
+                0 => runs,
+                _ => format!("{runs} left out {left_out}"),
+            }
+        }
         Reply::AccessToken { id } => format!("token {id}"),
         Reply::Calendar { generation } => format!("calendar at {generation}"),
         Reply::Completed { current } => format!("completed current={current}"),

@@ -160,6 +160,14 @@ pub struct Backfill {
     #[arg(long)]
     #[serde(default)]
     at_once: bool,
+    /// Also run the occurrences that have finished or have an unfinished run
+    #[arg(long)]
+    #[serde(default)]
+    repeat: bool,
+    /// Show the occurrences that would run, and change nothing
+    #[arg(long)]
+    #[serde(default)]
+    pub dry_run: bool,
 }
 
 impl Backfill {
@@ -171,6 +179,27 @@ impl Backfill {
             from_unix_ms: self.from.unix_ms("from", scope)?,
             to_unix_ms: self.to.unix_ms("to", scope)?,
             at_once: self.at_once,
+            repeat: self.repeat,
+            dry_run: self.dry_run,
+        })
+    }
+}
+
+/// The part of a task's ledger to list.
+#[derive(Args, Deserialize, JsonSchema, Debug)]
+#[group(skip)]
+pub struct ListOutcomes {
+    /// Only occurrences before this time, or this long ago: 30d
+    #[arg(long, value_name = "T")]
+    before: Option<InstantOrAge>,
+}
+
+impl ListOutcomes {
+    /// Returns the message for a task.
+    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> Result<v1::ListOutcomesRequest, Rejection> {
+        Ok(v1::ListOutcomesRequest {
+            task: scope.parse_task_ref(task),
+            before_unix_ms: InstantOrAge::optional_unix_ms(&self.before, "before", scope)?,
         })
     }
 }

@@ -1,10 +1,16 @@
 //! A task's ledger: its lines, and the outcomes of all its occurrences.
 
 use super::{Instant, RunView, State, format_instant, format_optional_instant, format_run_id};
+use sched_core::outcomes::Span;
+use sched_core::task::OccurrenceOutcome;
+use sched_proto::convert::to_wire;
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::cmp::Reverse;
+
+/// Reason of the occurrences that are listed without their runs or lines.
+const SUMMARY: &str = "only the outcome is listed";
 
 /// A line of a task's ledger.
 #[derive(Serialize, JsonSchema, Debug)]
@@ -79,7 +85,8 @@ pub struct OccurrenceView {
     pub last: Option<Instant>,
     pub count: u64,
     /// With a run: `ran`, `running`, `waiting`, `lost`, `expired`, `not_run`. Without one: `missed`, `skipped`, `expired`. About no
-    /// occurrence: `stale_report`, `resolved` and `drain_failed`.
+    /// occurrence: `stale_report`, `resolved` and `drain_failed`. If only the outcome is kept: `finished`, `failed`, `cancelled`, `missed`,
+    /// `skipped`.
     pub fact: &'static str,
     pub late_ms: Option<i64>,
     pub run: Option<String>,
@@ -87,8 +94,14 @@ pub struct OccurrenceView {
     pub reason: String,
 }
 
-/// Returns all occurrences, the newest first.
-pub fn list_occurrences_newest_first(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLine>) -> Vec<OccurrenceView> {
+/// Returns the occurrences before an instant, the newest first. Outcomes stand in for runs and lines that are gone. Read them first, so
+/// that they stand in for no newer ones.
+pub fn list_occurrences_newest_first(
+    runs: Vec<v1::Run>,
+    lines: Vec<v1::LedgerLine>,
+    outcomes: &v1::ListOutcomesReply,
+    before_unix_ms: Option<i64>,
+) -> Vec<OccurrenceView> {
     let mut list: Vec<_> = runs
         .into_iter()
         .map(|run| occurrence_from_run(RunView::new(run)))
@@ -98,8 +111,76 @@ pub fn list_occurrences_newest_first(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLi
             .into_iter()
             .map(|line| occurrence_from_ledger_line(ledger_view(line))),
     );
+    list.retain(|view| before_unix_ms.is_none_or(|before| view.scheduled_at < format_instant(before)));
+    list.sort_by_key(|view| view.scheduled_at);
+    let mut summaries = Vec::new();
+    for (spans, is_range) in [(&outcomes.spans, false), (&outcomes.ranges, true)] {
+        for span in spans {
+            summaries.extend(
+                unlisted_parts(span, is_range, &list)
+                    .into_iter()
+                    .map(occurrence_from_span),
+            );
+        }
+    }
+    list.extend(summaries);
     list.sort_by_key(|view| Reverse(view.last.unwrap_or(view.scheduled_at)));
+    list.dedup_by(|older, newer| {
+        let is_same = older.reason == SUMMARY && newer.reason == SUMMARY && older.fact == newer.fact;
+        if is_same {
+            newer.last = newer.last.or(Some(newer.scheduled_at));
+            newer.scheduled_at = newer.scheduled_at.min(older.scheduled_at);
+            newer.count = newer.count.saturating_add(older.count);
+        }
+        is_same
+    });
     list
+}
+
+/// Returns the parts of a span that no run or line shows. `listed` is ascending.
+fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceView]) -> Vec<Span> {
+    let is_its_outcome = |outcome: &OccurrenceOutcome| to_wire::occurrence_outcome(*outcome) == span.outcome();
+    let mut rest = OccurrenceOutcome::ALL
+        .into_iter()
+        .find(is_its_outcome)
+        .map(|outcome| Span {
+            first: format_instant(span.first_unix_ms).0,
+            last: format_instant(span.last_unix_ms).0,
+            count: span.count,
+            outcome,
+        });
+    let mut parts = Vec::new();
+    for view in listed {
+        let (first, last) = (view.scheduled_at.0, view.last.unwrap_or(view.scheduled_at).0);
+        let Some(open) = rest.filter(|open| first <= open.last && last >= open.first) else {
+            continue;
+        };
+        // A line about a miss does not show what a backfill has done since.
+        let is_shown = match view.run {
+            Some(_) => !is_range,
+            None => view.fact.replace("expired", "missed") == open.outcome.as_str(),
+        };
+        if is_shown {
+            let [before, after] = open.around(first, last);
+            parts.extend(before);
+            rest = after;
+        }
+    }
+    parts.extend(rest);
+    parts
+}
+
+fn occurrence_from_span(span: Span) -> OccurrenceView {
+    OccurrenceView {
+        scheduled_at: Instant(span.first),
+        last: (span.count > 1).then_some(Instant(span.last)),
+        count: span.count,
+        fact: span.outcome.as_str(),
+        late_ms: None,
+        run: None,
+        state: None,
+        reason: SUMMARY.to_owned(),
+    }
 }
 
 fn occurrence_from_run(run: RunView) -> OccurrenceView {
@@ -148,6 +229,48 @@ fn expired_or_given_outcome(fact: &'static str, reason: &str) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn outcomes_stand_in_only_for_runs_and_lines_that_are_gone() {
+        let span = |first_unix_ms, last_unix_ms, count, outcome: v1::Mark| v1::OutcomeSpan {
+            first_unix_ms,
+            last_unix_ms,
+            count,
+            outcome: outcome.into(),
+        };
+        let outcomes = v1::ListOutcomesReply {
+            spans: vec![span(10, 13, 2, v1::Mark::Finished), span(20, 50, 4, v1::Mark::Finished)],
+            ranges: vec![span(1, 5, 3, v1::Mark::Missed), span(60, 80, 3, v1::Mark::Missed)],
+            is_cut: false,
+        };
+        let run = v1::Run {
+            scheduled_at_unix_ms: 40,
+            state: v1::RunState::Running.into(),
+            ..v1::Run::default()
+        };
+        let line = v1::LedgerLine {
+            at_unix_ms: 90,
+            fact: Some(v1::ledger_line::Fact::Missed(v1::LedgerMissed {
+                first_unix_ms: 60,
+                last_unix_ms: 80,
+                count: 3,
+                reason: "paused".into(),
+            })),
+        };
+        let list = list_occurrences_newest_first(vec![run], vec![line], &outcomes, None);
+        let shown: Vec<_> = list
+            .iter()
+            .map(|view| (view.scheduled_at.0.as_millis(), view.count, view.fact))
+            .collect();
+        let expected = [
+            (60, 3, "missed"),
+            (50, 1, "finished"),
+            (40, 1, "running"),
+            (10, 4, "finished"),
+            (1, 3, "missed"),
+        ];
+        assert_eq!(shown, expected);
+    }
 
     #[test]
     fn parent_has_run_unless_all_its_children_were_skipped() {

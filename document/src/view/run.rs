@@ -32,6 +32,43 @@ impl From<v1::RunId> for ChangedRunView {
     }
 }
 
+/// Result of a backfill.
+#[derive(Serialize, JsonSchema, Debug)]
+pub struct BackfillView {
+    pub runs: Vec<BackfilledRunView>,
+    /// Number of occurrences that have finished or have an unfinished run.
+    pub left_out: u64,
+}
+
+/// An occurrence of a backfill.
+#[derive(Serialize, JsonSchema, Debug)]
+pub struct BackfilledRunView {
+    /// Absent after a dry run.
+    pub run: Option<String>,
+    pub task: u64,
+    pub scheduled_at: Instant,
+}
+
+impl BackfillView {
+    /// Shows a reply.
+    pub fn new(reply: v1::BackfillReply, is_dry_run: bool) -> Self {
+        let view = |(run, at): (v1::RunId, i64)| BackfilledRunView {
+            run: (!is_dry_run).then(|| format_run_id(run)),
+            task: run.task,
+            scheduled_at: format_instant(at),
+        };
+        Self {
+            runs: reply
+                .runs
+                .into_iter()
+                .zip(reply.scheduled_at_unix_ms)
+                .map(view)
+                .collect(),
+            left_out: reply.left_out,
+        }
+    }
+}
+
 /// A run.
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
 pub struct RunView {

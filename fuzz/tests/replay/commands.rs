@@ -150,7 +150,10 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         },
         Command::Retry { run: run(1) },
         Command::Cancel { run: run(2) },
-        Command::CancelAll { task: a.clone() },
+        Command::CancelAll {
+            task: a.clone(),
+            only_backfills: false,
+        },
         Command::Expand {
             run: RunId::new(TaskId(1), 1),
             generation: 1,
@@ -227,6 +230,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
             generation: 1,
             times: vec![timestamp(1_000), timestamp(2_000)],
             at_once: false,
+            repeat: false,
         },
         Command::Update {
             task: a.clone(),

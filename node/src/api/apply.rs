@@ -18,7 +18,7 @@ use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{StagedView, View};
 use sched_core::task::{TaskSpec, TaskState};
-use sched_core::{Command, CommandWithOrigin, Entry, Rejection, Reply, TaskId, Timestamp};
+use sched_core::{Command, CommandWithOrigin, Entry, Rejection, Reply, Timestamp};
 use sched_document::{Context, Document, Task, apply_merge_patch, differences, parse_field};
 use sched_proto::convert::{self, from_wire};
 use sched_proto::v1::apply_request::Definition;
@@ -316,7 +316,9 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timest
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
     let work = move || {
         let mut tables = StagedView::new(&view);
-        let id = apply_to_staged_tables(&mut tables, now, items)?;
+        let Reply::Task { id, .. } = apply_to_staged_tables(&mut tables, now, items)? else {
+            return Err(status::internal_error("a dry run without a task"));
+        };
         reads::read_task_with_next_occurrence(&tables, &zones, &access, id)
     };
     let mut task = api.auth.effort.run(caller.principal, work).await??;
@@ -331,12 +333,12 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timest
     })
 }
 
-/// Applies items without their request keys, and returns the task of the last one.
-fn apply_to_staged_tables(
+/// Applies items without their request keys, and returns the reply to the last one.
+pub(super) fn apply_to_staged_tables(
     tables: &mut StagedView<impl View>,
     now: Timestamp,
     items: Vec<CommandWithOrigin>,
-) -> Result<TaskId, ApiError> {
+) -> Result<Reply, ApiError> {
     let items = items
         .into_iter()
         .map(|item| CommandWithOrigin { request: None, ..item })
@@ -348,8 +350,7 @@ fn apply_to_staged_tables(
         &Entry { term: 0, now, items },
     );
     match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
-        Some(Ok(Reply::Task { id, .. })) => Ok(id),
-        Some(Err(reject)) => Err(reject.into()),
-        _ => Err(status::internal_error("a dry run without a task").into()),
+        Some(reply) => Ok(reply?),
+        None => Err(status::internal_error("a dry run without a command").into()),
     }
 }

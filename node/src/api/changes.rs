@@ -1,6 +1,7 @@
 //! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
 
 use super::ApiContext;
+use super::apply::apply_to_staged_tables;
 use super::idempotency::RequestContext;
 use super::reads::{self, adjust_reply_for_pause, task_and_status};
 use crate::auth::{Caller, origin};
@@ -16,7 +17,7 @@ use sched_core::command::{Command, DueOccurrences, Reply, StoredReply};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
-use sched_core::tables::{Key, View, read_record};
+use sched_core::tables::{Key, StagedView, View, read_record};
 use sched_core::task::{NextRun, Policy, Task, TaskStatus, compile_schedule};
 use sched_core::{Rejection, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
@@ -146,7 +147,8 @@ pub(super) async fn cancel_all(
 ) -> Result<CancelAllReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let Reply::Runs(runs) = propose(api, &asked, Command::CancelAll { task }).await? else {
+    let only_backfills = call.backfills;
+    let Reply::Runs(runs) = propose(api, &asked, Command::CancelAll { task, only_backfills }).await? else {
         return Err(key_reused_error());
     };
     let runs = runs.into_iter().map(to_wire::run_id).collect();
@@ -453,23 +455,28 @@ pub(super) async fn backfill(
     let task = from_wire::task_ref(call.task)?;
     let from = from_wire::instant("from", call.from_unix_ms)?;
     let to = from_wire::instant("to", call.to_unix_ms)?;
-    let at_once = call.at_once;
+    let (at_once, repeat) = (call.at_once, call.repeat);
     let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
-    propose_with_retry(
-        api,
-        (caller, &asked),
-        task,
-        (Call::Backfill, false),
-        on_wire,
-        move |zones, seen, now| {
-            let recurrence = compile_schedule(&seen.task.spec, zones)?;
-            Ok(Command::Backfill {
-                task: TaskRef::Id(seen.id),
-                generation: seen.status.generation,
-                times: plan_backfill(&Occurrences::new(&recurrence, &seen.calendars), from, to, now)?,
-                at_once,
-            })
-        },
-    )
-    .await
+    let compute = move |zones: &SystemZones, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
+        let recurrence = compile_schedule(&seen.task.spec, zones)?;
+        Ok(Command::Backfill {
+            task: TaskRef::Id(seen.id),
+            generation: seen.status.generation,
+            times: plan_backfill(&Occurrences::new(&recurrence, &seen.calendars), from, to, now)?,
+            at_once,
+            repeat,
+        })
+    };
+    if !call.dry_run {
+        return propose_with_retry(api, (caller, &asked), task, (Call::Backfill, false), on_wire, compute).await;
+    }
+    reads::read_barrier(api).await?;
+    let now = api.leader_time().await?;
+    let seen = load_task(api, caller, &task)?;
+    let (view, zones) = (api.replica.view(), api.zones.clone());
+    let work = move || -> Result<Reply, ApiError> {
+        let item = asked.to_proposal_item(compute(&zones, seen, now)?);
+        apply_to_staged_tables(&mut StagedView::new(&view), now, vec![item])
+    };
+    on_wire(&api.auth.effort.run(caller.principal, work).await??)
 }

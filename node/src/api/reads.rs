@@ -21,7 +21,7 @@ use sched_core::run::{LedgerLine, Run, RunState};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{Key, Table, View, decode_record};
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{Rejection, StorageFault};
+use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::WAIT_MS_MAX;
@@ -147,6 +147,25 @@ pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskReq
     Ok(GetTaskReply {
         task: Some(with_next_occurrence(task, ahead)),
         ledger,
+    })
+}
+
+pub(super) async fn list_outcomes(
+    api: &ApiContext,
+    caller: &Caller,
+    call: v1::ListOutcomesRequest,
+) -> Result<v1::ListOutcomesReply, Status> {
+    let task = from_wire::task_ref(call.task).map_err(|e| status::from_reject(&e))?;
+    let until = Timestamp::from_millis(call.before_unix_ms.unwrap_or(i64::MAX).saturating_sub(1));
+    read_barrier(api).await?;
+    let view = api.replica.view();
+    let access = caller.authorize(&view, Call::ListOutcomes)?;
+    let id = resolve_task(&view, &access, &task)?;
+    let list = sched_core::outcomes::list_outcomes(&view, id, until).or_stop();
+    Ok(v1::ListOutcomesReply {
+        spans: list.spans.iter().map(to_wire::outcome_span).collect(),
+        ranges: list.ranges.iter().map(to_wire::outcome_span).collect(),
+        is_cut: list.is_cut,
     })
 }
 

@@ -84,6 +84,7 @@ serve! {
         explain(ExplainRequest) -> ExplainReply = reads::explain_task_or_run;
         get_task(GetTaskRequest) -> GetTaskReply = reads::get_task;
         list_revisions(ListRevisionsRequest) -> ListRevisionsReply = definitions::list_revisions;
+        list_outcomes(ListOutcomesRequest) -> ListOutcomesReply = reads::list_outcomes;
         list_tasks(ListTasksRequest) -> ListTasksReply = task_lists::list;
         get_run(GetRunRequest) -> GetRunReply = reads::get_run;
         list_runs(ListRunsRequest) -> ListRunsReply = lists::list_runs;

@@ -307,10 +307,10 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
             TaskState::Queued => vec![all()],
             TaskState::Running => vec![IndexScan::new(Index::Unfinished, Key::unfinished_runs_range())],
             TaskState::Failed => list(TaskList::Failed),
-            TaskState::Finished => vec![IndexScan::new(
-                Index::Ended,
-                Key::ended_tasks_range_until(Timestamp::MAX),
-            )],
+            TaskState::Finished => vec![
+                IndexScan::new(Index::Ended, Key::ended_tasks_range_until(Timestamp::MAX)),
+                IndexScan::new(Index::Ended, Key::named_ended_tasks_range()),
+            ],
             TaskState::Terminated => list(TaskList::Terminated),
         };
         let state = *state;

@@ -3,7 +3,7 @@
 mod ledger;
 mod replies;
 
-pub use ledger::ledger_line;
+pub use ledger::{ledger_line, outcome_span};
 pub use replies::*;
 
 use crate::action::Action;
@@ -276,7 +276,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
 }
 
 /// Outcome of an occurrence.
-fn occurrence_outcome(mark: OccurrenceOutcome) -> v1::Mark {
+pub fn occurrence_outcome(mark: OccurrenceOutcome) -> v1::Mark {
     match mark {
         OccurrenceOutcome::Finished => v1::Mark::Finished,
         OccurrenceOutcome::Failed => v1::Mark::Failed,

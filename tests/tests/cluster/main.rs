@@ -11,6 +11,7 @@ mod docs;
 mod files;
 mod formation;
 mod front_ends;
+mod history;
 mod http;
 mod members;
 mod misplaced;

@@ -141,7 +141,7 @@ struct NamespaceRules {
     mail_domains: Option<Vec<String>>,
     /// Images that containers and Jobs may have
     images: Option<Vec<String>>,
-    /// Maximum number of tasks that have not ended
+    /// Maximum number of tasks that have not ended, or have a name and are not dequeued
     tasks_max: Option<u64>,
 }
 

@@ -14,7 +14,7 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::rpc::UnaryRpc;
 use sched_proto::v1::{self, wait_request::Subject};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Maximum number of concurrent changes of runs. Concurrent changes share log entries.
@@ -35,7 +35,7 @@ pub(super) fn routes() -> Vec<Route> {
             .with_paged_response("lines"),
         route!(POST "/runs/{run}/retry" [Retry] retry => ChangedRunView, "Gives a failed run new attempts"),
         route!(POST "/runs/{run}/cancel" [Cancel] cancel => ChangedRunView, "Cancels a run that has not ended"),
-        route!(POST "/tasks/{task}/cancel" [CancelAll] cancel_runs_of_task => ChangedRunView,
+        route!(POST "/tasks/{task}/cancel" [CancelAll] cancel_runs_of_task(query: CancelAllQuery) => ChangedRunView,
             "Cancels all runs of a task that have not ended; the task stays scheduled")
         .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_paged_response("runs"),
@@ -94,9 +94,22 @@ async fn cancel(input: &ParsedRequest) -> HandlerResult {
     )))
 }
 
-async fn cancel_runs_of_task(input: &ParsedRequest) -> HandlerResult {
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct CancelAllQuery {
+    /// Only the runs of backfills
+    backfills: bool,
+}
+
+async fn cancel_runs_of_task(input: &ParsedRequest, CancelAllQuery { backfills }: CancelAllQuery) -> HandlerResult {
     let task = input.request_scope().parse_task_ref(input.path_param("task"));
-    let reply = input.call_grpc(v1::CancelAllRequest { request: None, task }).await?;
+    let reply = input
+        .call_grpc(v1::CancelAllRequest {
+            request: None,
+            task,
+            backfills,
+        })
+        .await?;
     page_response(input, reply.runs.into_iter().map(ChangedRunView::from), "")
 }
 

@@ -12,10 +12,10 @@ use axum::response::Response;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskSpec;
 use sched_core::{Rejection, TaskId, Timestamp};
-use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListTasks, MoveTask, Pause, Time};
+use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListOutcomes, ListTasks, MoveTask, Pause, Time};
 use sched_document::view::{
-    AppliedTaskView, ChangedRunView, ChangedTaskView, DeletedHistoryView, OccurrenceView, RevisionView, TaskDetails,
-    TaskView, decode_task_spec, list_occurrences_newest_first,
+    AppliedTaskView, BackfillView, ChangedRunView, ChangedTaskView, DeletedHistoryView, OccurrenceView, RevisionView,
+    TaskDetails, TaskView, decode_task_spec, list_occurrences_newest_first,
 };
 use sched_document::{Context, Document, ScheduleExplanation, Task};
 use sched_proto::convert::to_wire;
@@ -69,11 +69,11 @@ pub(super) fn routes() -> Vec<Route> {
             .with_preconditions(),
         route!(POST "/tasks/{task}/run" [Trigger] trigger_run(body: TriggerRunRequest) => ChangedRunView, "Starts a run now")
             .with_namespace_parameter(NamespaceParameterUse::OfNames),
-        route!(POST "/tasks/{task}/backfill" [Backfill] backfill(body: Backfill) => ChangedRunView,
-            "Creates runs for the occurrences of a past time range")
-        .with_namespace_parameter(NamespaceParameterUse::OfNames)
-        .with_paged_response("runs"),
-        route!(GET "/tasks/{task}/ledger" [GetTask, ListRuns] list_occurrence_outcomes(query: LedgerQuery) => OccurrenceView,
+        route!(POST "/tasks/{task}/backfill" [Backfill] backfill(body: Backfill) => BackfillView,
+            "Creates runs for the occurrences of a past time range that have not finished")
+        .with_namespace_parameter(NamespaceParameterUse::OfNames),
+        route!(GET "/tasks/{task}/ledger" [GetTask, ListRuns, ListOutcomes]
+            list_occurrence_outcomes(query: LedgerQuery, query: ListOutcomes) => OccurrenceView,
             "Lists the outcomes of a task's occurrences, newest first")
         .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_paged_response("occurrences"),
@@ -323,9 +323,9 @@ async fn trigger_run(input: &ParsedRequest, trigger: TriggerRunRequest) -> Handl
 }
 
 async fn backfill(input: &ParsedRequest, request: Backfill) -> HandlerResult {
-    let request = request.to_message(input.path_param("task"), &input.request_scope())?;
-    let reply = input.call_grpc(request).await?;
-    page_response(input, reply.runs.into_iter().map(ChangedRunView::from), "")
+    let message = request.to_message(input.path_param("task"), &input.request_scope())?;
+    let reply = input.call_grpc(message).await?;
+    Ok(json_response(&BackfillView::new(reply, request.dry_run)))
 }
 
 async fn list_revisions(input: &ParsedRequest) -> HandlerResult {
@@ -350,7 +350,14 @@ struct LedgerQuery {
 }
 
 /// Returns the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
-async fn list_occurrence_outcomes(input: &ParsedRequest, LedgerQuery { limit }: LedgerQuery) -> HandlerResult {
+async fn list_occurrence_outcomes(
+    input: &ParsedRequest,
+    LedgerQuery { limit }: LedgerQuery,
+    part: ListOutcomes,
+) -> HandlerResult {
+    let request = part.to_message(input.path_param("task"), &input.request_scope())?;
+    let before = request.before_unix_ms;
+    let outcomes = input.call_grpc(request).await?;
     let task = input.task_ref_from_path();
     let mut lines = fetch_task(input, &task).await?.ledger;
     let mut readings = 1;
@@ -370,7 +377,7 @@ async fn list_occurrence_outcomes(input: &ParsedRequest, LedgerQuery { limit }: 
         }
         readings += 1;
     };
-    page_response(input, list_occurrences_newest_first(runs, lines), "")
+    page_response(input, list_occurrences_newest_first(runs, lines, &outcomes, before), "")
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -108,7 +108,7 @@ const ACTION_SPECS: [ActionSpec; 17] = [
         "without its history",
         Some((
             "Delete the history of",
-            "All ended runs with their output, and the ledger, are deleted.",
+            "All ended runs with their output, and the ledger lines, are deleted.",
         )),
     ),
     (ActionKind::Retry, "retry", Run, "retried", None),
@@ -369,10 +369,14 @@ impl Action {
                     task: task(),
                     from_unix_ms: from,
                     to_unix_ms: to,
-                    at_once: false,
+                    ..v1::BackfillRequest::default()
                 };
-                let runs = scheduler.backfill(call).await?.into_inner().runs;
-                return Ok(format!("{} created.", format_count(runs.len() as u64, "run")));
+                let reply = scheduler.backfill(call).await?.into_inner();
+                let created = format_count(reply.runs.len() as u64, "run");
+                return Ok(match reply.left_out {
+                    0 => format!("{created} created."),
+                    count => format!("{created} created. Left out, because finished or under way: {count}."),
+                });
             }
             ActionKind::History => {
                 let call = v1::DeleteHistoryRequest {

@@ -55,7 +55,7 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
 }
 
 impl<V: View> ApplyContext<'_, V> {
-    fn unfinished_task_count(&self, namespace: &str) -> Result<u64, StorageFault> {
+    fn quota_task_count(&self, namespace: &str) -> Result<u64, StorageFault> {
         Ok(self.get(&Key::TaskCount(namespace), Kind::TaskCount)?.unwrap_or(0))
     }
 
@@ -66,8 +66,10 @@ impl<V: View> ApplyContext<'_, V> {
         }
         let most = NamespaceRules::read(&*self.staged, namespace)?.tasks_max;
         match most {
-            Some(most) if self.unfinished_task_count(namespace)? >= most => Err(Rejection::overloaded(
-                format!("namespace {namespace:?} has {most} tasks that have not ended, which is its maximum"),
+            Some(most) if self.quota_task_count(namespace)? >= most => Err(Rejection::overloaded(
+                format!(
+                    "namespace {namespace:?} has {most} tasks that have a name or have not ended, which is its maximum"
+                ),
                 5000,
             )
             .into()),
@@ -75,19 +77,19 @@ impl<V: View> ApplyContext<'_, V> {
         }
     }
 
-    /// Counts the tasks of a namespace that have not ended.
+    /// Counts the tasks of a namespace that use its quota.
     pub(in crate::apply) fn update_task_count(
         &mut self,
         old: Option<&TaskStatus>,
         new: Option<&TaskStatus>,
     ) -> Result<(), StorageFault> {
-        let counts = |status: Option<&TaskStatus>| status.is_some_and(|status| !status.state.is_ended());
+        let counts = |status: Option<&TaskStatus>| status.is_some_and(TaskStatus::uses_task_quota);
         let (before, after) = (counts(old), counts(new));
         let Some(status) = new.or(old).filter(|_| before != after) else {
             return Ok(());
         };
         let key = Key::TaskCount(&status.namespace);
-        let count = self.unfinished_task_count(&status.namespace)? + u64::from(after) - u64::from(before);
+        let count = self.quota_task_count(&status.namespace)? + u64::from(after) - u64::from(before);
         if count == 0 {
             self.delete(&key);
         } else {

@@ -89,6 +89,15 @@ fn keys_round_trip() {
         let (from, to) = Key::task_list_range(TaskList::Paused, Some("nn"));
         assert!(!(from <= key && key < to));
     }
+    let key = Key::Outcomes(TaskId(3), true, t).encode();
+    assert_eq!(decode_outcomes_key(&key), Some(t));
+    for (is_range, is_inside) in [(true, true), (false, false)] {
+        let (from, to) = Key::outcomes_range(TaskId(3), is_range, t, t);
+        assert_eq!(from <= key && key < to, is_inside);
+    }
+    let key = Key::NamedEndedTask(t, TaskId(3)).encode();
+    let (from, to) = Key::named_ended_tasks_range();
+    assert!(from <= key && key < to && decode_trailing_task_id(&key) == Some(TaskId(3)));
     assert_eq!(decode_minute(&Key::Minute(t).encode()), Some(t));
     assert_eq!(decode_minute(&Key::Config.encode()), None);
     let id = SessionId(AttemptToken { index: 5, position: 6 });

@@ -1,8 +1,19 @@
 //! Lines of a task's ledger.
 
-use super::run_id;
+use super::{occurrence_outcome, run_id};
 use crate::v1;
+use sched_core::outcomes::Span;
 use sched_core::run::{LedgerLine, LedgerLineContent};
+
+/// Occurrences with the same outcome.
+pub fn outcome_span(span: &Span) -> v1::OutcomeSpan {
+    v1::OutcomeSpan {
+        first_unix_ms: span.first.as_millis(),
+        last_unix_ms: span.last.as_millis(),
+        count: span.count,
+        outcome: occurrence_outcome(span.outcome).into(),
+    }
+}
 
 /// A line of a task's ledger.
 pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {

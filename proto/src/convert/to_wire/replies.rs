@@ -56,8 +56,10 @@ pub fn config_reply(reply: &Reply) -> Option<v1::ConfigReply> {
 /// The reply to a backfill; nothing when the command was another.
 pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
     match reply {
-        Reply::Runs(runs) => Some(v1::BackfillReply {
-            runs: runs.iter().copied().map(run_id).collect(),
+        Reply::Backfilled { runs, left_out } => Some(v1::BackfillReply {
+            runs: runs.iter().map(|(run, _)| run_id(*run)).collect(),
+            scheduled_at_unix_ms: runs.iter().map(|(_, at)| at.as_millis()).collect(),
+            left_out: *left_out,
         }),
         _ => None,
     }

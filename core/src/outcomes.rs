@@ -1,0 +1,198 @@
+//! The outcome of each occurrence of a task that recurs by time. It outlives runs and ledger lines.
+//!
+//! Evenly spaced occurrences with the same outcome share a span, so a regular task needs one span for each change of its outcome. At worst,
+//! an occurrence a minute takes 10 bytes, or less than 6 MB in 400 days. A record holds the spans up to the instant in its key. The newest
+//! has the key [`Timestamp::MAX`], so that the end of a run finds it without a scan.
+//!
+//! `apply` knows only the first and the last of several missed or closed occurrences. Such a *range* has a record of its own, and the
+//! outcome of a single occurrence takes precedence over it.
+
+use crate::codec::Kind;
+use crate::error::StorageFault;
+use crate::ids::TaskId;
+use crate::tables::{Key, Pair, Table, View, decode_outcomes_key, decode_record, read_record};
+use crate::task::OccurrenceOutcome;
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// Records of spans, and of ranges, that one list reads: with the most spans in each, half a MiB on the wire.
+const LISTED_RECORDS_MAX: usize = 256;
+
+/// Occurrences with the same outcome.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Span {
+    /// First occurrence.
+    pub first: Timestamp,
+    /// Last occurrence.
+    pub last: Timestamp,
+    /// Number of occurrences.
+    pub count: u64,
+    /// Outcome of each.
+    pub outcome: OccurrenceOutcome,
+}
+
+/// These methods are for evenly spaced occurrences.
+impl Span {
+    fn step_ms(&self) -> i64 {
+        let steps = i64::try_from(self.count.saturating_sub(1)).unwrap_or(i64::MAX);
+        (self.last.millis_since(self.first) / steps.max(1)).max(1)
+    }
+
+    /// Returns the occurrences between two instants, both included.
+    pub fn within(&self, from: Timestamp, to: Timestamp) -> Option<Self> {
+        let step = self.step_ms();
+        let low = (from.max(self.first).millis_since(self.first) + step - 1) / step;
+        let high = to.min(self.last).millis_since(self.first).div_euclid(step);
+        (low <= high).then(|| Self {
+            first: self.first.plus_millis(low * step),
+            last: self.first.plus_millis(high * step),
+            count: high.abs_diff(low) + 1,
+            outcome: self.outcome,
+        })
+    }
+
+    /// Returns the occurrences before `from`, and those after `to`.
+    pub fn around(&self, from: Timestamp, to: Timestamp) -> [Option<Self>; 2] {
+        [
+            self.within(self.first, from.plus_millis(-1)),
+            self.within(to.plus_millis(1), self.last),
+        ]
+    }
+
+    /// Appends a later span if it continues this one. Returns whether it does.
+    pub(crate) fn append(&mut self, next: &Self) -> bool {
+        let keeps_step = |span: &Self| span.count == 1 || span.step_ms() == next.first.millis_since(self.last);
+        let continues = self.outcome == next.outcome && keeps_step(self) && keeps_step(next);
+        if continues {
+            (self.last, self.count) = (next.last, self.count + next.count);
+        }
+        continues
+    }
+}
+
+/// Ascending spans, as they are stored.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct OutcomeRecord {
+    /// Leader time of the last change. Its age counts from here, so a backfill of old days is remembered as long as others.
+    pub written_at: Timestamp,
+    /// Distance from the span before and length, in milliseconds, count, and outcome. Small numbers take few bytes.
+    spans: Vec<(i64, i64, u64, OccurrenceOutcome)>,
+}
+
+impl OutcomeRecord {
+    /// Packs ascending spans.
+    pub fn new(written_at: Timestamp, spans: &[Span]) -> Self {
+        let mut end = Timestamp::EPOCH;
+        let pack = |span: &Span| {
+            let distance = span.first.millis_since(std::mem::replace(&mut end, span.last));
+            (distance, span.last.millis_since(span.first), span.count, span.outcome)
+        };
+        let spans = spans.iter().map(pack).collect();
+        Self { written_at, spans }
+    }
+
+    /// Returns the spans, ascending.
+    pub(crate) fn into_spans(self) -> impl Iterator<Item = Span> {
+        let mut last = Timestamp::EPOCH;
+        self.spans.into_iter().map(move |(distance, length, count, outcome)| {
+            let first = last.plus_millis(distance);
+            last = first.plus_millis(length);
+            Span {
+                first,
+                last,
+                count,
+                outcome,
+            }
+        })
+    }
+}
+
+fn decode((key, value): &Pair) -> Result<(Timestamp, OutcomeRecord), StorageFault> {
+    let until = decode_outcomes_key(key).ok_or_else(|| StorageFault::Inconsistent("invalid key of outcomes".into()))?;
+    Ok((until, decode_record(Table::Outcomes, key, Kind::Outcomes, value)?))
+}
+
+/// Returns the first record of spans or of a range that reaches `at`, with the instant in its key.
+pub(crate) fn find_record(
+    view: &impl View,
+    task: TaskId,
+    is_range: bool,
+    at: Timestamp,
+) -> Result<Option<(Timestamp, OutcomeRecord)>, StorageFault> {
+    if !is_range {
+        let newest: Option<OutcomeRecord> =
+            read_record(view, &Key::Outcomes(task, false, Timestamp::MAX), Kind::Outcomes)?;
+        let has_begun = |record: &OutcomeRecord| record.spans.first().is_some_and(|span| span.0 <= at.as_millis());
+        if newest.as_ref().is_none_or(has_begun) {
+            return Ok(newest.map(|record| (Timestamp::MAX, record)));
+        }
+    }
+    let (from, to) = Key::outcomes_range(task, is_range, at, Timestamp::MAX);
+    view.scan(Table::Outcomes, &from, &to, 1)?
+        .first()
+        .map(decode)
+        .transpose()
+}
+
+/// Returns the outcome of the occurrence at `scheduled_at`, which includes the jitter. `None` if it has none, or is forgotten. While it
+/// runs again, it keeps its earlier outcome.
+///
+/// # Errors
+/// When the tables cannot be read.
+pub fn outcome_at(
+    view: &impl View,
+    task: TaskId,
+    scheduled_at: Timestamp,
+) -> Result<Option<OccurrenceOutcome>, StorageFault> {
+    let spans = |is_range| {
+        let found = find_record(view, task, is_range, scheduled_at);
+        found.map(|found| found.unwrap_or_default().1.into_spans())
+    };
+    let found = match spans(false)?.find_map(|span| span.within(scheduled_at, scheduled_at)) {
+        Some(span) => Some(span),
+        None => spans(true)?.find(|range| range.first <= scheduled_at),
+    };
+    Ok(found.map(|span| span.outcome))
+}
+
+/// The newest outcomes of a task up to an instant.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct OutcomeList {
+    /// Evenly spaced occurrences, ascending.
+    pub spans: Vec<Span>,
+    /// Ranges, ascending. Their counts leave out the occurrences that are in `spans`.
+    pub ranges: Vec<Span>,
+    /// Whether older outcomes may be missing from this list.
+    pub is_cut: bool,
+}
+
+/// Lists the newest outcomes of occurrences at or before `until`.
+///
+/// # Errors
+/// When the tables cannot be read.
+pub fn list_outcomes(view: &impl View, task: TaskId, until: Timestamp) -> Result<OutcomeList, StorageFault> {
+    let mut list = OutcomeList::default();
+    for (is_range, spans) in [(false, &mut list.spans), (true, &mut list.ranges)] {
+        let end = find_record(view, task, is_range, until)?.map_or(until, |(end, _)| end);
+        let (from, to) = Key::outcomes_range(task, is_range, Timestamp::MIN, end);
+        let pairs = view.scan_back(Table::Outcomes, &from, &to, LISTED_RECORDS_MAX)?;
+        list.is_cut |= pairs.len() == LISTED_RECORDS_MAX;
+        for pair in pairs.iter().rev() {
+            spans.extend(decode(pair)?.1.into_spans());
+        }
+    }
+    for range in &mut list.ranges {
+        let inside = list
+            .spans
+            .iter()
+            .filter_map(|span| span.within(range.first, range.last));
+        range.count = range.count.saturating_sub(inside.map(|span| span.count).sum());
+    }
+    list.ranges.retain(|range| range.count > 0 && range.first <= until);
+    list.spans = list
+        .spans
+        .iter()
+        .filter_map(|span| span.within(span.first, until))
+        .collect();
+    Ok(list)
+}
