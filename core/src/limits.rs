@@ -153,8 +153,6 @@ pub const CALENDAR_USERS_NAMED_MAX: usize = 5;
 pub const TASK_NOTIFICATIONS_MAX: usize = 4;
 /// Longest address of a webhook or of a calendar's source in bytes.
 pub const NOTIFY_URL_BYTES_MAX: usize = 1024;
-/// Notifications that wait to be sent. Beyond it, the oldest are dropped: their receivers have not answered for very long.
-pub const PENDING_NOTIFICATIONS_MAX: u64 = 50_000;
 /// Age at which a notification is given up.
 pub const NOTICE_AGE_MS_MAX: i64 = 24 * 60 * 60 * 1000;
 /// Receivers of alarms.

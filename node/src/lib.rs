@@ -56,6 +56,7 @@ mod server;
 pub mod services;
 pub mod setup;
 mod shared;
+mod shares;
 mod state;
 pub mod stateful_set;
 mod status;

@@ -66,7 +66,7 @@ impl<V: View> ApplyContext<'_, V> {
         }
     }
 
-    /// Stores a notification. If too many wait, the oldest is dropped.
+    /// Stores a notification. The leader drops those beyond the share of their namespace.
     fn notify(&mut self, to: &NotifyTarget, namespace: &str, event: Event) {
         let notice = Notification {
             to: to.clone(),
@@ -76,10 +76,6 @@ impl<V: View> ApplyContext<'_, V> {
         };
         self.put(&Key::Notice(self.meta.notice_tail), Kind::Notice, &notice);
         self.meta.notice_tail += 1;
-        if self.meta.notice_tail - self.meta.notice_head > limits::PENDING_NOTIFICATIONS_MAX {
-            self.delete(&Key::Notice(self.meta.notice_head));
-            self.meta.notice_head += 1;
-        }
         self.emit_effect(LeaderHint::WakeNotifier);
     }
 }

@@ -10,6 +10,7 @@ use crate::auth::Caller;
 use crate::calendar_fetch::{self, FetchedCalendar};
 use crate::leader::disk_guard;
 use crate::shared::StopOnFault;
+use crate::shares::{Holder, Pool};
 use crate::status;
 use crate::status::ApiError;
 use sched_core::access::{Access, NamespaceRules};
@@ -26,14 +27,14 @@ use sched_proto::v1::{
     self, DeleteCalendarReply, DeleteCalendarRequest, GetCalendarReply, GetCalendarRequest, ListCalendarsReply,
     ListCalendarsRequest, SetCalendarReply, SetCalendarRequest,
 };
-use tokio::sync::Semaphore;
+use std::sync::LazyLock;
 
 /// Maximum number of a calendar's users in a reply.
 const LISTED_CALENDAR_USERS_MAX: usize = 100;
-/// Sources that calls read at the same time, each of up to 16 MiB.
+/// Sources that the calls of one namespace read at the same time, each of up to 16 MiB.
 const CONCURRENT_FETCHES_MAX: usize = 4;
 
-static FETCH_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_FETCHES_MAX);
+static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
 
 pub(super) async fn set(
     api: &ApiContext,
@@ -103,7 +104,7 @@ async fn fetch_source(
         NamespaceRules::read(&view, namespace).or_stop()
     };
     let now = api.leader_time().await?;
-    let Ok(_place) = FETCH_PERMITS.try_acquire() else {
+    let Some(_place) = FETCHES.try_take(Holder::from_name(namespace)) else {
         return Err(status::overloaded("the leader is reading other calendars", 500).into());
     };
     let reading = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now).await;

@@ -8,6 +8,7 @@ use super::service::SchedulerApi;
 use super::{ApiContext, forwarding};
 use crate::auth;
 use crate::leader::WorkerGrpcService;
+use crate::shares::Pool;
 use axum::Router;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
@@ -78,12 +79,11 @@ pub(crate) struct GrpcServices {
 
 impl GrpcServices {
     pub(crate) fn new(api: &Arc<ApiContext>, callers: AuthMode) -> Arc<Self> {
-        let limit = || Arc::new(Semaphore::new(api.config.calls_max as usize));
-        let long = limit();
+        let long = Arc::new(Pool::new(api.config.calls_max as usize));
         Arc::new(Self {
             api: api.clone(),
             callers,
-            short: limit(),
+            short: Arc::new(Semaphore::new(api.config.calls_max as usize)),
             relays: Arc::new(Semaphore::new(api.config.connections_max.div_ceil(4) as usize)),
             scheduler: SchedulerServer::new(SchedulerApi::new(api.clone(), long.clone()))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -4,6 +4,7 @@ use super::ApiContext;
 use super::reads::{find_run, read_barrier};
 use crate::auth::Caller;
 use crate::leader::OutputError;
+use crate::shares::Place;
 use crate::status;
 use bytes::Bytes;
 use futures::Stream;
@@ -18,7 +19,7 @@ use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -43,7 +44,7 @@ pub(super) async fn stream_attempt_output(
     api: Arc<ApiContext>,
     caller: Caller,
     call: LogsRequest,
-    permit: OwnedSemaphorePermit,
+    permit: Place,
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
     let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
     if let Some(tail) = call.tail.filter(|tail| *tail > TAIL_BYTES_MAX) {

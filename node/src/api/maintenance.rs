@@ -9,6 +9,7 @@ use crate::auth::{Caller, end_stream_on_revocation, split_request};
 use crate::backup::{self, ChunkStream};
 use crate::leader::upgrade::highest_common_feature_level;
 use crate::shared::StopOnFault;
+use crate::shares::Pool;
 use crate::status::ApiError;
 use crate::{state, status};
 use futures::StreamExt;
@@ -27,14 +28,14 @@ use tonic::{Request, Response};
 /// The maintenance service, called after leader forwarding.
 pub(super) struct MaintenanceApi {
     api: Arc<ApiContext>,
-    long: Arc<Semaphore>,
+    long: Arc<Pool>,
     /// Allows one backup at a time, because each keeps files on disk that the tables no longer need.
     copies: Arc<Semaphore>,
 }
 
 impl MaintenanceApi {
     /// `long` limits the calls that last as long as the caller wants.
-    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Semaphore>) -> Self {
+    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Pool>) -> Self {
         let copies = Arc::new(Semaphore::new(1));
         Self { api, long, copies }
     }

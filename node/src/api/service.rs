@@ -4,7 +4,8 @@ use super::{
     ApiContext, apply, calendars, changes, check, definitions, groups, lists, logs, members, minutes, overview, reads,
     submit, task_lists, timeline, watch, workers,
 };
-use crate::auth::{end_stream_on_revocation, split_request};
+use crate::auth::{end_stream_on_revocation, origin, split_request};
+use crate::shares::{Holder, Place, Pool};
 use crate::status;
 use futures::Stream;
 use sched_core::call::Call;
@@ -13,29 +14,28 @@ use sched_proto::v1::scheduler_server::Scheduler;
 use sched_proto::v1::*;
 use std::pin::Pin;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
 /// The scheduler service, called after leader forwarding.
 pub(super) struct SchedulerApi {
     api: Arc<ApiContext>,
-    long: Arc<Semaphore>,
+    long: Arc<Pool>,
 }
 
 impl SchedulerApi {
     /// `long` limits the calls that last as long as the caller wants.
-    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Semaphore>) -> Self {
+    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Pool>) -> Self {
         Self { api, long }
     }
 
-    fn acquire_long_call_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
+    fn acquire_long_call_permit(&self) -> Result<Place, Status> {
         admit_long_call(&self.api, &self.long)
     }
 }
 
-/// Admits a call that lasts as long as the caller wants.
-pub(super) fn admit_long_call(api: &ApiContext, long: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
-    long.clone().try_acquire_owned().map_err(|_| {
+/// Admits a call that lasts as long as the caller wants. Each token has a share.
+pub(super) fn admit_long_call(api: &ApiContext, long: &Pool) -> Result<Place, Status> {
+    long.try_take(Holder(origin::current().0)).ok_or_else(|| {
         api.counters.overloaded.add(1);
         status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
     })

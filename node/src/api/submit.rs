@@ -7,6 +7,7 @@ use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
 use crate::rules::check_task;
 use crate::shared::StopOnFault;
+use crate::shares::Place;
 use crate::status;
 use crate::zones::SystemZones;
 use futures::{Stream, StreamExt, stream};
@@ -28,7 +29,6 @@ use sched_proto::v1::{
     SubmitStreamReply, SubmitStreamRequest, action::Kind, schedule::Form, submit_result,
 };
 use std::sync::Arc;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::yield_now;
 use tonic::{Status, Streaming};
 
@@ -80,7 +80,7 @@ pub(super) fn submit_stream(
     api: Arc<ApiContext>,
     caller: Caller,
     requests: Streaming<SubmitStreamRequest>,
-    permit: OwnedSemaphorePermit,
+    permit: Place,
 ) -> impl Stream<Item = Result<SubmitStreamReply, Status>> {
     let origin = origin::current();
     into_batches(requests)

@@ -8,6 +8,7 @@ use super::{ApiContext, task_lists};
 use crate::auth::Caller;
 use crate::events::{Change, EventId};
 use crate::shared::StopOnFault;
+use crate::shares::Place;
 use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
@@ -22,7 +23,6 @@ use sched_proto::v1::watch_event::Event;
 use sched_proto::v1::{WatchEvent, WatchGone, WatchKind, WatchMissed, WatchRequest, WatchReset};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -50,7 +50,7 @@ struct Watcher {
     place: EventId,
     /// Nothing was sent yet.
     is_first: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: Place,
 }
 
 /// Returns the events after the one that the caller has. `permit` is held until the stream ends.
@@ -58,7 +58,7 @@ pub(super) async fn stream_events(
     api: Arc<ApiContext>,
     caller: Caller,
     call: WatchRequest,
-    permit: OwnedSemaphorePermit,
+    permit: Place,
 ) -> Result<impl Stream<Item = Result<WatchEvent, Status>>, Status> {
     let place = match call.after.as_str() {
         "" => None,

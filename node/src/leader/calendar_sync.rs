@@ -4,10 +4,11 @@
 //! like a client's change, for the generation that was read: a change that was made meanwhile wins. A source that fails changes nothing, and
 //! raises an alarm if it keeps failing (`alarms.rs`).
 //!
-//! One source is read after the other: none is urgent, and one that hangs delays the others by its timeout.
+//! One source is read after the other: none is urgent, and one that hangs delays the others by its timeout. Namespaces take turns.
 
 use super::{LeaderTerm, propose_one};
 use crate::shared::{SharedNodeState, StopOnFault};
+use crate::shares::{Holder, Shares};
 use crate::{calendar_fetch, state};
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec};
@@ -36,11 +37,13 @@ struct DueCalendar {
 
 /// Reads sources until the term ends.
 pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+    let mut turns = Shares::default();
     loop {
         sleep(CHECK_INTERVAL).await;
         loop {
-            let due = next_due_calendar(&shared.replica.view()).or_stop();
+            let due = next_due_calendar(&shared.replica.view(), &turns).or_stop();
             let Some(due) = due else { break };
+            let _place = turns.take(Holder::from_name(&due.namespace));
             let (source, description) = (due.source.clone(), due.calendar.spec.description.clone());
             let found = calendar_fetch::read(&shared.zones, &due.rules, (description, source), due.now).await;
             if let Ok(reading) = &found
@@ -59,9 +62,9 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns the calendar whose source has been due for longest. There is none before a restored cluster is started: the old cluster may still
-/// live.
-fn next_due_calendar(view: &impl View) -> Result<Option<DueCalendar>, StorageFault> {
+/// Returns the calendar whose source has been due for longest, in the namespace whose turn it is. There is none before a restored cluster is
+/// started: the old cluster may still live.
+fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalendar>, StorageFault> {
     let meta = state::read_counters_and_flags(view)?;
     if meta.restored_from.is_some() {
         return Ok(None);
@@ -71,7 +74,8 @@ fn next_due_calendar(view: &impl View) -> Result<Option<DueCalendar>, StorageFau
     let due = state::calendar_sources(view)?
         .into_iter()
         .filter(|(.., status)| status.is_due(now));
-    let Some((namespace, name, _)) = due.min_by_key(|(.., status)| status.next_at) else {
+    let first = due.min_by_key(|(namespace, _, status)| (turns.standing(Holder::from_name(namespace)), status.next_at));
+    let Some((namespace, name, _)) = first else {
         return Ok(None);
     };
     let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name), Kind::Calendar)?;
@@ -152,12 +156,14 @@ mod tests {
         /// Returns the name of the calendar that is due at an instant.
         fn due_calendar_name(&mut self, at_ms: i64) -> Option<String> {
             self.apply(at_ms, Command::Beat);
-            next_due_calendar(&self.state.tables).unwrap().map(|due| due.name)
+            next_due_calendar(&self.state.tables, &Shares::default())
+                .unwrap()
+                .map(|due| due.name)
         }
 
         /// Lets the leader read what is due.
         fn read(&mut self, at_ms: i64, found: Result<CalendarSpec, String>) -> Option<u64> {
-            let due = next_due_calendar(&self.state.tables)
+            let due = next_due_calendar(&self.state.tables, &Shares::default())
                 .unwrap()
                 .expect("a calendar is due");
             self.apply(at_ms, command_after_fetch(due, found))
@@ -224,13 +230,19 @@ mod tests {
         let mut log = Log::default();
         log.set(0, "a", spec_with_source(&[1]));
         log.due_calendar_name(SOURCE_REFRESH_INTERVAL_MS);
-        let due = next_due_calendar(&log.state.tables).unwrap().unwrap();
+        let due = next_due_calendar(&log.state.tables, &Shares::default())
+            .unwrap()
+            .unwrap();
         let by_hand = fixed_spec(&[9]);
         log.set(SOURCE_REFRESH_INTERVAL_MS, "a", by_hand);
         let Command::SetCalendar { generation, .. } = command_after_fetch(due, Ok(spec_with_source(&[2]))) else {
             panic!("not a change");
         };
         assert_eq!(generation, Some(1), "the calendar is at 2, so it is refused");
-        assert!(next_due_calendar(&log.state.tables).unwrap().is_none());
+        assert!(
+            next_due_calendar(&log.state.tables, &Shares::default())
+                .unwrap()
+                .is_none()
+        );
     }
 }

@@ -18,6 +18,7 @@ mod membership;
 mod minute_tick;
 mod monitor_pings;
 mod notify;
+mod outbox;
 mod quorum;
 mod refresh;
 pub(crate) mod registry;

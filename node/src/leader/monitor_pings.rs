@@ -8,16 +8,17 @@
 mod signal;
 
 use super::LeaderTerm;
+use super::outbox::{Outbox, OutboxLimits, Route};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::shares::{Holder, Shares};
 use crate::state;
 use sched_core::tables::{Key, View, scan_waiting_queue};
 use sched_core::text::format_error_chain;
 use sched_core::{LeaderHint, StorageFault, Timestamp};
 use sched_worker::executors::egress_client;
-use signal::{MonitorPing, PingQueues, ping_for_run};
+use signal::{MonitorPing, ping_for_run};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
@@ -34,8 +35,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const TRIES_MAX: u32 = 4;
 /// Delay after the first attempt; each further delay is four times as long.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of requests in flight.
-const IN_FLIGHT_MAX: usize = 32;
+/// Most heartbeats go to one monitoring service, so a host gets many places.
+const LIMITS: OutboxLimits = OutboxLimits {
+    waiting: 8192,
+    in_flight: 64,
+    in_flight_per_host: 32,
+};
 
 /// Sends heartbeats until the term ends.
 pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint]>>) {
@@ -93,47 +98,47 @@ fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
 }
 
 async fn send_run_pings(shared: &Arc<SharedNodeState>, term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
-    let (mut lines, mut in_flight) = (PingQueues::default(), JoinSet::<String>::new());
-    let places = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+    let (mut outbox, mut addresses, mut in_flight) = (Outbox::new(LIMITS), Shares::default(), JoinSet::<()>::new());
     loop {
-        let next = tokio::select! {
+        let has_changed = tokio::select! {
             batch = effects.recv() => match batch {
-                Ok(batch) => enqueue_pings(shared, &batch, &mut lines).or_stop(),
+                Ok(batch) => enqueue_pings(shared, &batch, &mut outbox).or_stop(),
                 Err(RecvError::Lagged(lost)) => {
                     tracing::warn!(lost, term = term.number, "effects missed, some heartbeats of runs are lost");
-                    Vec::new()
+                    false
                 }
                 // The replica has stopped, and this duty will be stopped soon.
                 Err(RecvError::Closed) => std::future::pending().await,
             },
-            Some(sent) = in_flight.join_next() => match sent {
-                Ok(url) => lines.finish_and_pop(&url).into_iter().collect(),
-                // A bug. The other addresses continue.
-                Err(error) => {
+            Some(sent) = in_flight.join_next() => {
+                // A bug. The other signals continue.
+                if let Err(error) = sent {
                     tracing::error!(%error, "heartbeat task failed");
-                    Vec::new()
                 }
-            },
+                true
+            }
         };
-        for signal in next {
-            let (shared, places) = (shared.clone(), places.clone());
+        if !has_changed {
+            continue;
+        }
+        // Signals to one address go one after the other, because an end before its start would count as a new start.
+        while let Some(((address, signal), places)) = outbox.take(|(address, _)| addresses.held_by(*address) == 0) {
+            let (shared, places) = (shared.clone(), (places, addresses.take(address)));
             in_flight.spawn(async move {
-                // The semaphore is never closed.
-                let _place = places.acquire().await;
                 send_with_retry(&shared, &signal).await;
-                signal.url
+                drop(places);
             });
         }
     }
 }
 
-/// Returns the signals for committed effects that can be sent now. Those behind others to the same address wait.
+/// Adds the signals for committed effects, each with its address. Returns whether there were any.
 fn enqueue_pings(
     shared: &SharedNodeState,
     batch: &[LeaderHint],
-    lines: &mut PingQueues,
-) -> Result<Vec<MonitorPing>, StorageFault> {
-    let (mut view, mut now) = (None, Vec::new());
+    outbox: &mut Outbox<(Holder, MonitorPing)>,
+) -> Result<bool, StorageFault> {
+    let mut view = None;
     for effect in batch {
         let LeaderHint::Heartbeat { run, ended } = effect else {
             continue;
@@ -142,15 +147,14 @@ fn enqueue_pings(
         let Some(signal) = ping_for_run(view, *run, *ended)? else {
             continue;
         };
-        match lines.push(signal) {
-            Ok(signal) => now.extend(signal),
-            Err(signal) => {
-                shared.counters.heartbeats_failed.add(1);
-                tracing::warn!(run = %run, event = signal.event, "heartbeat dropped, because too many are waiting");
-            }
+        let route = Route::new(&signal.namespace, &signal.url);
+        if let Some((_, dropped)) = outbox.push(route, (Holder::from_name(&signal.url), signal)) {
+            shared.counters.heartbeats_failed.add(1);
+            let (run, event) = (dropped.subject, dropped.event);
+            tracing::warn!(run, event, "heartbeat dropped, because too many are waiting");
         }
     }
-    Ok(now)
+    Ok(view.is_some())
 }
 
 /// Sends a signal, several times if necessary.

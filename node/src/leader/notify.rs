@@ -5,20 +5,19 @@
 //! and less often. After a day, or when it refuses, the notification is given up.
 
 mod notice;
-mod queue;
 mod sender;
 mod signature;
 
-use super::{LeaderTerm, RETRY_DELAY, propose_one};
+use super::outbox::{Outbox, OutboxLimits, Route};
+use super::{LeaderTerm, RETRY_DELAY};
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use notice::{Notice, direct_alarm_notice, read_notice, read_notice_page};
-use queue::{PendingNotice, Queue};
 use sched_core::StorageFault;
 use sched_core::access::NamespaceRules;
-use sched_core::command::Command;
+use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::config::Config;
-use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX, PENDING_NOTIFICATIONS_MAX};
+use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
 use sched_core::notice::Alarm;
 use sched_core::tables::View;
 use sender::{SendOutcome, Sender};
@@ -31,24 +30,45 @@ use tokio::time::Instant;
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Longest delay between two attempts.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// Those beyond `waiting` are dropped: their receivers have not answered for very long.
+const LIMITS: OutboxLimits = OutboxLimits {
+    waiting: 50_000,
+    in_flight: 32,
+    in_flight_per_host: 4,
+};
+/// Notifications deleted at once: more than a few log entries create.
+const DELETED_PER_ROUND_MAX: usize = 32 * ITEMS_PER_COMMAND_MAX;
+
+/// A notification that waits for its next attempt. Its content is in the tables.
+struct PendingNotice {
+    number: u64,
+    route: Route,
+    /// Failed attempts of this leader.
+    tries: u32,
+    /// Earliest time of the next attempt.
+    not_before: Option<Instant>,
+}
 
 /// Sends notifications until the term ends.
 pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let sender = Arc::new(Sender::new(&shared));
-    let (mut queue, mut in_flight, mut done) = (Queue::default(), JoinSet::new(), Vec::new());
+    let (mut queue, mut in_flight, mut done) = (Outbox::new(LIMITS), JoinSet::new(), Vec::new());
+    let (mut next, mut arrived) = (0, Vec::new());
     loop {
-        let dropped = fill_queue(&shared.replica.view(), &mut queue).or_stop();
-        shared.counters.notices_dropped.add(dropped);
+        read_new_notices(&shared.replica.view(), &mut next, &mut arrived).or_stop();
+        for dropped in arrived.drain(..).filter_map(|new| queue.push(new.route, new)) {
+            let problem = "it was dropped, because too many of its namespace were waiting";
+            *term.last_undelivered_notice() = Some((Instant::now(), problem.to_owned()));
+            shared.counters.notices_dropped.add(1);
+            done.push(dropped.number);
+        }
         if !done.is_empty() {
             done = delete_notices(&shared, done).await;
         }
-        while let Some(waiting) = queue.take_sendable(Instant::now()) {
+        let now = Instant::now();
+        while let Some((waiting, places)) = queue.take(|waiting| waiting.not_before.is_none_or(|at| at <= now)) {
             let view = shared.replica.view();
             let Some(notice) = read_notice(&view, waiting.number).or_stop() else {
-                let problem = format!("it was dropped after {PENDING_NOTIFICATIONS_MAX} newer ones");
-                *term.last_undelivered_notice() = Some((Instant::now(), problem));
-                shared.counters.notices_dropped.add(1);
-                queue.mark_send_finished(&waiting);
                 continue;
             };
             let rules = rules_for_notice(&view, &notice).or_stop();
@@ -56,14 +76,16 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             let secrets = signature::load_signing_secrets(&shared, &view, &notice).or_stop();
             in_flight.spawn(async move {
                 let sent = sender.send(&notice, &rules, secrets).await;
+                drop(places);
                 (waiting, notice, sent)
             });
         }
+        let due = queue.sendable().filter_map(|waiting| waiting.not_before).min();
         let mut ended = None;
         tokio::select! {
             () = term.notify.notified() => {}
             Some(first) = in_flight.join_next() => ended = Some(first),
-            () = sleep_until_due(queue.next_due()) => {}
+            () = sleep_until_due(due) => {}
             // What was sent must be deleted, even if nothing else happens.
             () = tokio::time::sleep(RETRY_DELAY), if !done.is_empty() => {}
         }
@@ -74,10 +96,9 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         {
             match ended {
                 Ok((waiting, notice, sent)) => {
-                    queue.mark_send_finished(&waiting);
                     done.extend(handle_send_outcome(
                         (&shared, &term),
-                        &mut queue,
+                        &mut arrived,
                         waiting,
                         &notice,
                         sent,
@@ -119,22 +140,20 @@ async fn sleep_until_due(due: Option<Instant>) {
     }
 }
 
-/// Adds new notifications to the queue, and returns how many it forgot. There are none before a restored cluster is started.
-fn fill_queue(view: &impl View, queue: &mut Queue) -> Result<u64, StorageFault> {
+/// Reads the notifications from the number `next` on, and advances it. There are none before a restored cluster is started.
+fn read_new_notices(view: &impl View, next: &mut u64, arrived: &mut Vec<PendingNotice>) -> Result<(), StorageFault> {
     let meta = state::read_counters_and_flags(view)?;
-    if meta.restored_from.is_some() {
-        return Ok(0);
+    while meta.restored_from.is_none() && *next < meta.notice_tail {
+        let found = read_notice_page(view, meta.notice_head.max(*next))?;
+        *next = found.last().map_or(meta.notice_tail, |(last, _)| last + 1);
+        arrived.extend(found.into_iter().map(|(number, route)| PendingNotice {
+            number,
+            route,
+            tries: 0,
+            not_before: None,
+        }));
     }
-    while queue.next < meta.notice_tail {
-        let found = read_notice_page(view, queue.next.max(meta.notice_head))?;
-        let Some((last, _)) = found.last() else {
-            queue.next = meta.notice_tail;
-            break;
-        };
-        queue.next = last + 1;
-        found.into_iter().for_each(|(number, to)| queue.push(number, to));
-    }
-    Ok(queue.forget_before(meta.notice_head))
+    Ok(())
 }
 
 /// Returns the rules that say where a notification may be sent. Alarms go to receivers that an operator of the whole cluster has named.
@@ -147,13 +166,13 @@ fn rules_for_notice(view: &impl View, notice: &Notice) -> Result<NamespaceRules,
 
 /// Deletes notifications. Returns those that must be deleted later.
 async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<u64> {
-    let rest = numbers.split_off(numbers.len().min(ITEMS_PER_COMMAND_MAX));
-    let command = Command::NoticesDone {
-        numbers: numbers.clone(),
-    };
-    match propose_one(shared, command).await {
-        Ok(_) => rest,
-        Err(e) => {
+    let rest = numbers.split_off(numbers.len().min(DELETED_PER_ROUND_MAX));
+    let delete = |part: &[u64]| CommandWithOrigin::from_leader(Command::NoticesDone { numbers: part.to_vec() });
+    let items: Vec<CommandWithOrigin> = numbers.chunks(ITEMS_PER_COMMAND_MAX).map(delete).collect();
+    let results = shared.replica.propose_internal(items).await;
+    match results.into_iter().find_map(Result::err) {
+        None => rest,
+        Some(e) => {
             tracing::info!(error = %e, "notifications not deleted, retrying");
             numbers.extend(rest);
             numbers
@@ -164,7 +183,7 @@ async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<
 /// Updates the metrics, and queues a failed notification again. Returns its number if it is done.
 fn handle_send_outcome(
     (shared, term): (&SharedNodeState, &LeaderTerm),
-    queue: &mut Queue,
+    arrived: &mut Vec<PendingNotice>,
     mut waiting: PendingNotice,
     notice: &Notice,
     sent: SendOutcome,
@@ -177,7 +196,7 @@ fn handle_send_outcome(
         SendOutcome::Later(problem) if !is_old => {
             tracing::info!(key, tries, problem, "notification failed, will retry");
             waiting.not_before = Some(Instant::now() + retry_delay(tries));
-            queue.requeue(waiting);
+            arrived.push(waiting);
             return None;
         }
         SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {

@@ -10,24 +10,24 @@ mod trust;
 use super::service::{RpcResult, admit_long_call, serve};
 use crate::api::ApiContext;
 use crate::auth::split_request;
+use crate::shares::Pool;
 use crate::{reporter, status};
 use sched_core::Rejection;
 use sched_core::access::Principal;
 use sched_proto::v1::access_server::Access;
 use sched_proto::v1::*;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 use tonic::{Request, Response};
 
 /// The access service, called after leader forwarding.
 pub(super) struct AccessApi {
     api: Arc<ApiContext>,
-    long: Arc<Semaphore>,
+    long: Arc<Pool>,
 }
 
 impl AccessApi {
     /// `long` limits the calls that last as long as the caller wants.
-    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Semaphore>) -> Self {
+    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Pool>) -> Self {
         Self { api, long }
     }
 }

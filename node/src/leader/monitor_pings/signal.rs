@@ -1,4 +1,4 @@
-//! Signals to monitoring services, and their order.
+//! Signals to monitoring services.
 
 use crate::state;
 use reqwest::Url;
@@ -9,10 +9,6 @@ use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
 use sched_core::trace::TraceContext;
 use sched_core::{StorageFault, Timestamp};
-use std::collections::{HashMap, VecDeque};
-
-/// Maximum number of signals that wait or are in flight. Further ones are dropped.
-const PENDING_PINGS_MAX: usize = 8192;
 
 /// A signal to a monitoring service.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,6 +23,8 @@ pub(super) struct MonitorPing {
     pub(super) subject: String,
     /// Tells the service which start belongs to which end.
     run_id: Option<String>,
+    /// Namespace of the task; empty for the cluster.
+    pub(super) namespace: String,
     /// Rules of the task's namespace.
     pub(super) rules: Option<NamespaceRules>,
 }
@@ -40,6 +38,7 @@ impl MonitorPing {
             text: "the scheduler works\n".to_owned(),
             subject: "cluster".to_owned(),
             run_id: None,
+            namespace: String::new(),
             rules: None,
         }
     }
@@ -88,6 +87,7 @@ pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<O
         subject: id.to_string(),
         run_id: Some(run_uuid((id, run.tries_before.unwrap_or(0)), run.scheduled_at)),
         rules: Some(NamespaceRules::read(view, &status.namespace)?),
+        namespace: status.namespace,
     }))
 }
 
@@ -108,44 +108,6 @@ fn run_uuid((run, round): (RunId, u32), scheduled_at: Timestamp) -> String {
     let bits = (bits & !(0xc000_u128 << 48)) | (0x8000_u128 << 48);
     let hex = format!("{bits:032x}");
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
-}
-
-/// Signals by address. Those to one address are sent one after the other, because an end before its start would count as a new start.
-#[derive(Default)]
-pub(super) struct PingQueues {
-    /// An address with a request in flight has an entry, with the signals that wait for it.
-    waiting: HashMap<String, VecDeque<MonitorPing>>,
-    /// Signals that wait or are in flight.
-    count: usize,
-}
-
-impl PingQueues {
-    /// Adds a signal, and returns it if it can be sent now.
-    ///
-    /// # Errors
-    /// Returns the signal if there are too many.
-    pub(super) fn push(&mut self, signal: MonitorPing) -> Result<Option<MonitorPing>, Box<MonitorPing>> {
-        if self.count >= PENDING_PINGS_MAX {
-            return Err(signal.into());
-        }
-        self.count += 1;
-        if let Some(line) = self.waiting.get_mut(&signal.url) {
-            line.push_back(signal);
-            return Ok(None);
-        }
-        self.waiting.insert(signal.url.clone(), VecDeque::new());
-        Ok(Some(signal))
-    }
-
-    /// Notes that the signal to an address was sent or given up, and returns the next one.
-    pub(super) fn finish_and_pop(&mut self, url: &str) -> Option<MonitorPing> {
-        self.count = self.count.saturating_sub(1);
-        let next = self.waiting.get_mut(url).and_then(VecDeque::pop_front);
-        if next.is_none() {
-            self.waiting.remove(url);
-        }
-        next
-    }
 }
 
 #[cfg(test)]
@@ -192,27 +154,5 @@ mod tests {
             one[14..].starts_with('8') && ['8', '9', 'a', 'b'].contains(&one.chars().nth(19).unwrap()),
             "{one}"
         );
-    }
-
-    #[test]
-    fn pings_to_one_address_keep_their_order() {
-        let mut lines = PingQueues::default();
-        assert_eq!(lines.push(signal("a", "start")), Ok(Some(signal("a", "start"))));
-        assert_eq!(lines.push(signal("a", "")), Ok(None));
-        assert_eq!(lines.push(signal("b", "start")), Ok(Some(signal("b", "start"))));
-        assert_eq!(lines.finish_and_pop("a"), Some(signal("a", "")));
-        assert_eq!(lines.finish_and_pop("a"), None);
-        assert_eq!(lines.push(signal("a", "start")), Ok(Some(signal("a", "start"))));
-    }
-
-    #[test]
-    fn the_number_of_pending_pings_is_limited() {
-        let mut lines = PingQueues::default();
-        for _ in 0..PENDING_PINGS_MAX {
-            assert!(lines.push(signal("a", "start")).is_ok());
-        }
-        assert_eq!(lines.push(signal("b", "start")), Err(signal("b", "start").into()));
-        lines.finish_and_pop("a");
-        assert!(lines.push(signal("b", "start")).is_ok());
     }
 }

@@ -1,5 +1,6 @@
 //! Content of notifications, as receivers get it.
 
+use crate::leader::outbox::Route;
 use crate::state;
 use sched_core::codec::Kind;
 use sched_core::ids::TaskId;
@@ -26,14 +27,18 @@ pub(super) struct Notice {
     pub(super) body: Value,
 }
 
-/// Returns the numbers and receivers of the next waiting notifications.
-pub(super) fn read_notice_page(view: &impl View, first: u64) -> Result<Vec<(u64, NotifyTarget)>, StorageFault> {
+/// Returns the numbers and routes of the next waiting notifications.
+pub(super) fn read_notice_page(view: &impl View, first: u64) -> Result<Vec<(u64, Route)>, StorageFault> {
     let (from, to) = Key::notices_range_from(first);
     let pairs = view.scan(Table::Notices, &from, &to, NOTICES_PER_PAGE)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let stored: notice::Notification = decode_record(Table::Notices, key, Kind::Notice, value)?;
         let number = decode_notice(key).ok_or_else(|| StorageFault::Inconsistent("key of a notification".into()))?;
-        Ok((number, stored.to))
+        let url = match &stored.to {
+            NotifyTarget::Webhook { url } => url.as_str(),
+            NotifyTarget::Mail { .. } => "",
+        };
+        Ok((number, Route::new(&stored.namespace, url)))
     };
     pairs.iter().map(decode).collect()
 }

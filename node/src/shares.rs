@@ -1,0 +1,120 @@
+//! Shares of the pools that namespaces have in common: slots, outgoing requests, waiting calls.
+//!
+//! [`Shares`] counts the places of each holder. Two rules use the counts:
+//!
+//! - **Fewest first.** The next place goes to the holder that has fewest, and among equals to the one whose last turn is longest ago.
+//! - **Room for others.** A holder gets a place only while it has fewer than are free. Alone it gets half of the pool, a second one half of
+//!   the rest, and so on. Slots are exempt: they are too valuable to stay idle.
+//!
+//! The counts are in memory, so a new leader begins them anew.
+
+use parking_lot::Mutex;
+use sched_core::hash::stable_hash;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// Holders without a place whose last turn is remembered: as many namespaces as can have rules.
+const IDLE_HOLDERS_MAX: usize = sched_core::limits::NAMESPACES_MAX as usize;
+
+/// A namespace, a token or a receiver, as a hash. Two with the same hash have one share.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) struct Holder(pub(crate) u64);
+
+impl Holder {
+    pub(crate) fn from_name(name: &str) -> Self {
+        Self(stable_hash(name.as_bytes()))
+    }
+}
+
+/// Places and last turn of a holder. The lowest standing comes first.
+pub(crate) type Standing = (usize, u64);
+
+/// A place in a pool. It counts for its holder and for the pool until it is dropped.
+pub(crate) struct Place {
+    _counts: [Arc<()>; 2],
+}
+
+/// The places in use of one pool.
+#[derive(Default)]
+pub(crate) struct Shares {
+    /// Count and last turn. Each place is a further reference to the count.
+    holders: HashMap<Holder, (Arc<()>, u64)>,
+    all: Arc<()>,
+    turns: u64,
+}
+
+impl Shares {
+    /// Gives a place to a holder.
+    pub(crate) fn take(&mut self, holder: Holder) -> Place {
+        if self.holders.len() > 2 * self.total() + IDLE_HOLDERS_MAX {
+            self.holders.retain(|_, (count, _)| Arc::strong_count(count) > 1);
+        }
+        self.turns += 1;
+        let (count, turn) = self.holders.entry(holder).or_default();
+        *turn = self.turns;
+        Place {
+            _counts: [count.clone(), self.all.clone()],
+        }
+    }
+
+    pub(crate) fn standing(&self, holder: Holder) -> Standing {
+        let known = self.holders.get(&holder);
+        known.map_or((0, 0), |(count, turn)| (Arc::strong_count(count) - 1, *turn))
+    }
+
+    pub(crate) fn held_by(&self, holder: Holder) -> usize {
+        self.standing(holder).0
+    }
+
+    /// Whether a holder has fewer places than are free. The pool has twice the `share` that a holder gets when it is alone.
+    pub(crate) fn has_room_for(&self, holder: Holder, share: usize) -> bool {
+        self.held_by(holder) + self.total() < share.saturating_mul(2)
+    }
+
+    fn total(&self) -> usize {
+        Arc::strong_count(&self.all) - 1
+    }
+}
+
+/// A pool for calls, which are refused beyond their share.
+pub(crate) struct Pool {
+    share: usize,
+    shares: Mutex<Shares>,
+}
+
+impl Pool {
+    /// Returns a pool in which a holder that is alone gets `share` places.
+    pub(crate) fn new(share: usize) -> Self {
+        let shares = Mutex::default();
+        Self { share, shares }
+    }
+
+    pub(crate) fn try_take(&self, holder: Holder) -> Option<Place> {
+        let mut shares = self.shares.lock();
+        shares.has_room_for(holder, self.share).then(|| shares.take(holder))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_holder_leaves_as_many_places_as_it_has() {
+        let pool = Pool::new(4);
+        let fill = |holder| std::iter::from_fn(|| pool.try_take(Holder(holder))).collect::<Vec<_>>();
+        let held = [1, 2, 3, 4, 5].map(fill);
+        assert_eq!(held.each_ref().map(Vec::len), [4, 2, 1, 1, 0]);
+        drop(held);
+        assert_eq!(fill(5).len(), 4);
+    }
+
+    #[test]
+    fn only_holders_without_a_place_are_forgotten() {
+        let mut shares = Shares::default();
+        let _kept = shares.take(Holder(0));
+        (1..3 * IDLE_HOLDERS_MAX as u64).for_each(|holder| drop(shares.take(Holder(holder))));
+        assert!(shares.holders.len() < 2 * IDLE_HOLDERS_MAX);
+        assert_eq!(shares.held_by(Holder(0)), 1);
+    }
+}
