@@ -1,5 +1,6 @@
 //! Explains in sentences why a task or run is in its state, what comes next, and what could prevent it. Reads only the state tables.
 
+use crate::access::NamespaceRules;
 use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::codec::Kind;
 use crate::error::StorageFault;
@@ -565,6 +566,15 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         let slots = usize::try_from(session.slots).unwrap_or(usize::MAX);
         free += u32::from(!session.closing && view.scan(Table::Running, &from, &to, slots)?.len() < slots);
     }
+    let when = match NamespaceRules::read(view, &run.namespace)?.running_max {
+        Some(most) => format!("when its namespace has fewer running runs than its limit of {most}"),
+        None => "soon".to_owned(),
+    };
+    let spare = if demands.is_backfill {
+        ", but a backfill with a running run leaves the last free slot to others"
+    } else {
+        ""
+    };
     Ok(match free {
         0 if drained.len() == all => format!("{wanted}: all matching workers are drained ({})", join_names(&drained)),
         0 if !drained.is_empty() => format!(
@@ -572,7 +582,9 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
             join_names(&drained)
         ),
         0 => format!("{wanted}: all matching workers ({all}) are full or closing"),
-        free => format!("{wanted}: {free} of {all} matching workers have free slots, and one will get it soon"),
+        free => {
+            format!("{wanted}: {free} of {all} matching workers have free slots, and one will get it {when}{spare}")
+        }
     })
 }
 

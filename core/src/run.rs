@@ -456,6 +456,7 @@ impl Run {
             && self.queue.is_none()
             && is_default
             && self.child.is_none()
+            && !self.occurrence.is_backfill()
         {
             return 0;
         }
@@ -483,6 +484,9 @@ impl Run {
             hash.add(&[6]);
             hash.add(worker.as_bytes());
             hash.add(&[0]);
+        }
+        if self.occurrence.is_backfill() {
+            hash.add(&[7]);
         }
         if !is_default {
             hash.add(&[5]);

@@ -1,7 +1,7 @@
 //! Typed reads of records from a view of the tables.
 
 use sched_core::StorageFault;
-use sched_core::access::{AccessToken, ClusterKeyRecord, Secret};
+use sched_core::access::{AccessToken, ClusterKeyRecord, Namespace, Secret};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::SpoolOp;
@@ -10,8 +10,8 @@ use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MA
 use sched_core::run::Run;
 use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{
-    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_key_count, decode_ready_list_key, decode_record,
-    decode_run, decode_session, decode_source_status, read_record,
+    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_key_count, decode_namespace, decode_ready_list_key,
+    decode_record, decode_run, decode_session, decode_source_status, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 
@@ -152,6 +152,17 @@ pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>,
         counts.extend(decode_key_count(&key).map(|namespace| (namespace.to_owned(), count)));
     }
     Ok(counts)
+}
+
+/// Returns the namespaces that have rules of their own, each with its limit of running runs.
+pub(crate) fn running_limits(view: &impl View) -> Result<Vec<(String, Option<u64>)>, StorageFault> {
+    let (from, to) = Key::namespaces_range();
+    let mut limits = Vec::new();
+    for (key, value) in view.scan(Table::Access, &from, &to, NAMESPACES_MAX as usize)? {
+        let record: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value)?;
+        limits.extend(decode_namespace(&key).map(|name| (name.to_owned(), record.rules.running_max)));
+    }
+    Ok(limits)
 }
 
 /// Returns the drained workers, at most `DRAINED_WORKERS_MAX`.

@@ -80,6 +80,7 @@ struct RulesChange {
     http: Option<Option<String>>,
     mail_domains: Option<Option<v1::AllowList>>,
     tasks_max: Option<Option<u64>>,
+    running_max: Option<Option<u64>>,
     images: Option<Option<v1::AllowList>>,
 }
 
@@ -103,15 +104,8 @@ impl RulesChange {
                 }
             },
             mail_domains: parse_allow_list("--mail-domains", &args.mail_domains)?,
-            tasks_max: match args.tasks_max.as_deref() {
-                None => None,
-                Some("none") => Some(None),
-                Some(text) => {
-                    let number =
-                        parse_integer(text).map_err(|problem| CliError::Usage(format!("--tasks-max: {problem}")))?;
-                    Some(Some(number))
-                }
-            },
+            tasks_max: parse_limit("--tasks-max", args.tasks_max.as_deref())?,
+            running_max: parse_limit("--running-max", args.running_max.as_deref())?,
             images: parse_allow_list("--images", &args.images)?,
         })
     }
@@ -123,9 +117,18 @@ impl RulesChange {
             http: self.http.clone().unwrap_or(old.http),
             mail_domains: self.mail_domains.clone().unwrap_or(old.mail_domains),
             tasks_max: self.tasks_max.unwrap_or(old.tasks_max),
+            running_max: self.running_max.unwrap_or(old.running_max),
             images: self.images.clone().unwrap_or(old.images),
         }
     }
+}
+
+/// Reads a number, or the word `none`.
+fn parse_limit(flag: &str, given: Option<&str>) -> Result<Option<Option<u64>>, CliError> {
+    let limit = given.map(|text| (text != "none").then(|| parse_integer(text)).transpose());
+    limit
+        .transpose()
+        .map_err(|problem| CliError::Usage(format!("{flag}: {problem}")))
 }
 
 /// Reads a list of names, or one of the words `any` and `none`.

@@ -90,7 +90,9 @@ pub(crate) fn format_namespace_table(namespaces: &[NamespaceView]) -> String {
         "MAIL DOMAINS",
         "IMAGES",
         "TASKS MAX",
+        "RUNNING MAX",
     ]);
+    let format_limit = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |most| most.to_string());
     for namespace in namespaces {
         table.add_row([
             namespace.name.clone(),
@@ -99,9 +101,8 @@ pub(crate) fn format_namespace_table(namespaces: &[NamespaceView]) -> String {
             namespace.http.clone().unwrap_or_else(|| "default".to_owned()),
             format_allow_list(namespace.mail_domains.as_ref()),
             format_allow_list(namespace.images.as_ref()),
-            namespace
-                .tasks_max
-                .map_or_else(|| "none".to_owned(), |most| most.to_string()),
+            format_limit(namespace.tasks_max),
+            format_limit(namespace.running_max),
         ]);
     }
     table.render()

@@ -298,6 +298,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("namespace set", "http", "shop", "everywhere", "10.0.0.0/8"),
     invalid_name_case("namespace set", "mail-domains", "shop"),
     invalid_case("namespace set", "tasks-max", "shop", "x", NUMBER),
+    invalid_case("namespace set", "running-max", "shop", "x", NUMBER),
     invalid_case("secret set", "from-file", "db", "/no/such/file", "No such file"),
     invalid_case(
         "cluster backup",

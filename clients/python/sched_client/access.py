@@ -57,6 +57,7 @@ class Rules:
     mail_domains: Names = None
     tasks_max: Optional[int] = None
     images: Names = None
+    running_max: Optional[int] = None
 
 
 @dataclass(frozen=True)
@@ -177,6 +178,7 @@ class Access:
             http=rules.http,
             mail_domains=_allowed(rules.mail_domains),
             tasks_max=rules.tasks_max,
+            running_max=rules.running_max,
             images=_allowed(rules.images),
         )
         self._client._change("SetNamespace", pb.SetNamespaceRequest(name=name, rules=wire))

@@ -79,7 +79,7 @@ def test_numbers_of_other_namespaces_are_not_shown_as_0(cluster: Cluster) -> Non
 
 def test_namespaces_and_secrets(cluster: Cluster) -> None:
     with Client(cluster.endpoints, namespace="py-rules") as admin:
-        rules = Rules(actions=("sample",), tasks_max=5)
+        rules = Rules(actions=("sample",), tasks_max=5, running_max=3)
         admin.access.set_namespace("py-rules", rules)
         assert admin.access.namespaces()["py-rules"] == rules
         with pytest.raises(errors.Denied):

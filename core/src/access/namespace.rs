@@ -81,6 +81,8 @@ pub struct NamespaceRules {
     pub tasks_max: Option<u64>,
     /// Images that containers and Jobs may have: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup` with any tag, or all below `ghcr.io/acme/`.
     pub images: AllowList,
+    /// Maximum number of runs that have a slot. The leader assigns no further ones.
+    pub running_max: Option<u64>,
 }
 
 impl Default for NamespaceRules {
@@ -93,6 +95,7 @@ impl Default for NamespaceRules {
             mail_domains: AllowList::ANY,
             tasks_max: None,
             images: AllowList::ANY,
+            running_max: None,
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::run::RunState;
 use crate::session::{JournalPosition, Session};
 use crate::tables::{Key, View};
 use crate::task::DeliveryGuarantee;
-use crate::{lease, limits};
+use crate::{hash, lease, limits};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -126,6 +126,7 @@ fn assign_one<V: View>(
         run: item.run,
         token,
         session: holder,
+        namespace: hash::stable_hash(old.namespace.as_bytes()),
     });
     if status.policy.heartbeat_url.is_some() && is_first_start {
         ctx.emit_effect(LeaderHint::Heartbeat {

@@ -19,6 +19,8 @@ pub struct WorkerRequirements {
     pub avoid: Option<String>,
     /// The only worker that may take the run, if that is a child.
     pub worker: Option<String>,
+    /// Whether the run belongs to a backfill, which leaves the last free slot to others.
+    pub is_backfill: bool,
 }
 
 impl WorkerRequirements {
@@ -27,6 +29,7 @@ impl WorkerRequirements {
         Self {
             avoid: run.worker_to_avoid().map(str::to_owned),
             worker: run.required_worker().map(str::to_owned),
+            is_backfill: run.occurrence.is_backfill(),
             ..Self::for_new_run(&run.namespace, run.queue.as_deref(), &run.policy.placement)
         }
     }
@@ -39,6 +42,7 @@ impl WorkerRequirements {
             placement: placement.clone(),
             avoid: None,
             worker: None,
+            is_backfill: false,
         }
     }
 

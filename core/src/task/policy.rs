@@ -163,7 +163,7 @@ pub static POLICIES: &[PolicyField] = &[
     policy!("finish_within" "D" "2h" |policy| PolicyValue::Limit(&mut policy.run.finish_within_ms),
         "A run that has not finished this long after its scheduled time is killed and fails, even if tries remain"),
     policy!("priority" "N" "-7" |policy| PolicyValue::Priority(&mut policy.run.priority),
-        "Among due runs, higher ones start first, then older ones: -100 to 100"),
+        "Among the due runs of its namespace, higher ones start first, then older ones: -100 to 100"),
     policy!("group" "NAME:LIMIT" "reports:2" |policy| PolicyValue::Group(&mut policy.run.group),
         "At most LIMIT runs of the tasks in this group at once; the others wait"),
     policy!("require" "K=V" "gpu=yes" |policy| PolicyValue::Labels(&mut policy.run.placement.require),

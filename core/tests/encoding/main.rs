@@ -343,6 +343,7 @@ fn rules() -> NamespaceRules {
         mail_domains: AllowList::from_names(["example.org"]),
         tasks_max: Some(100),
         images: AllowList::from_names(["ghcr.io/acme/"]),
+        running_max: Some(8),
     }
 }
 

@@ -65,6 +65,7 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
             rules: Box::new(NamespaceRules {
                 actions: parse_allow_list(line, "actions"),
                 tasks_max: line.number("tasks_max"),
+                running_max: line.number("running_max"),
                 ..NamespaceRules::default()
             }),
             generation: line.number("gen"),

@@ -94,7 +94,9 @@ pub(super) fn show_effect(effect: &LeaderHint) -> Option<String> {
         LeaderHint::OccurrencesMissed { task, line } => format!("missed {task} line {line}"),
         LeaderHint::WakeNotifier => "notify".into(),
         LeaderHint::WakeDrain => "drain".into(),
-        LeaderHint::StartAttempt { run, token, session } => format!("start {run} {token} on {session}"),
+        LeaderHint::StartAttempt {
+            run, token, session, ..
+        } => format!("start {run} {token} on {session}"),
         LeaderHint::Kill { run, token, session } => format!("kill {run} {token} on {session}"),
         LeaderHint::WorkerDrained { worker, drained: true } => format!("{worker} drained"),
         LeaderHint::WorkerDrained { worker, drained: false } => format!("{worker} undrained"),

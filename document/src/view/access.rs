@@ -64,6 +64,7 @@ pub struct NamespaceView {
     pub http: Option<String>,
     pub mail_domains: Option<Vec<String>>,
     pub tasks_max: Option<u64>,
+    pub running_max: Option<u64>,
     pub images: Option<Vec<String>>,
     pub generation: u64,
 }
@@ -78,6 +79,7 @@ impl From<v1::Namespace> for NamespaceView {
             http: rules.http,
             mail_domains: allowed_names(rules.mail_domains),
             tasks_max: rules.tasks_max,
+            running_max: rules.running_max,
             images: allowed_names(rules.images),
             generation: namespace.generation,
         }

@@ -363,7 +363,8 @@ fn check_runs(
                 format_approx_duration(late.unsigned_abs()),
                 describe_worker_requirements(&run)
             );
-            findings.warn("runs", text, "`schedcli workers` shows free slots and labels");
+            let advice = "`schedcli workers` shows free slots and labels, and `schedcli explain` other reasons";
+            findings.warn("runs", text, advice);
         }
         if more > 0 {
             let text = format!("runs with {more} other demands wait for a worker too");

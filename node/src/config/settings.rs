@@ -131,7 +131,7 @@ pub struct Settings {
     pub connections_max: Option<u32>,
 
     /// Maximum number of client calls in progress; further calls are refused with a retry delay. A connection may use only as many as it
-    /// leaves free, so a single one gets at most half.
+    /// leaves free, so a single one gets at most half. Waiting and streaming calls have twice as many places of their own.
     #[arg(long, env = "SCHED_CALLS_MAX", value_name = "N")]
     pub calls_max: Option<u32>,
 

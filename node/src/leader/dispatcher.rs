@@ -13,6 +13,7 @@ use super::registry::Slots;
 use super::reports::{self, Report, ReportKind};
 use super::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
 use crate::shared::{SharedNodeState, StopOnFault};
+use crate::shares::Holder;
 use crate::state;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -161,9 +162,15 @@ fn apply_effects(
 ) {
     loop {
         match first.take().unwrap_or_else(|| effects.try_recv()) {
-            Ok(batch) => batch.iter().for_each(|effect| apply_effect(slots, list, effect)),
+            Ok(batch) => {
+                batch.iter().for_each(|effect| apply_effect(slots, list, effect));
+                if batch.contains(&LeaderHint::AccessChanged) {
+                    slots.load_limits(&shared.replica.view()).or_stop();
+                }
+            }
             Err(TryRecvError::Lagged(_)) => {
                 slots.reload(&shared.replica.view()).or_stop();
+                slots.load_limits(&shared.replica.view()).or_stop();
                 *list = ReadyList::default();
                 list.start_full_scan();
             }
@@ -176,8 +183,13 @@ fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint
     match effect {
         LeaderHint::RunReady(place) => list.add(*place),
         LeaderHint::WakeDispatcher => list.start_full_scan(),
-        LeaderHint::StartAttempt { run, token, session } => {
-            slots.hold(*session, *run, Some(*token));
+        LeaderHint::StartAttempt {
+            run,
+            token,
+            session,
+            namespace,
+        } => {
+            slots.hold_attempt(*session, *run, *token, Holder(*namespace));
             list.mark_assigned(*run);
         }
         LeaderHint::AttemptEnded { run, token, session } => slots.release(*session, *run, Some(*token)),

@@ -48,7 +48,9 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
             LeaderHint::WakeDrain => term.drain.notify_one(),
             LeaderHint::RunReady(place) if place.class == PARENT_CLASS => term.expand.notify_one(),
             LeaderHint::WakeDispatcher => term.expand.notify_one(),
-            LeaderHint::StartAttempt { run, token, session } => {
+            LeaderHint::StartAttempt {
+                run, token, session, ..
+            } => {
                 shared.counters.assigned.add(1);
                 let view = view.get_or_insert_with(|| shared.replica.shared_view());
                 let assigned = AssignedAttempt {

@@ -87,7 +87,7 @@ struct SessionEntry {
     slots: u32,
     prefetch: u32,
     /// Runs that have a slot, with their attempts. Those without one are being assigned.
-    held: HashMap<RunId, Option<AttemptToken>>,
+    held: HashMap<RunId, slots::HeldSlot>,
     /// Slots of [`Reservation`]s.
     reserved: u32,
     /// Latest progress of those runs' attempts.
@@ -187,6 +187,7 @@ struct State {
     sessions: BTreeMap<SessionId, SessionEntry>,
     by_name: BTreeMap<String, BTreeSet<SessionId>>,
     index: slots::FreeSlotIndex,
+    shares: slots::SlotShares,
     ended_reservations: Vec<SessionId>,
     beats: BTreeMap<SessionId, PendingHeartbeat>,
     /// When the quorum was last known to exist, in time since boot.
@@ -234,12 +235,14 @@ impl WorkerRegistry {
             };
             state.insert(id, opened, lease);
         }
-        Ok(Self {
+        let registry = Self {
             clock,
             state: Mutex::new(state),
             beat: Notify::new(),
             slots_changed: Notify::new(),
-        })
+        };
+        registry.slots().load_limits(view)?;
+        Ok(registry)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -266,15 +269,14 @@ impl WorkerRegistry {
         state.record_quorum(now);
         let known = state.remove(id);
         state.insert(id, opened, Lease::with_full_duration(now));
-        let bind = |entry: &mut SessionEntry| {
-            if let Some((known, old)) = known {
+        if let Some((known, old)) = known {
+            state.update_session(id, |entry| {
                 (entry.held, entry.reserved, entry.progress) = (known.held, known.reserved, known.progress);
-                old.inspect(|old| old.close());
-            }
-            entry.link = Some(link.clone());
-            entry.load_held_attempts(&view(), id)
-        };
-        state.update_session(id, bind).transpose()?;
+            });
+            old.inspect(|old| old.close());
+        }
+        state.load_held_attempts(&view(), id)?;
+        state.update_session(id, |entry| entry.link = Some(link.clone()));
         self.slots_changed.notify_one();
         Ok(true)
     }

@@ -302,8 +302,11 @@ async fn propose_due_batch(shared: &SharedNodeState, term: &LeaderTerm, round: &
     }
 }
 
-/// Reserves slots for the runs that fit free ones.
+/// Reserves slots for the runs that fit free ones. Runs of several namespaces are left to the dispatcher, which gives each its share.
 fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
+    if runs.windows(2).any(|pair| pair[0].1.namespace != pair[1].1.namespace) {
+        return Vec::new();
+    }
     let mut slots = term.registry.slots();
     let place = |(run, demands): &(RunId, WorkerRequirements)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
@@ -311,7 +314,7 @@ fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec
         if slots.holds(session, run) {
             return None;
         }
-        slots.hold(session, run, None);
+        slots.hold(session, run, demands);
         Some(AssignItem::new(run, session))
     };
     runs.iter().take(ITEMS_PER_COMMAND_MAX).filter_map(place).collect()

@@ -41,6 +41,7 @@ pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
         http: rules.http.as_ref().map(ToString::to_string),
         mail_domains: allow_list_to_wire(&rules.mail_domains),
         tasks_max: rules.tasks_max,
+        running_max: rules.running_max,
         images: allow_list_to_wire(&rules.images),
     }
 }
@@ -57,6 +58,7 @@ pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Reje
         http: http.map_err(|problem| Rejection::invalid("http", problem))?,
         mail_domains: allow_list_from_wire("mail_domains", rules.mail_domains)?,
         tasks_max: rules.tasks_max,
+        running_max: rules.running_max,
         images: allow_list_from_wire("images", rules.images)?,
     })
 }
@@ -223,6 +225,7 @@ mod tests {
             actions: AllowList::from_names(["http", "worker"]),
             http: Some("public, 10.1.0.0/16".parse().unwrap()),
             tasks_max: Some(7),
+            running_max: Some(3),
             images: AllowList::from_names(["alpine"]),
             ..NamespaceRules::default()
         };

@@ -143,6 +143,8 @@ struct NamespaceRules {
     images: Option<Vec<String>>,
     /// Maximum number of tasks that have not ended, or have a name and are not dequeued
     tasks_max: Option<u64>,
+    /// Maximum number of runs that have a slot; further ones wait
+    running_max: Option<u64>,
 }
 
 async fn set_namespace(input: &ParsedRequest, body: NamespaceRules) -> HandlerResult {
@@ -153,6 +155,7 @@ async fn set_namespace(input: &ParsedRequest, body: NamespaceRules) -> HandlerRe
         http: body.http,
         mail_domains: read_allow_list(body.mail_domains),
         tasks_max: body.tasks_max,
+        running_max: body.running_max,
         images: read_allow_list(body.images),
     };
     let request = v1::SetNamespaceRequest {

@@ -2,8 +2,11 @@
 //!
 //! The list has a *part* for each class of demands and each priority. The index knows where each part begins, so no read passes over deleted
 //! entries. A part is read only if it got a run, or if a worker that fits it got a free slot. So parts without a worker cost nothing.
+//!
+//! The next slot goes to the namespace that has fewest ([`crate::shares`]). Priority and due time order the runs within a namespace.
 
 use crate::leader::registry::Slots;
+use crate::shares::{Holder, Standing};
 use crate::state::{self, END_KEY};
 use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, TaskId};
@@ -42,6 +45,48 @@ pub(super) struct PlannedAssignment {
     place: ReadyPosition,
 }
 
+/// Order of the parts of a namespace: priority, first run, class. The greatest comes first.
+type PartitionRank = (i8, Reverse<SortKey>, u64);
+
+/// The parts that a round has yet to look at. Those that were never read have no namespace, and come first.
+#[derive(Default)]
+struct Candidates {
+    parts: BTreeMap<Option<Holder>, BinaryHeap<PartitionRank>>,
+    /// Namespaces by their last known standing, which only grows during a round.
+    order: BTreeSet<(Standing, Option<Holder>)>,
+}
+
+impl Candidates {
+    fn push(&mut self, (class, priority): PartitionId, part: &ReadyListPartition) {
+        let namespace = part
+            .demands
+            .as_ref()
+            .map(|demands| Holder::from_name(&demands.namespace));
+        let parts = self.parts.entry(namespace).or_insert_with(|| {
+            self.order.insert((Standing::default(), namespace));
+            BinaryHeap::new()
+        });
+        parts.push((priority, Reverse(part.head), class));
+    }
+
+    fn pop(&mut self, slots: &Slots<'_>) -> Option<PartitionId> {
+        loop {
+            let (known, namespace) = *self.order.first()?;
+            let rival = namespace.filter(|_| self.order.len() > 1);
+            let standing = rival.map_or(known, |namespace| slots.standing(namespace));
+            if standing != known {
+                self.order.pop_first();
+                self.order.insert((standing, namespace));
+            } else if let Some((priority, _, class)) = self.parts.get_mut(&namespace).and_then(BinaryHeap::pop) {
+                return Some((class, priority));
+            } else {
+                self.order.pop_first();
+                self.parts.remove(&namespace);
+            }
+        }
+    }
+}
+
 /// See the module docs.
 #[derive(Default)]
 pub(super) struct ReadyList {
@@ -54,6 +99,8 @@ pub(super) struct ReadyList {
     changed: BTreeSet<PartitionId>,
     /// Parts whose first run cannot be prefetched, and waits for a slot of a worker that prefetches. Later runs must not take its place.
     waiting: BTreeSet<PartitionId>,
+    /// Parts that wait although slots may be free ([`Slots::is_beyond_share`]).
+    beyond_share: BTreeSet<PartitionId>,
     /// Runs in proposals that are in flight, and their latest places.
     assigning: HashMap<RunId, ReadyPosition>,
     /// Key at which the search for parts continues.
@@ -113,8 +160,16 @@ impl ReadyList {
         self.search = Some(Vec::new());
     }
 
-    /// Marks the parts that fit a worker whose slots were freed.
+    /// Marks the parts that fit a worker whose slots were freed, and those that are within their share again.
     pub(super) fn mark_parts_for_freed_slots(&mut self, slots: &mut Slots<'_>) {
+        self.beyond_share.retain(|id| {
+            let demands = self.parts.get(id).and_then(|part| part.demands.as_ref());
+            let stays = demands.is_some_and(|demands| slots.is_beyond_share(demands));
+            if !stays {
+                self.changed.insert(*id);
+            }
+            stays
+        });
         for session in slots.take_freed() {
             let served = slots
                 .session_queues(session)
@@ -141,7 +196,7 @@ impl ReadyList {
         self.is_cut || self.search.is_some()
     }
 
-    /// Reserves slots for the first runs of the changed parts, by priority and due time.
+    /// Reserves slots for the first runs of the changed parts, by the share of their namespace, then by priority and due time.
     pub(super) fn plan_assignments(
         &mut self,
         view: &impl View,
@@ -150,20 +205,28 @@ impl ReadyList {
         let mut planned = Vec::new();
         // Parts that the search has not found yet may have higher priorities. It takes one round unless there are hundreds.
         self.continue_full_scan(view)?;
-        let rank = |id: PartitionId, head: SortKey| (id.1, Reverse(head), id.0);
         self.changed.append(&mut self.waiting);
         let mut waiting = Vec::new();
-        let changed = std::mem::take(&mut self.changed).into_iter();
-        let mut firsts: BinaryHeap<_> = changed
-            .filter_map(|id| Some(rank(id, self.parts.get(&id)?.head)))
-            .collect();
+        let mut firsts = Candidates::default();
+        for id in std::mem::take(&mut self.changed) {
+            if let Some(part) = self.parts.get(&id) {
+                firsts.push(id, part);
+            }
+        }
         let (mut pages, mut reads) = (BTreeMap::<PartitionId, VecDeque<SortKey>>::new(), 0);
         while planned.len() < ITEMS_PER_COMMAND_MAX
             && reads < READS_PER_BATCH_MAX
-            && let Some((priority, _, class)) = firsts.pop()
+            && let Some(id) = firsts.pop(slots)
         {
-            let id = (class, priority);
             let Some(part) = self.parts.get_mut(&id) else { continue };
+            if part
+                .demands
+                .as_ref()
+                .is_some_and(|demands| slots.is_beyond_share(demands))
+            {
+                self.beyond_share.insert(id);
+                continue;
+            }
             let choose = |demands| match slots.choose_worker(demands) {
                 Some(session) => Some((session, false)),
                 None => Some((slots.choose_to_prefetch(demands, &waiting)?, true)),
@@ -190,8 +253,10 @@ impl ReadyList {
                         .copied()
                         .unwrap_or((due, RunId::new(run.task, run.number + 1)));
                     let (item, place) = (AssignItem { run, session, prefetch }, to_ready_position(id, (due, run)));
-                    if self.assigning.insert(run, place).is_none() {
-                        slots.hold(session, run, None);
+                    if self.assigning.insert(run, place).is_none()
+                        && let Some(demands) = &part.demands
+                    {
+                        slots.hold(session, run, demands);
                         planned.push(PlannedAssignment { item, place });
                     }
                 }
@@ -200,14 +265,14 @@ impl ReadyList {
                     *page = self.read_partition(view, id)?;
                 }
             }
-            match self.parts.get(&id).map(|part| part.head) {
-                Some(head) if head != SORT_KEY_MAX => firsts.push(rank(id, head)),
+            match self.parts.get(&id) {
+                Some(part) if part.head != SORT_KEY_MAX => firsts.push(id, part),
                 _ => self.remove_partition(id),
             }
         }
-        self.is_cut = !firsts.is_empty();
-        self.changed
-            .extend(firsts.iter().map(|(priority, _, class)| (*class, *priority)));
+        let left = firsts.parts.into_values().flatten();
+        self.changed.extend(left.map(|(priority, _, class)| (class, priority)));
+        self.is_cut = !self.changed.is_empty();
         Ok(planned)
     }
 

@@ -2,12 +2,15 @@
 //!
 //! A run has its slot from the plan of its assignment until its end is reported or applied. Workers with free slots are indexed by queue and
 //! load, so a choice does not depend on the number of workers, unless it needs certain labels.
+//!
+//! Each slot counts for the [share](crate::shares) of its run's namespace.
 
 use super::{SessionEntry, State, drained_worker_names};
+use crate::shares::{Holder, Place, Shares, Standing};
 use crate::state;
 use parking_lot::MutexGuard;
 use sched_core::StorageFault;
-use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_core::ids::{AttemptToken, DEFAULT_NAMESPACE, RunId, SessionId};
 use sched_core::plan::WorkerRequirements;
 use sched_core::session::serves_queue;
 use sched_core::tables::View;
@@ -25,6 +28,47 @@ pub(super) struct FreeSlotIndex {
     freed: BTreeSet<SessionId>,
     /// The dispatcher knows runs that may fit free slots.
     has_backlog: bool,
+}
+
+/// The slot of a run.
+pub(super) struct HeldSlot {
+    /// Absent while the run is being assigned.
+    token: Option<AttemptToken>,
+    /// Its places in the counts of namespaces and of backfills.
+    _places: (Place, Option<Place>),
+}
+
+/// Who has the slots, and who may have how many.
+#[derive(Default)]
+pub(super) struct SlotShares {
+    namespaces: Shares,
+    backfills: Shares,
+    /// The rule `running_max` of all namespaces with rules. Empty if none has a limit.
+    limits: BTreeMap<Holder, Option<u64>>,
+}
+
+/// Returns the holder for the backfills of a namespace that need the same workers.
+fn backfill_holder(demands: &WorkerRequirements) -> Holder {
+    let workers = (&demands.queue, &demands.placement.require, &demands.worker);
+    Holder::from_name(&format!("{} {workers:?}", demands.namespace))
+}
+
+impl SlotShares {
+    fn take(&mut self, demands: &WorkerRequirements, token: Option<AttemptToken>) -> HeldSlot {
+        let backfill = demands
+            .is_backfill
+            .then(|| self.backfills.take(backfill_holder(demands)));
+        let places = (self.namespaces.take(Holder::from_name(&demands.namespace)), backfill);
+        HeldSlot { token, _places: places }
+    }
+
+    fn limit(&self, namespace: &str) -> Option<u64> {
+        if self.limits.is_empty() {
+            return None;
+        }
+        let rule_of = |name: &str| self.limits.get(&Holder::from_name(name)).copied();
+        rule_of(namespace).or_else(|| rule_of(DEFAULT_NAMESPACE))?
+    }
 }
 
 impl SessionEntry {
@@ -47,17 +91,6 @@ impl SessionEntry {
         (has_place && !self.is_drained).then_some((self.free_slots() == 0, self.used_slots(), id))
     }
 
-    /// Replaces the attempts with those that the tables list. Planned ones stay.
-    pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), StorageFault> {
-        self.held.retain(|_, token| token.is_none());
-        for run in state::runs_held_by(view, id)? {
-            let holder = state::read_run(view, run)?.and_then(|run| run.state.current_attempt_and_session());
-            self.held.extend(holder.map(|(token, _)| (run, Some(token))));
-        }
-        self.forget_progress_of_runs_without_slot();
-        Ok(())
-    }
-
     /// Forgets the progress of runs without a slot, once no reservation can turn out to be theirs.
     fn forget_progress_of_runs_without_slot(&mut self) {
         if self.reserved == 0 {
@@ -67,6 +100,27 @@ impl SessionEntry {
 }
 
 impl State {
+    /// Replaces the attempts of a session with those that the tables list. Planned ones stay.
+    pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), StorageFault> {
+        let mut attempts = Vec::new();
+        for run in state::runs_held_by(view, id)? {
+            if let Some(run) = state::read_run(view, run)?
+                && let Some((token, _)) = run.state.current_attempt_and_session()
+            {
+                attempts.push((
+                    run.id,
+                    self.shares.take(&WorkerRequirements::from_run(&run), Some(token)),
+                ));
+            }
+        }
+        self.update_session(id, |entry| {
+            entry.held.retain(|_, slot| slot.token.is_none());
+            entry.held.extend(attempts);
+            entry.forget_progress_of_runs_without_slot();
+        });
+        Ok(())
+    }
+
     /// Changes a session, and updates the index. `change` must leave its queues alone.
     pub(super) fn update_session<T>(
         &mut self,
@@ -159,10 +213,42 @@ impl Slots<'_> {
         entries.filter(|(_, entry)| entry.meets_requirements(demands))
     }
 
-    /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots.
+    /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots, or its namespace has a
+    /// limit. Only the dispatcher applies limits.
     pub(in crate::leader) fn choose_for_new_run(&self, demands: &WorkerRequirements) -> Option<SessionId> {
         let index = &self.0.index;
-        (!index.has_backlog && index.freed.is_empty()).then(|| self.choose_worker(demands))?
+        let is_unlimited = self.0.shares.limit(&demands.namespace).is_none();
+        (is_unlimited && !index.has_backlog && index.freed.is_empty()).then(|| self.choose_worker(demands))?
+    }
+
+    /// Returns the standing of a namespace among those that want a slot.
+    pub(in crate::leader) fn standing(&self, namespace: Holder) -> Standing {
+        self.0.shares.namespaces.standing(namespace)
+    }
+
+    /// Whether such a run must wait although slots may be free: its namespace is at its limit, or it would take the last free slot for a
+    /// backfill that has one already.
+    pub(in crate::leader) fn is_beyond_share(&self, demands: &WorkerRequirements) -> bool {
+        let shares = &self.0.shares;
+        let is_reached = |most: u64| shares.namespaces.held_by(Holder::from_name(&demands.namespace)) as u64 >= most;
+        let leaves_a_slot = || {
+            let workers = self.matching_workers(demands, false).take(2);
+            workers.map(|(_, entry)| entry.free_slots()).sum::<u32>() > 1
+        };
+        shares.limit(&demands.namespace).is_some_and(is_reached)
+            || (demands.is_backfill && shares.backfills.held_by(backfill_holder(demands)) > 0 && !leaves_a_slot())
+    }
+
+    /// Reads the limits of namespaces. Runs at workers that this leader has not seen yet count towards them, too.
+    pub(in crate::leader) fn load_limits(&mut self, view: &impl View) -> Result<(), StorageFault> {
+        let had_none = std::mem::take(&mut self.0.shares.limits).is_empty();
+        let limits = state::running_limits(view)?;
+        if limits.iter().all(|(_, limit)| limit.is_none()) {
+            return Ok(());
+        }
+        let by_holder = limits.iter().map(|(name, limit)| (Holder::from_name(name), *limit));
+        self.0.shares.limits = by_holder.collect();
+        if had_none { self.reload(view) } else { Ok(()) }
     }
 
     /// Whether a worker may take runs with these demands.
@@ -191,15 +277,34 @@ impl Slots<'_> {
             .is_some_and(|entry| entry.held.contains_key(&run))
     }
 
-    /// Gives a slot to an attempt, or without a token to a run whose assignment is planned.
-    pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
-        self.0.update_session(id, |entry| entry.held.insert(run, token));
+    /// Gives a slot to a run whose assignment is planned.
+    pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, demands: &WorkerRequirements) {
+        let slot = self.0.shares.take(demands, None);
+        self.0.update_session(id, |entry| entry.held.insert(run, slot));
+    }
+
+    /// Gives an attempt the slot of its plan, or a new one.
+    pub(in crate::leader) fn hold_attempt(
+        &mut self,
+        id: SessionId,
+        run: RunId,
+        token: AttemptToken,
+        namespace: Holder,
+    ) {
+        let token = Some(token);
+        if let Some(slot) = self.0.sessions.get_mut(&id).and_then(|entry| entry.held.get_mut(&run)) {
+            slot.token = token;
+            return;
+        }
+        let places = (self.0.shares.namespaces.take(namespace), None);
+        self.0
+            .update_session(id, |entry| entry.held.insert(run, HeldSlot { token, _places: places }));
     }
 
     /// Frees the slot of this attempt or plan. A later attempt of the same run keeps its own.
     pub(in crate::leader) fn release(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
         self.0.update_session(id, |entry| {
-            if entry.held.get(&run) == Some(&token) {
+            if entry.held.get(&run).is_some_and(|slot| slot.token == token) {
                 entry.held.remove(&run);
                 entry.progress.remove(&run);
             }
@@ -243,11 +348,8 @@ impl Slots<'_> {
         self.0.drained = drained_worker_names(view)?;
         let is_drained = |(id, entry): (&SessionId, &SessionEntry)| (*id, self.0.drained.contains(&entry.worker));
         for (id, is_drained) in self.0.sessions.iter().map(is_drained).collect::<Vec<_>>() {
-            let reload = |entry: &mut SessionEntry| {
-                entry.is_drained = is_drained;
-                entry.load_held_attempts(view, id)
-            };
-            self.0.update_session(id, reload).transpose()?;
+            self.0.update_session(id, |entry| entry.is_drained = is_drained);
+            self.0.load_held_attempts(view, id)?;
         }
         Ok(())
     }

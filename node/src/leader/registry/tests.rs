@@ -1,4 +1,5 @@
 use super::*;
+use crate::shares::Holder;
 use sched_core::ids::TaskId;
 use sched_core::tables::MemTables;
 use sched_core::task::Placement;
@@ -18,7 +19,7 @@ fn connect(registry: &WorkerRegistry, index: u64, opened: SessionParams, link: &
 fn place_run(registry: &WorkerRegistry, n: u64, demands: &WorkerRequirements) -> Option<u64> {
     let mut slots = registry.slots();
     let chosen = slots.choose_worker(demands)?;
-    slots.hold(chosen, run(n), None);
+    slots.hold(chosen, run(n), demands);
     Some(chosen.0.index)
 }
 
@@ -138,6 +139,7 @@ fn worker_choice_respects_namespace_queue_and_labels() {
         let named = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let demands = WorkerRequirements {
             worker: None,
+            is_backfill: false,
             namespace: namespace.to_owned(),
             queue: named(queue),
             placement: Placement {
@@ -159,7 +161,7 @@ fn slot_is_released_only_with_the_matching_attempt_token() {
     let (registry, (link, _rx)) = (registry(), Link::new());
     connect(&registry, 1, session_params("a", 1), &link);
     let mut slots = registry.slots();
-    slots.hold(session(1), run(1), Some(token(6)));
+    slots.hold_attempt(session(1), run(1), token(6), Holder(0));
     for (ended, is_free) in [(Some(token(5)), false), (None, false), (Some(token(6)), true)] {
         slots.release(session(1), run(1), ended);
         assert_eq!(slots.choose_worker(&no_demands()).is_some(), is_free, "{ended:?}");
@@ -282,7 +284,7 @@ fn progress_belongs_to_one_attempt() {
         ..Progress::default()
     };
     registry.record_progress(session(1), run(1), token(5), said("not held"));
-    registry.slots().hold(session(1), run(1), None);
+    registry.slots().hold(session(1), run(1), &no_demands());
     assert_eq!(progress(5), None);
     registry.record_progress(session(1), run(1), token(5), said("half"));
     connect(&registry, 1, session_params("a", 2), &link);
@@ -305,7 +307,7 @@ fn progress_reported_before_the_assignment_is_seen_is_kept() {
         registry.record_progress(session(1), run(n), token, Progress::default());
     }
     assert_eq!([1, 2, 3].map(is_known), [true, true, false], "one for each slot");
-    registry.slots().hold(session(1), run(1), Some(token));
+    registry.slots().hold_attempt(session(1), run(1), token, Holder(0));
     drop(reservations);
     registry.slots().end_reservations();
     assert_eq!([1, 2].map(is_known), [true, false], "only the first was assigned");

@@ -3,8 +3,8 @@ use crate::leader::link::Link;
 use crate::leader::registry::{SessionParams, WorkerRegistry};
 use crate::testing::submit_command;
 use sched_core::LeaderHint;
-use sched_core::access::AllowList;
-use sched_core::command::{Command, CommandWithOrigin};
+use sched_core::access::{AllowList, NamespaceRules};
+use sched_core::command::{AccessChange, Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, SessionId, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{MemTables, Pair};
@@ -74,14 +74,19 @@ impl Leader {
         }
     }
 
-    /// Submits a task for now. Ids count from 1.
     fn submit_with(&mut self, queue: &str, policy: Policy) {
+        self.submit_in("default", queue, policy);
+    }
+
+    /// Submits a task for now. Ids count from 1.
+    fn submit_in(&mut self, namespace: &str, queue: &str, policy: Policy) {
         let now = Timestamp::from_millis(self.index as i64);
         let action = EncodedAction {
             queue: Some(queue.to_owned()),
             ..EncodedAction::default()
         };
-        let spec = TaskSpec::new(Schedule::Now, action);
+        let mut spec = TaskSpec::new(Schedule::Now, action);
+        spec.namespace = namespace.to_owned();
         self.apply(submit_command(spec, policy, NextRun::At(now)));
     }
 
@@ -229,4 +234,49 @@ fn a_run_that_moves_while_it_is_being_assigned_is_planned_again() {
     leader.free_slot(1);
     leader.list.requeue(&planned[0]);
     assert_eq!(leader.plan_task_ids(), [1]);
+}
+
+#[test]
+fn freed_slot_goes_to_the_namespace_with_fewest_whatever_the_priorities() {
+    let mut leader = Leader::new(4);
+    (0..9).for_each(|_| leader.submit("a", 100));
+    assert_eq!(leader.plan_task_ids(), [1, 2, 3, 4], "a namespace alone gets all slots");
+    (0..9).for_each(|_| leader.submit_in("shop", "a", Policy::default()));
+    for (ended, next) in [(1, 10), (2, 11), (3, 5), (10, 12)] {
+        leader.free_slot(ended);
+        assert_eq!(leader.plan_task_ids(), [next], "after {ended}");
+    }
+}
+
+#[test]
+fn namespaces_with_equally_many_slots_take_turns() {
+    let mut leader = Leader::new(1);
+    (0..3).for_each(|_| leader.submit("a", 100));
+    assert_eq!(leader.plan_task_ids(), [1]);
+    (0..3).for_each(|_| leader.submit_in("shop", "b", Policy::default()));
+    for (ended, next) in [(1, 4), (4, 2), (2, 5)] {
+        leader.free_slot(ended);
+        assert_eq!(leader.plan_task_ids(), [next], "after {ended}");
+    }
+}
+
+#[test]
+fn inherited_limit_holds_for_each_namespace_and_frees_its_runs_one_by_one() {
+    let mut leader = Leader::new(9);
+    let rules = NamespaceRules {
+        running_max: Some(1),
+        ..NamespaceRules::default()
+    };
+    leader.apply(Command::Access(Box::new(AccessChange::SetNamespace {
+        namespace: "default".into(),
+        rules: Box::new(rules),
+        generation: None,
+    })));
+    leader.registry.slots().load_limits(&leader.tables).unwrap();
+    (0..3).for_each(|_| leader.submit_in("shop", "a", Policy::default()));
+    assert_eq!(leader.plan_task_ids(), [1]);
+    leader.submit("a", 0);
+    assert_eq!(leader.plan_task_ids(), [4]);
+    leader.free_slot(1);
+    assert_eq!(leader.plan_task_ids(), [2]);
 }
