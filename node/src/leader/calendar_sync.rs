@@ -62,8 +62,8 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     }
 }
 
-/// Returns the calendar whose source has been due for longest, in the namespace whose turn it is. There is none before a restored cluster is
-/// started: the old cluster may still live.
+/// Returns the calendar whose source has been due for longest, in the namespace whose turn it is. There is none before a restored
+/// cluster is started: the old cluster may still live.
 fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalendar>, StorageFault> {
     let meta = state::read_counters_and_flags(view)?;
     if meta.restored_from.is_some() {

@@ -18,6 +18,7 @@ mod revocation;
 mod rotation;
 mod rules;
 mod secrets;
+mod shares;
 mod webhooks;
 mod workers;
 
