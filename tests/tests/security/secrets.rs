@@ -97,6 +97,27 @@ fn a_secret_appears_nowhere_but_in_its_task() {
     });
 }
 
+#[test]
+fn a_secret_is_masked_in_its_usual_encodings() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        set_secret(cluster, &format!("p@ss/\"word\"{}", "k".repeat(64))).await?;
+        for print in [
+            "base64",
+            "sed 's/@/%40/; s/\"/%22/g'",
+            r#"sed 's/"/\\"/g'"#,
+            "od -An -v -tx1",
+        ] {
+            let script = format!("printf %s \"$WORD\" | {print}");
+            let line = ["--secret-env", "WORD=canary", "--", "/bin/sh", "-c", &script];
+            let task = cluster.enqueue(&line).await?.to_string();
+            cluster.cli_ok(&["wait", &task]).await?;
+            let output = cluster.cli_ok(&["logs", &task]).await?;
+            ensure!(output.trim() == "***", "{print}: {output}");
+        }
+        Ok(())
+    });
+}
+
 /// Sets the secret `canary`.
 async fn set_secret(cluster: &Cluster, value: &str) -> Result<()> {
     let request = v1::SetSecretRequest {

@@ -1,17 +1,26 @@
 //! Replaces secrets in output. This prevents accidents, not attacks: a command can print a secret in any other form.
+//!
+//! Programs differ in which characters they escape, and where they break lines. So the text is decoded, once for each [`Spelling`].
 
-use data_encoding::{BASE64_NOPAD, BASE64URL_NOPAD, Encoding};
+use data_encoding::{BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
 use std::collections::BTreeSet;
 
 /// Shorter values occur by chance, and replacing them would show where they do.
 const SECRET_BYTES_MIN: usize = 8;
+/// Shortest line of Base64 or hexadecimal digits that the next one continues. The end of such a line may have to wait for the next one,
+/// which must not happen to ordinary words.
+const WRAPPED_LINE_DIGITS_MIN: usize = 16;
+/// Longest line break with its indentation. It bounds the text that is held back.
+const GAP_BYTES_MAX: usize = 64;
 /// Takes the place of a secret.
 const PLACEHOLDER: &[u8] = b"***";
 
 /// Replaces secrets in a text that arrives in parts.
 #[derive(Default)]
 pub struct SecretRedactor {
-    patterns: Vec<Pattern>,
+    scanners: Vec<Scanner>,
+    /// Position of `held` in the whole text.
+    offset: usize,
     /// The end of the text so far, as long as it can be the beginning of a secret.
     held: Vec<u8>,
     /// Which bytes of it belong to a secret that is complete.
@@ -21,42 +30,33 @@ pub struct SecretRedactor {
 }
 
 impl SecretRedactor {
-    /// Returns a mask for these values, also in Base64.
+    /// Returns a mask for these values: as they are, percent-encoded, with the escapes of JSON, in Base64 and in hexadecimal.
     pub fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let mut texts = BTreeSet::new();
+        use Spelling::{Base64, Hex, Json, Percent, Plain};
         // Programs often print a value without the line break at its end.
-        for value in values.into_iter().map(<[u8]>::trim_ascii_end) {
-            texts.insert(value.to_vec());
-            for encoding in [&BASE64_NOPAD, &BASE64URL_NOPAD] {
-                texts.extend((0..3).map(|before| base64_fragment(encoding, value, before)));
-            }
-        }
-        let texts = texts.into_iter().filter(|text| text.len() >= SECRET_BYTES_MIN);
+        let values: BTreeSet<&[u8]> = values.into_iter().map(<[u8]>::trim_ascii_end).collect();
+        let scanners = [Plain, Percent, Json, Base64, Hex].map(|spelling| Scanner::new(spelling, &values));
+        let scanners = scanners.into_iter().filter(|scanner| !scanner.patterns.is_empty());
         Self {
-            patterns: texts.map(Pattern::new).collect(),
+            scanners: scanners.collect(),
             ..Self::default()
         }
     }
 
     /// Takes the next part of the text, and returns what can be shown so far.
     pub fn redact_chunk(&mut self, part: &[u8]) -> Vec<u8> {
-        let begin = self.held.len();
         self.held.extend_from_slice(part);
         self.is_secret.resize(self.held.len(), false);
-        for pattern in &mut self.patterns {
-            for (at, byte) in part.iter().enumerate() {
-                if pattern.feed_byte(*byte) {
-                    let end = begin + at + 1;
-                    self.is_secret[end - pattern.text.len()..end].fill(true);
-                }
-            }
+        let mut settled = self.held.len();
+        for scanner in &mut self.scanners {
+            settled = settled.min(scanner.mark_secrets(self.offset, &self.held, &mut self.is_secret));
         }
-        let open = self.patterns.iter().map(|pattern| pattern.matched).max();
-        self.drain_redacted(self.held.len() - open.unwrap_or(0))
+        self.drain_redacted(settled)
     }
 
     /// Returns the rest of the text.
     pub fn finish(&mut self) -> Vec<u8> {
+        self.scanners.clear();
         self.drain_redacted(self.held.len())
     }
 
@@ -69,6 +69,7 @@ impl SecretRedactor {
 
     /// Returns the first `count` bytes, with each secret replaced.
     fn drain_redacted(&mut self, count: usize) -> Vec<u8> {
+        self.offset += count;
         let mut shown = Vec::with_capacity(count);
         for (byte, is_secret) in self.held.drain(..count).zip(self.is_secret.drain(..count)) {
             if !is_secret {
@@ -82,9 +83,156 @@ impl SecretRedactor {
     }
 }
 
+/// A way to write a value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Spelling {
+    Plain,
+    /// As in addresses and forms. `+` and a space count as equal.
+    Percent,
+    /// As in a string of JSON.
+    Json,
+    /// With either alphabet.
+    Base64,
+    /// In either case.
+    Hex,
+}
+
+/// Finds secrets in one spelling.
+struct Scanner {
+    spelling: Spelling,
+    patterns: Vec<Pattern>,
+    /// Position in the whole text up to which it is decoded.
+    position: usize,
+    /// Positions of the newest decoded bytes.
+    starts: Vec<usize>,
+    /// Digits of Base64 or hexadecimal in a row.
+    digits: usize,
+    /// White space since the last of them.
+    gap: usize,
+}
+
+impl Scanner {
+    fn new(spelling: Spelling, values: &BTreeSet<&[u8]>) -> Self {
+        let texts = values.iter().flat_map(|value| match spelling {
+            Spelling::Plain | Spelling::Json => vec![value.to_vec()],
+            Spelling::Percent => vec![value.iter().copied().map(plus_to_space).collect()],
+            Spelling::Base64 => (0..3).map(|before| base64_fragment(value, before)).collect(),
+            Spelling::Hex => vec![HEXLOWER.encode(value).into_bytes()],
+        });
+        let texts = texts.filter(|text| text.len() >= SECRET_BYTES_MIN);
+        Self {
+            spelling,
+            patterns: texts.map(Pattern::new).collect(),
+            position: 0,
+            starts: Vec::new(),
+            digits: 0,
+            gap: 0,
+        }
+    }
+
+    /// Marks the secrets that end in the new part of `held`, which begins at `offset`. Returns the number of its bytes that no later secret
+    /// can include.
+    fn mark_secrets(&mut self, offset: usize, held: &[u8], is_secret: &mut [bool]) -> usize {
+        let mut decoded = Vec::new();
+        while let Some(length) = self.decode_next(&held[self.position - offset..], &mut decoded) {
+            for byte in decoded.drain(..) {
+                self.starts.push(self.position);
+                for pattern in &mut self.patterns {
+                    if pattern.feed_byte(byte) {
+                        let start = self.starts[self.starts.len() - pattern.text.len()];
+                        is_secret[start - offset..self.position + length - offset].fill(true);
+                    }
+                }
+            }
+            self.position += length;
+        }
+        let open = self.patterns.iter().map(|pattern| pattern.matched).max();
+        self.starts.drain(..self.starts.len() - open.unwrap_or(0));
+        self.starts.first().unwrap_or(&self.position) - offset
+    }
+
+    /// Decodes the first byte or escape of a text, and returns its length. Returns `None` if the text ends before it does.
+    fn decode_next(&mut self, text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
+        let byte = *text.first()?;
+        match self.spelling {
+            Spelling::Percent if byte == b'%' && fits_escape(text, b"%XX")? => {
+                decoded.extend(decode_hex(&text[1..3]).into_iter().map(plus_to_space));
+                return Some(3);
+            }
+            Spelling::Percent => decoded.push(plus_to_space(byte)),
+            Spelling::Json if byte == b'\\' => return decode_json_escape(text, decoded),
+            Spelling::Plain | Spelling::Json => decoded.push(byte),
+            Spelling::Base64 | Spelling::Hex => decoded.extend(self.normalize_digit(byte)),
+        }
+        Some(1)
+    }
+
+    /// Returns a byte as the patterns have it, or `None` for white space between digits that belong together.
+    fn normalize_digit(&mut self, byte: u8) -> Option<u8> {
+        let is_hex = self.spelling == Spelling::Hex;
+        let is_continued = self.digits >= WRAPPED_LINE_DIGITS_MIN || (is_hex && byte == b' ');
+        if byte.is_ascii_whitespace() && is_continued && self.gap < GAP_BYTES_MAX {
+            self.gap += 1;
+            return None;
+        }
+        let (byte, is_digit) = match byte {
+            _ if is_hex => (byte.to_ascii_lowercase(), byte.is_ascii_hexdigit()),
+            b'+' | b'-' => (b'+', true),
+            b'/' | b'_' => (b'/', true),
+            _ => (byte, byte.is_ascii_alphanumeric()),
+        };
+        self.digits = if is_digit { self.digits + 1 } else { 0 };
+        self.gap = 0;
+        Some(byte)
+    }
+}
+
+fn plus_to_space(byte: u8) -> u8 {
+    if byte == b'+' { b' ' } else { byte }
+}
+
+fn decode_hex(digits: &[u8]) -> Vec<u8> {
+    HEXLOWER_PERMISSIVE.decode(digits).unwrap_or_default()
+}
+
+/// Whether a text begins like `form`, in which `X` is a hexadecimal digit. Returns `None` if it ends too early to tell.
+fn fits_escape(text: &[u8], form: &[u8]) -> Option<bool> {
+    let fits = |(byte, wanted): (&u8, &u8)| match wanted {
+        b'X' => byte.is_ascii_hexdigit(),
+        _ => byte == wanted,
+    };
+    let fits = text.iter().zip(form).all(fits);
+    (!fits || text.len() >= form.len()).then_some(fits)
+}
+
+/// Like [`Scanner::decode_next`], for a text that begins with a backslash.
+fn decode_json_escape(text: &[u8], decoded: &mut Vec<u8>) -> Option<usize> {
+    if fits_escape(text, br"\uXXXX")? {
+        let unit = |at: usize| {
+            let bytes = decode_hex(&text[at..at + 4]);
+            bytes.into_iter().fold(0u16, |unit, byte| (unit << 8) | u16::from(byte))
+        };
+        let is_pair = (0xd800..0xdc00).contains(&unit(2)) && fits_escape(text, br"\uXXXX\uXXXX")?;
+        let units = if is_pair { vec![unit(2), unit(8)] } else { vec![unit(2)] };
+        decoded.extend_from_slice(String::from_utf16_lossy(&units).as_bytes());
+        return Some(6 * units.len());
+    }
+    let (byte, length) = match *text.get(1)? {
+        b'b' => (0x08, 2),
+        b'f' => (0x0c, 2),
+        b'n' => (b'\n', 2),
+        b'r' => (b'\r', 2),
+        b't' => (b'\t', 2),
+        byte @ (b'"' | b'\\' | b'/') => (byte, 2),
+        _ => (b'\\', 1),
+    };
+    decoded.push(byte);
+    Some(length)
+}
+
 /// Returns the part of an encoded text that depends only on `value`, when so many other bytes are encoded before it, as in `user:password`.
-fn base64_fragment(encoding: &Encoding, value: &[u8], before: usize) -> Vec<u8> {
-    let text = encoding.encode(&[&vec![0; before], value].concat());
+fn base64_fragment(value: &[u8], before: usize) -> Vec<u8> {
+    let text = BASE64_NOPAD.encode(&[&vec![0; before], value].concat());
     // Each character stands for six bits.
     let (first, last) = ((before * 8).div_ceil(6), (before + value.len()) * 8 / 6);
     text.as_bytes()[first.min(last)..last].to_vec()
@@ -184,6 +332,52 @@ mod tests {
                     );
                 }
             }
+        }
+    }
+
+    #[test]
+    fn secrets_are_found_in_wrapped_base64_at_any_alignment() {
+        let secret: String = (0..100u8).map(|n| char::from(b'!' + n % 94)).collect();
+        for before in 0..60 {
+            let text = BASE64.encode(format!("{}{secret}", " ".repeat(before)).as_bytes());
+            for (width, gap) in [(76, "\n"), (64, "\r\n"), (16, "\n    ")] {
+                let lines: Vec<&[u8]> = text.as_bytes().chunks(width).collect();
+                for step in [1, 7, 1000] {
+                    let shown = redact_in_chunks(&[&secret], &lines.join(gap.as_bytes()), step);
+                    let digits = shown.bytes().filter(u8::is_ascii_alphanumeric).count();
+                    assert!(digits <= before * 4 / 3 + 2, "{before}, {width}, {step}: {shown}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn secrets_are_found_in_escapes_and_hexadecimal() {
+        let secret = "p@s/\"\\ +ä\n😀%41";
+        for spelled in [
+            "p%40s%2F%22%5C%20%2B%C3%A4%0A%F0%9F%98%80%2541",
+            "p%40s/%22%5c+%2b%c3%a4%0a%f0%9f%98%80%2541",
+            "%70@s/%22\\%20+ä%0A😀%2541",
+            r#"p@s/\"\\ +ä\n😀%41"#,
+            r"p@s\/\u0022\\ \u002B\u00e4\n\ud83d\uDE00%41",
+            "7040732f225c202bc3a40af09f9880253431",
+            "7040732F225C202BC3A4\n0AF09F9880253431",
+            "70 40 73 2f 22 5c 20 2b c3 a4 0a f0 9f 98 80 25\n 34 31",
+        ] {
+            let text = format!("5% \\x <{spelled}> \\ud83d %4");
+            for step in 1..=text.len() {
+                let shown = redact_in_chunks(&[secret], text.as_bytes(), step);
+                assert_eq!(shown, "5% \\x <***> \\ud83d %4", "{spelled} by {step}");
+            }
+        }
+    }
+
+    #[test]
+    fn lines_of_words_are_shown_at_once() {
+        // Its Base64 begins with M, its hexadecimal with 3.
+        let mut mask = SecretRedactor::new([&b"0123456789"[..]]);
+        for line in ["9 PM\n", "step 13\n", "100%\n"] {
+            assert_eq!(mask.redact_chunk(line.as_bytes()), line.as_bytes());
         }
     }
 
