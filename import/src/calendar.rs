@@ -227,6 +227,17 @@ enum ExcludedOccurrence {
     At(Timestamp),
 }
 
+/// Where an event with `RANGE=THISANDFUTURE` moves the later times of its series.
+struct SeriesMove {
+    /// By the local clock.
+    shift: SignedDuration,
+    series: Series,
+    length: EventLength,
+}
+
+/// Moves, by the time of the series at which they begin. `None` stands for times that do not count, for example cancelled ones.
+type SeriesMoves = BTreeMap<Timestamp, Option<SeriesMove>>;
+
 struct Reader<'a> {
     names: ZoneResolver<'a>,
     work: &'a StepBudget,
@@ -249,10 +260,15 @@ impl Reader<'_> {
                 instances.entry(&event.uid).or_default().push(event);
             }
         }
+        // The moved rest of a series can count, although its beginning does not.
+        let moving = events
+            .iter()
+            .filter(|event| event.counts && event.future_range().is_some());
+        let moved: BTreeSet<&str> = moving.map(|event| event.uid.as_str()).collect();
         // Series come first: they determine which of the events that replace a time are obsolete.
         let (single, series): (Vec<&Event>, Vec<&Event>) = events
             .iter()
-            .filter(|event| event.counts)
+            .filter(|event| event.counts || event.instance.is_none() && moved.contains(event.uid.as_str()))
             .partition(|event| event.instance.is_some());
         for event in series.into_iter().chain(single) {
             let instances = match event.instance {
@@ -264,7 +280,7 @@ impl Reader<'_> {
                 // Archives are full of them.
                 Err(Failure::Event(_)) if self.is_over(event) => {}
                 Err(Failure::Event(problem)) => {
-                    unread += 1;
+                    unread += usize::from(event.counts);
                     self.skip_event(event, problem);
                 }
                 Err(Failure::File(problem)) => return Err(problem),
@@ -286,31 +302,130 @@ impl Reader<'_> {
         let series = self.parse_series(start)?;
         let length = self.parse_length(event, start, &series)?;
         let exceptions = self.collect_exceptions(event, instances, &series)?;
+        let moves = self.collect_moves(instances, &series)?;
         let repeats = event.instance.is_none() && !(event.rules.is_empty() && event.dates.is_empty());
-        let times = if repeats {
-            // A time that begins before `from` can end after it.
-            let reach = length.end_time(series.first, &series).millis_since(series.first) + DAY_MS;
+        let (times, periods) = if repeats {
+            // A time that begins before `from` can end after it, and a move can bring times into the range from both sides.
+            let (mut reach, mut ahead) = (length.end_time(series.first, &series).millis_since(series.first), 0);
+            for (at, moved) in moves.iter().filter_map(|(at, moved)| Some((*at, moved.as_ref()?))) {
+                reach = reach.max(
+                    moved
+                        .length
+                        .end_time(moved.series.first, &moved.series)
+                        .millis_since(at),
+                );
+                ahead = at.plus_millis(DAY_MS).millis_since(moved.series.first).max(ahead);
+            }
             let read = |line: &Line, text: &str| self.parse_instant(line, text, &series);
-            let range = (self.events.from.plus_millis(-reach), self.events.until);
-            self.work
-                .expand_series(&series, (&event.rules, &event.dates), &read, range)?
+            let (from, until) = (self.events.from, self.events.until);
+            let range = (from.plus_millis(-reach - DAY_MS), until.plus_millis(ahead));
+            let lines = (event.rules.as_slice(), event.dates.as_slice());
+            let times = self.work.expand_series(&series, lines, &read, range)?;
+            (times, self.parse_periods(event, &series)?)
         } else {
-            vec![series.first]
+            (vec![series.first], Vec::new())
         };
-        for at in times {
-            if repeats && at > self.events.until || is_exception(&exceptions, at, &series) {
+        let times = times
+            .into_iter()
+            .map(|at| (at, length.end_time(at, &series), series.is_day));
+        for (at, end, is_day) in times.chain(periods.into_iter().map(|period| (period.from, period.to, false))) {
+            let (from, to, is_day) = match moves.range(..=at).next_back() {
+                None if event.counts => (at, end, is_day),
+                Some((_, Some(moved))) => {
+                    let local = series
+                        .clock
+                        .to_datetime(to_jiff_timestamp(at))
+                        .saturating_add(moved.shift);
+                    let from = local_to_instant(local, &moved.series.clock).unwrap_or(Timestamp::MAX);
+                    (from, moved.length.end_time(from, &moved.series), moved.series.is_day)
+                }
+                _ => continue,
+            };
+            if repeats && from > self.events.until || is_exception(&exceptions, at, &series) {
                 continue;
             }
-            self.add_event_time(at, length.end_time(at, &series), series.is_day);
+            self.add_event_time(from, to, is_day);
             if self.events.days.len() + self.events.intervals.len() > EVENT_OCCURRENCES_MAX {
                 return Err(too_many_times_error(start));
             }
         }
-        if let Some(line) = event.instance.as_ref().filter(|line| line.parameter("RANGE").is_some()) {
-            let what = "has a RANGE, which is not supported; only this time of the series is moved, not those after it";
+        if let Some(line) = event.instance.as_ref().filter(|line| line.parameter("RANGE").is_some())
+            && event.future_range().is_none()
+        {
+            let what = "has a RANGE other than THISANDFUTURE; only this time of the series is moved";
             self.skip_event(event, line.problem_at_line(what));
         }
         Ok(())
+    }
+
+    /// Reads the RDATEs that have an end or a duration of their own.
+    fn parse_periods(&self, event: &Event, series: &Series) -> Result<Vec<Interval>, Failure> {
+        // A period has times, also in a series of whole days.
+        let timed = Series {
+            first: series.first,
+            clock: if series.is_day { &self.clock } else { &series.clock }.clone(),
+            is_day: false,
+        };
+        let mut periods = Vec::new();
+        for line in &event.dates {
+            for (start, end) in line.items().filter_map(|item| item.split_once('/')) {
+                let from = self.parse_instant(line, start, &timed)?;
+                let to = if end.contains('P') {
+                    EventLength::For(parse_duration(line, end)?).end_time(from, &timed)
+                } else {
+                    self.parse_instant(line, end, &timed)?
+                };
+                if to <= from {
+                    return Err(line.problem_at_line("has a period that takes no time").into());
+                }
+                periods.push(Interval { from, to });
+            }
+        }
+        Ok(periods)
+    }
+
+    /// Reads the events that replace the rest of a series.
+    fn collect_moves(&mut self, instances: &[&Event], series: &Series) -> Result<SeriesMoves, Failure> {
+        let mut moves = SeriesMoves::new();
+        for event in instances.iter().filter(|event| event.problem.is_none()) {
+            let Some(line) = event.future_range() else { continue };
+            match self.parse_move(event, line, series) {
+                Ok((at, moved)) => drop(moves.insert(at, moved)),
+                // The event is named when it is read by itself. The series keeps its times.
+                Err(Failure::Event(_)) => {}
+                Err(refused) => return Err(refused),
+            }
+        }
+        Ok(moves)
+    }
+
+    fn parse_move(
+        &mut self,
+        event: &Event,
+        line: &Line,
+        old: &Series,
+    ) -> Result<(Timestamp, Option<SeriesMove>), Failure> {
+        let local = |at: Timestamp, series: &Series| series.clock.to_datetime(to_jiff_timestamp(at));
+        let at = match self.parse_exception(line, &line.value, old)? {
+            ExcludedOccurrence::At(at) => at,
+            ExcludedOccurrence::Day(day) => local_to_instant(day.to_datetime(local(old.first, old).time()), &old.clock)
+                .ok_or_else(|| out_of_range_error(line))?,
+        };
+        if !event.counts {
+            return Ok((at, None));
+        }
+        let start = event
+            .start
+            .as_ref()
+            .ok_or_else(|| line.problem_at_line("has no DTSTART beside it"))?;
+        let mut series = self.parse_series(start)?;
+        let length = self.parse_length(event, start, &series)?;
+        // Programs write the new start in UTC, although the series follows its zone.
+        if !series.is_day && !old.is_day {
+            series.clock = old.clock.clone();
+        }
+        let shift = local(series.first, &series).duration_since(local(at, old));
+        Ok((at, Some(SeriesMove { shift, series, length })))
     }
 
     /// Whether an event is over, even if it cannot be read completely.
@@ -405,7 +520,7 @@ impl Reader<'_> {
                     EventLength::To(end, local(end).duration_since(local(series.first))),
                 )
             }
-            (None, Some(line)) => (line, EventLength::For(parse_duration(line)?)),
+            (None, Some(line)) => (line, EventLength::For(parse_duration(line, &line.value)?)),
             (None, None) => {
                 return Err(start
                     .problem_at_line("has no DTEND or DURATION beside it, so it takes no time")
@@ -488,7 +603,7 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
             (line, days_since_epoch(end.date()) + rest - epoch_day(series.first))
         }
         (None, Some(line)) => {
-            let span = parse_duration(line)?;
+            let span = parse_duration(line, &line.value)?;
             let hours = span.get_hours();
             if hours % 24 != 0 || span.get_minutes() != 0 || span.get_seconds() != 0 {
                 let what = "is not a number of whole days, but DTSTART is a day; expected for example P1D";
@@ -507,8 +622,8 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
 }
 
 /// Reads a duration of weeks, days, hours, minutes and seconds.
-fn parse_duration(line: &Line) -> Result<Span, Problem> {
-    let text = line.value.trim_start_matches('+');
+fn parse_duration(line: &Line, text: &str) -> Result<Span, Problem> {
+    let text = text.trim_start_matches('+');
     // Other forms, which `Span` also reads, do not belong to this format.
     let span = text
         .parse::<Span>()

@@ -141,6 +141,52 @@ fn fixture_files_give_the_expected_closed_times() {
 }
 
 #[test]
+fn periods_of_an_event_are_closed() {
+    let periods = "RDATE;VALUE=PERIOD:20270105T100000Z/20270105T120000Z,20270106T100000Z/PT30M,20270107T100000Z/PT1H\n\
+                   RDATE;VALUE=PERIOD;TZID=Asia/Tokyo:20270108T100000/20270108T110000";
+    assert_eq!(
+        closed_times_for_event(&format!(
+            "DTSTART:20270104T090000Z\nDURATION:PT1H\nEXDATE:20270107T100000Z\n{periods}"
+        )),
+        [
+            "2027-01-04T09:00Z/2027-01-04T10:00Z",
+            "2027-01-05T10:00Z/2027-01-05T12:00Z",
+            "2027-01-06T10:00Z/2027-01-06T10:30Z",
+            "2027-01-08T01:00Z/2027-01-08T02:00Z",
+        ]
+    );
+    assert_eq!(
+        closed_times_for_event("DTSTART:20270104\nRDATE;VALUE=PERIOD:20270106T100000/PT1H"),
+        [
+            "2027-01-03T23:00Z/2027-01-04T23:00Z",
+            "2027-01-06T09:00Z/2027-01-06T10:00Z"
+        ]
+    );
+}
+
+#[test]
+fn this_and_future_moves_or_cancels_the_rest_of_a_series() {
+    let events = [
+        "DTSTART;TZID=Europe/Zurich:20270309T090000\nDURATION:PT1H\nRRULE:FREQ=WEEKLY\nEXDATE:20270323T080000Z",
+        "RECURRENCE-ID;RANGE=THISANDFUTURE:20270316T080000Z\nDTSTART:20270317T130000Z\nDTEND:20270317T150000Z",
+        "RECURRENCE-ID:20270406T070000Z\nDTSTART:20270409T070000Z\nDURATION:PT1H",
+        "RECURRENCE-ID;RANGE=THISANDFUTURE:20270420T070000Z\nSTATUS:CANCELLED",
+    ];
+    let events = events.map(|lines| format!("UID:a\n{lines}"));
+    assert_eq!(
+        closed_times_for_event(&events.join("\nEND:VEVENT\nBEGIN:VEVENT\n")),
+        [
+            "2027-03-09T08:00Z/2027-03-09T09:00Z",
+            "2027-03-17T13:00Z/2027-03-17T15:00Z",
+            // The clock has changed.
+            "2027-03-31T12:00Z/2027-03-31T14:00Z",
+            "2027-04-09T07:00Z/2027-04-09T08:00Z",
+            "2027-04-14T12:00Z/2027-04-14T14:00Z",
+        ]
+    );
+}
+
+#[test]
 fn a_file_can_name_the_zone_of_its_days() {
     let days = read_fixture("zone_of_the_file");
     let own = read_with(&days, |options| options.zone = None).expect("reads");
@@ -377,7 +423,7 @@ fn invalid_events_are_skipped_and_reported() {
         ("DTSTART:20270101\nEXRULE:FREQ=DAILY", 7, &["EXRULE", "EXDATE"]),
         ("DTSTART:20270101\nEXDATE:tomorrow", 7, &["EXDATE", "tomorrow"]),
         (
-            "DTSTART:20270101\nRECURRENCE-ID;RANGE=THISANDFUTURE:20270102",
+            "DTSTART:20270101\nRECURRENCE-ID;RANGE=THISANDPRIOR:20270102",
             7,
             &["RANGE"],
         ),

@@ -86,6 +86,13 @@ impl Event {
         }
     }
 
+    /// Returns its RECURRENCE-ID if it also replaces all later times of the series.
+    pub(super) fn future_range(&self) -> Option<&Line> {
+        let is_future = |range: &str| range.eq_ignore_ascii_case("THISANDFUTURE");
+        let line = self.instance.as_ref()?;
+        line.parameter("RANGE").is_some_and(is_future).then_some(line)
+    }
+
     /// Decides whether the event counts.
     fn apply_filters(&mut self, options: &Options<'_>) {
         let has = |texts: &[String]| texts.iter().any(|text| self.text.contains(&text.to_lowercase()));

@@ -139,7 +139,8 @@ impl StepBudget {
         }
     }
 
-    /// Returns when a series occurs, in any order: its first time, the times of its rules in `from..=until`, and its dates.
+    /// Returns when a series occurs, in any order: its first time, the times of its rules in `from..=until`, and its dates, except
+    /// for periods.
     pub(super) fn expand_series(
         &self,
         series: &Series,
@@ -161,7 +162,7 @@ impl StepBudget {
             times.push(series.first);
         }
         for line in dates {
-            for item in line.items() {
+            for item in line.items().filter(|item| !item.contains('/')) {
                 times.push(instant(line, item)?);
             }
         }
