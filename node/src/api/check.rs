@@ -63,7 +63,7 @@ pub(super) async fn check_cluster(
         let request = forwarded_request(api, metadata, call);
         let asked = timeout(LEADER_TIMEOUT, leader.check(request)).await;
         if let Ok(Ok(reply)) = asked {
-            // The leader does not know this node's disk.
+            // The leader only knows whether the disk of a voter is below its reserve.
             check_disk(api, &mut findings);
             let mut reply = reply.into_inner();
             reply.findings.extend(findings.0);
@@ -85,6 +85,7 @@ pub(super) async fn check_cluster(
     check_zone_data(api, api.clock.now(), &mut findings);
     check_clock_skew(api, &mut findings).await;
     check_disk(api, &mut findings);
+    check_other_disks(api, &mut findings);
     let view = api.replica.view();
     let access = caller.authorize(&view, Call::Check)?;
     let sees_all = access.rights.namespaces.is_any();
@@ -297,6 +298,20 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
     }
 }
 
+/// Checks the disks of the other voters, as the leader knows them.
+fn check_other_disks(api: &ApiContext, findings: &mut Findings) {
+    let role = api.replica.watch_role().borrow().clone();
+    for node in overview::members(api, &role) {
+        if node.disk_low && node.id != api.replica.node().0 {
+            let text = format!(
+                "the disk of node {} ({}) has less free than its reserve",
+                node.name, node.id
+            );
+            findings.error("disk", text, "free disk space: a full disk stops the node");
+        }
+    }
+}
+
 fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Findings) {
     for (node, fault) in super::workers::worker_faults(api) {
         let text = format!(
@@ -321,7 +336,7 @@ fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Find
 fn report_alarms(view: &impl View, findings: &mut Findings) -> Result<(), StorageFault> {
     for alarm in leader::alarms::active_alarms(view)? {
         let kind = alarm.name.split(':').next().unwrap_or_default();
-        if leader::alarms::KINDS_REPEATED_BY_CHECK.contains(&kind) {
+        if !leader::alarms::KINDS_FOUND_BY_CHECK.contains(&kind) {
             let text = format!("{} (since {})", alarm.text, alarm.since);
             findings.error("alarms", text, &alarm.advice);
         }

@@ -39,8 +39,9 @@ const UNASSIGNABLE_RUN_WAIT_MS_MAX: i64 = 10 * 60_000;
 /// Maximum number of alarms about sources of calendars, and about request keys. One cause can be behind all of a kind, and would leave no
 /// room for other alarms.
 const ALARMS_PER_KIND_MAX: usize = 20;
-/// Kinds of alarms that `schedcli check` repeats: their names up to a colon. It finds the others by itself.
-pub(crate) const KINDS_REPEATED_BY_CHECK: [&str; 3] = [REPLICAS_ALARM, NOTIFICATIONS_ALARM, REQUEST_KEYS_ALARM];
+/// Kinds of alarms whose problems `schedcli check` finds by itself: their names up to a colon. It repeats all others.
+pub(crate) const KINDS_FOUND_BY_CHECK: [&str; 7] =
+    ["behind", "calendar", "clocks", "disk", "down", "waiting", "worker"];
 const REQUEST_KEYS_ALARM: &str = "request_keys";
 const REPLICAS_ALARM: &str = "replicas";
 const NOTIFICATIONS_ALARM: &str = "notifications";

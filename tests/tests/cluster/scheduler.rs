@@ -8,6 +8,28 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 #[test]
+fn check_at_any_node_reports_the_full_disk_of_a_follower() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let full = cluster.follower().await?;
+        cluster.sigterm(full).await?;
+        let mut arguments = cluster.nodes[full].arguments().to_vec();
+        arguments.extend(["--disk-reserve-mib", "9000000"].map(str::to_owned));
+        cluster.nodes[full].set_arguments(arguments);
+        cluster.start_and_wait(full).await?;
+        let expected = format!("the disk of node {} ", cluster.nodes[full].name);
+        for index in (0..3).filter(|index| *index != full) {
+            eventually("the check fails", EVENT_TIMEOUT, async || {
+                let check = cluster.cli_at(index, &["check"]).await?;
+                ensure!(check.code == 1 && check.stdout.contains(&expected), "{check}");
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn status_nodes_and_check_describe_a_healthy_cluster() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         for index in 0..3 {
