@@ -19,7 +19,8 @@ const REDACTED_KUBERNETES_JOB: &str =
 /// Part of [`REDACTED_KUBERNETES_JOB`]. No container can have this name.
 const REDACTED_CONTAINER_NAME: &str = r#""name":"(hidden)""#;
 
-/// Hides the values of a task's environment, headers, input and payload, and the addresses of webhooks and heartbeats.
+/// Hides the values of a task's environment, headers, input and payload, the login and query of its address, and the addresses of webhooks
+/// and heartbeats.
 pub fn redact(task: &mut v1::TaskSpec) {
     task.policy.iter_mut().for_each(redact_address);
     if let Some(action) = task.action.as_mut().and_then(|action| action.kind.as_mut()) {
@@ -47,7 +48,7 @@ fn redact_values(action: &mut Action) {
             redact_bytes(&mut action.stdin);
         }
         Action::Http(action) => {
-            action.url = mask_passwords(&action.url);
+            action.url = redact_url(&action.url);
             action
                 .headers
                 .iter_mut()
@@ -60,6 +61,22 @@ fn redact_values(action: &mut Action) {
         Action::Kubernetes(action) => action.job = Bytes::from_static(REDACTED_KUBERNETES_JOB.as_bytes()),
         Action::Mail(_) => {}
     }
+}
+
+/// Hides the query of an address, its password, and a user without a password, which is a token.
+fn redact_url(url: &str) -> String {
+    let (base, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
+    let mut shown = mask_passwords(base);
+    if let Some((scheme, rest)) = base.split_once("://")
+        && let Some((login, _)) = rest.split('/').next().and_then(|authority| authority.rsplit_once('@'))
+        && login.split_once(':').is_none_or(|(_, password)| password.is_empty())
+    {
+        shown = format!("{scheme}://{REDACTED_VALUE}{}", &rest[login.len()..]);
+    }
+    if !query.is_empty() {
+        shown.extend(["?", REDACTED_VALUE]);
+    }
+    shown
 }
 
 /// Hides a text, unless it is empty.
@@ -89,10 +106,14 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
         Action::Http(action) => {
             let headers = action.headers.iter().map(|header| (&header.name, &header.value));
             // Also in an address within the address.
-            let has_password = action.url.contains(&format!(":{MASK}@"));
+            let has_password = [format!(":{MASK}@"), format!("//{REDACTED_VALUE}@")]
+                .iter()
+                .any(|hidden| action.url.contains(hidden.as_str()));
+            let has_query = action.url.ends_with(&format!("?{REDACTED_VALUE}"));
             find_redacted_entry("action.header", headers)
                 .or_else(|| find_redacted_content("action.body", &action.body))
                 .or_else(|| has_password.then(|| redacted_value_error("action.http", "the password")))
+                .or_else(|| has_query.then(|| redacted_value_error("action.http", "the query")))
         }
         Action::Sample(action) => find_redacted_content("action.sample", &action.payload),
         Action::Worker(action) => find_redacted_content("action.payload", &action.payload),
@@ -214,6 +235,10 @@ mod tests {
             ),
             (
                 http(|http| http.url = "https://example.org/?from=https://ann:key@example.com/".to_owned()),
+                "action.http: the query is hidden",
+            ),
+            (
+                http(|http| http.url = "https://key@example.org/".to_owned()),
                 "action.http: the password is hidden",
             ),
             (

@@ -79,6 +79,7 @@ fn valid_command_lines_are_accepted() {
         &["context", "use", "shop"],
         &["token", "create", "ann", "--role", "submitter", "-n", "shop,web"],
         &["token", "revoke", "7", "8", "--pause-tasks"],
+        &["secret", "set", "db", "-n", "shop"],
         &[
             "namespace",
             "set",

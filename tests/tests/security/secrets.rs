@@ -1,6 +1,6 @@
 //! The value of a secret reaches the process that needs it, and nothing else: no file, log, answer, metric or notification.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, audit, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::http::Server;
@@ -113,6 +113,27 @@ fn a_secret_is_masked_in_its_usual_encodings() {
             cluster.cli_ok(&["wait", &task]).await?;
             let output = cluster.cli_ok(&["logs", &task]).await?;
             ensure!(output.trim() == "***", "{print}: {output}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_viewer_sees_neither_query_nor_login_of_an_address() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let viewer = token(cluster, "viewer", |_| {}).await?;
+        for url in [
+            "https://example.org/sync?token=canary",
+            "https://canary@example.org/sync",
+        ] {
+            let task = cluster.enqueue(&["--manual", "--http", url]).await?.to_string();
+            for line in [&["-o", "json", "get", &task][..], &["-o", "json", "list"][..]] {
+                let shown = cluster.cli_as(&viewer, line).await?.expect_success()?;
+                ensure!(
+                    shown.contains("example.org/sync") && !shown.contains("canary"),
+                    "{shown}"
+                );
+            }
         }
         Ok(())
     });
