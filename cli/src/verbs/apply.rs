@@ -68,6 +68,7 @@ pub(super) async fn apply_text(
     } else {
         submit(cluster, &submissions, &mut refusals).await?
     };
+    warnings::print_from_node(cluster, applied.iter().map(|applied| &applied.task));
     let mut pruned = Vec::new();
     if let Some(prune) = &args.prune {
         if refusals.told == 0 {

@@ -37,7 +37,8 @@ async fn enqueue_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<
     if cluster.global.output.is_human_readable() {
         report_due_time(&spec, &args.task.0, &handle);
     }
-    warnings::print(cluster, warnings::check_task(cluster, id, &spec, &args.task.0)).await;
+    warnings::print_from_node(cluster, [&handle]);
+    warnings::print(cluster, warnings::check_task(cluster, id, &spec)).await;
     if args.wait {
         return runs::wait_for_task(cluster, &TaskRef::Id(TaskId(id)), None).await;
     }
@@ -55,6 +56,7 @@ async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<()
         Ok(reply) => apply::dry_run_result(reply, &submission.spec),
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
+    warnings::print_from_node(cluster, [&applied.task]);
     warnings::print(
         cluster,
         warnings::check_specs(cluster, std::iter::once(&submission.spec)),

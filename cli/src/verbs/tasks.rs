@@ -44,6 +44,7 @@ pub(super) async fn fetch_detailed_handle(cluster: &CommandContext, reply: v1::T
             name: changed.name,
             state: changed.state,
             next_run: changed.next_run,
+            warnings: changed.warnings,
             ..ChangedTaskView::from(TaskView::new(task))
         },
         _ => changed,

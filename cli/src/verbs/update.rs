@@ -1,6 +1,6 @@
 //! `update`: reads a task, changes the given fields, and writes it back, unless it has changed in between.
 
-use super::{CommandContext, current_folder, document_context, revisions, tasks};
+use super::{CommandContext, current_folder, document_context, revisions, tasks, warnings};
 use crate::args::UpdateTaskArgs;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, usage_error};
@@ -53,6 +53,7 @@ pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> R
             Err(error) if args.generation.is_none() && attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
             reply => {
                 let handle = tasks::fetch_detailed_handle(cluster, reply?).await;
+                warnings::print_from_node(cluster, [&handle]);
                 return cluster.print(&handle, |handle| {
                     view::format_task_handles(std::slice::from_ref(handle))
                 });

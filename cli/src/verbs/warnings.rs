@@ -11,12 +11,13 @@ use sched_core::session::{NODE_QUEUE, serves_queue};
 use sched_core::task::{Placement, TaskSpec};
 use sched_core::{TaskId, Timestamp};
 use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
-use sched_document::{Document, name};
 use sched_proto::action::{CONTAINER_QUEUE, KUBERNETES_QUEUE};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Tasks of a file that are read again because they have calendars. Each is a call.
 const CALENDAR_LOOKUPS_MAX: usize = 100;
+/// Warnings of the node that are printed. Each task of a large file can have one.
+const NODE_WARNINGS_PRINTED_MAX: usize = 20;
 /// Tasks that one warning names.
 const NAMES_PER_WARNING_MAX: usize = 3;
 
@@ -29,17 +30,27 @@ pub(super) async fn print(cluster: &CommandContext, checks: impl Future<Output =
     }
 }
 
-/// Checks a task that was just accepted. A check that cannot be made gives no warning.
-pub(super) async fn check_task(cluster: &CommandContext, id: u64, spec: &TaskSpec, document: &Document) -> Vec<String> {
-    let mut warnings = Vec::new();
-    if let [word] = document.list(name::ACTION_COMMAND)
-        && word.contains(char::is_whitespace)
-        && !word.contains('/')
-    {
-        warnings.push(format!(
-            "{word:?} is one word, and taken for the name of a program; without the quotes: -- {word}"
-        ));
+/// Prints the node's warnings about tasks, if the output is for people.
+pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIterator<Item = &'a ChangedTaskView>) {
+    if !cluster.global.output.is_human_readable() {
+        return;
     }
+    let mut warnings = tasks.into_iter().flat_map(|task| {
+        let name = task.name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
+        task.warnings.iter().map(move |warning| format!("{name}{warning}"))
+    });
+    for warning in warnings.by_ref().take(NODE_WARNINGS_PRINTED_MAX) {
+        output::print_message(&format!("schedcli: warning: {warning}"));
+    }
+    let more = warnings.count();
+    if more > 0 {
+        output::print_message(&format!("schedcli: {more} more warnings; -o json has all of them"));
+    }
+}
+
+/// Checks a task that was just accepted. A check that cannot be made gives no warning.
+pub(super) async fn check_task(cluster: &CommandContext, id: u64, spec: &TaskSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
     if !spec.bounds.calendars.is_empty() {
         warnings.extend(check_next_run_blocked_by_calendar(cluster, id, spec).await);
     }
@@ -190,7 +201,10 @@ pub(super) async fn check_file_tasks(
         if let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(applied.task.id))).await
             && let Some(task) = reply.task
         {
-            applied.task = ChangedTaskView::from(TaskView::new(task));
+            applied.task = ChangedTaskView {
+                warnings: std::mem::take(&mut applied.task.warnings),
+                ..ChangedTaskView::from(TaskView::new(task))
+            };
         }
     }
     let changed = accepted.iter().filter(|(_, applied)| applied.result != "unchanged");

@@ -50,6 +50,7 @@ fn task_reply(task: &v1::Task) -> v1::TaskReply {
         name: task.spec.clone().and_then(|spec| spec.name),
         state: task.state,
         next_run: task.next_run,
+        warnings: Vec::new(),
     }
 }
 
@@ -94,6 +95,7 @@ impl Fixture {
                 name,
                 state,
                 next_run,
+                warnings: Vec::new(),
             }
         });
         fixture.script(|records, request: v1::UpdateRequest| {

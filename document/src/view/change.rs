@@ -31,6 +31,7 @@ impl AppliedTaskView {
         let result = strip_enum_prefix(reply.result().as_str_name(), "APPLY_RESULT_").to_ascii_lowercase();
         let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
         let mut task = ChangedTaskView::from(TaskView::new(reply.task.unwrap_or_default()));
+        task.warnings = reply.warnings;
         if task.id == 0 {
             task.state = None;
         }

@@ -23,6 +23,9 @@ pub struct ChangedTaskView {
     pub state: Option<State<v1::TaskState>>,
     pub paused: bool,
     pub next_run: Option<Instant>,
+    /// After a change of its definition: reasons why its runs or notifications would fail, such as a missing secret.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// For tables: the zone of its times. Empty means UTC.
     #[serde(skip)]
     pub time_zone: String,
@@ -52,6 +55,7 @@ impl From<TaskView> for ChangedTaskView {
             state: Some(task.state),
             paused: task.paused,
             next_run: task.next_run,
+            warnings: Vec::new(),
             time_zone: task.time_zone,
             closed_by: task.closed_by,
             next_open_run: task.next_open_run,
@@ -66,6 +70,7 @@ impl From<v1::SubmitReply> for ChangedTaskView {
             state: Some(State(reply.state())),
             next_run: format_next_run(reply.next_run),
             name: reply.name,
+            warnings: reply.warnings,
             ..Self::default()
         }
     }
@@ -78,6 +83,7 @@ impl From<v1::TaskReply> for ChangedTaskView {
             state: Some(State(reply.state())),
             next_run: format_next_run(reply.next_run),
             name: reply.name,
+            warnings: reply.warnings,
             ..Self::default()
         }
     }

@@ -5,7 +5,7 @@
 
 use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, key_reused_error, load_task, stored_reply};
 use super::idempotency::RequestContext;
-use super::{ApiContext, definitions, reads, submit};
+use super::{ApiContext, definitions, reads, submit, warnings};
 use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
@@ -295,6 +295,7 @@ async fn build_apply_reply(
         (false, false) => ApplyResult::Updated,
     };
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
+    let warnings = warnings::for_task(&view, id).or_stop();
     let read = move || reads::read_task_with_next_occurrence(&view, &zones, &access, id);
     // The change was made, even if the task is gone by now.
     let task = api.auth.effort.run(caller.principal, read).await?;
@@ -308,6 +309,7 @@ async fn build_apply_reply(
         task: Some(task),
         generation,
         changed,
+        warnings,
     })
 }
 
@@ -319,9 +321,10 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timest
         let Reply::Task { id, .. } = apply_to_staged_tables(&mut tables, now, items)? else {
             return Err(status::internal_error("a dry run without a task"));
         };
-        reads::read_task_with_next_occurrence(&tables, &zones, &access, id)
+        let warnings = warnings::for_task(&tables, id).or_stop();
+        reads::read_task_with_next_occurrence(&tables, &zones, &access, id).map(|task| (task, warnings))
     };
-    let mut task = api.auth.effort.run(caller.principal, work).await??;
+    let (mut task, warnings) = api.auth.effort.run(caller.principal, work).await??;
     if result == ApplyResult::Created {
         task.id = 0;
     }
@@ -330,6 +333,7 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timest
         generation: task.generation,
         task: Some(task),
         changed,
+        warnings,
     })
 }
 

@@ -3,7 +3,7 @@
 use super::changes::{TaskSnapshot, key_reused_error, propose, propose_with_retry, task_reply};
 use super::idempotency::RequestContext;
 use super::submit::jitter_seed;
-use super::{ApiContext, reads, redact};
+use super::{ApiContext, reads, redact, warnings};
 use crate::auth::Caller;
 use crate::calendars::CalendarCache;
 use crate::rules::check_task;
@@ -52,7 +52,8 @@ pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRe
         move |zones, seen, now| basis.build_update_command(zones, seen, &call, &by, now),
     )
     .await?;
-    Ok(reads::adjust_reply_for_pause(api, reply).await?)
+    let warnings = warnings::for_task(&api.replica.view(), TaskId(reply.id)).or_stop();
+    Ok(reads::adjust_reply_for_pause(api, TaskReply { warnings, ..reply }).await?)
 }
 
 /// What the leader needs to know to settle a new definition.

@@ -23,6 +23,7 @@ mod service;
 mod submit;
 mod task_lists;
 mod timeline;
+mod warnings;
 mod watch;
 mod workers;
 

@@ -2,7 +2,7 @@
 //!
 //! The caller's rights are read from the same tables as the answer. Tasks and runs of other namespaces look like ones that do not exist.
 
-use super::{ApiContext, redact};
+use super::{ApiContext, redact, warnings};
 use crate::auth::origin::reads_skip_quorum_check;
 use crate::auth::{Caller, wait_for_revocation};
 use crate::calendars::CalendarCache;
@@ -200,7 +200,9 @@ pub(super) async fn explain_task_or_run(
             let id = resolve_task(&view, &access, &task)?;
             let ahead = load_next_occurrence(api, id).await?;
             let lines = explain::explain_task(&view, id, &ahead).or_stop();
-            let lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
+            let mut lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
+            let warnings = warnings::for_task(&view, id).or_stop();
+            lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
             let live = task_and_status(&view, id)?.1.live;
             let shown = live.iter().take(EXPLAINED_RUNS_MAX);
             (lines, shown.map(|number| RunId::new(id, *number)).collect())

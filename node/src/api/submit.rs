@@ -1,7 +1,7 @@
 //! Submission of tasks: one, several, or a stream.
 
-use super::ApiContext;
 use super::idempotency::RequestContext;
+use super::{ApiContext, warnings};
 use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
@@ -165,7 +165,14 @@ async fn submit_batch(
     let basis = SubmitContext::new(api, caller, api.replica.shared_view(), now);
     let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
     let mut calendars = CalendarCache::default();
-    let prepare = move |request: Result<_, _>| basis.prepare(&mut calendars, request?);
+    let prepare = move |request: Result<SubmitRequest, Rejection>| {
+        let item = basis.prepare(&mut calendars, request?)?;
+        let warnings = match &item.command {
+            Command::Submit { spec, policy, .. } => warnings::for_definition(&basis.view, spec, policy).or_stop(),
+            _ => Vec::new(),
+        };
+        Ok::<_, Rejection>((item, warnings))
+    };
     let prepared = if is_expensive {
         match api.auth.effort.run_each(caller.principal, requests, prepare).await {
             Ok(prepared) => prepared,
@@ -177,11 +184,11 @@ async fn submit_batch(
     let (mut items, mut answers) = (Vec::with_capacity(count), Vec::with_capacity(count));
     for item in prepared {
         answers.push(match item {
-            Ok(item) => {
+            Ok((item, warnings)) => {
                 items.push(item);
-                None
+                Ok(warnings)
             }
-            Err(reject) => Some(convert::failure_from_reject(&reject)),
+            Err(reject) => Err(convert::failure_from_reject(&reject)),
         });
     }
     let term = api.leadership.term().filter(|_| assign == AssignMode::Now);
@@ -198,7 +205,10 @@ async fn submit_batch(
     .into_iter();
     answers
         .into_iter()
-        .map(|refused| refused.map_or_else(|| to_submit_reply(api, results.next()), Err))
+        .map(|answer: Result<Vec<String>, Failure>| {
+            let warnings = answer?;
+            to_submit_reply(api, results.next()).map(|reply| SubmitReply { warnings, ..reply })
+        })
         .collect()
 }
 

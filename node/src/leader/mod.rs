@@ -33,6 +33,7 @@ pub(crate) mod upgrade;
 pub(crate) use keys::reencrypt_secrets;
 pub(crate) use link::OutputError;
 pub(crate) use sessions::WorkerGrpcService;
+pub(crate) use starts::{find_secret, may_use_secret};
 
 use crate::auth::Authenticator;
 use crate::reporter;

@@ -170,14 +170,10 @@ pub(super) fn decrypt_secret(
     (namespace, name): (&str, &str),
     may_get: impl Fn(&Secret) -> bool,
 ) -> Result<Result<Bytes, String>, StorageFault> {
-    let Some(secret) = read_record::<Secret>(view, &Key::Secret(namespace, name), Record::Secret)? else {
-        return Ok(Err(format!(
-            "does not exist in namespace {namespace:?}; create it with `schedcli secret set`"
-        )));
+    let secret = match find_secret(view, (namespace, name), may_get)? {
+        Ok(secret) => secret,
+        Err(problem) => return Ok(Err(problem)),
     };
-    if !may_get(&secret) {
-        return Ok(Err(format!("is only for http tasks to {}", secret.hosts)));
-    }
     let place = SecretId {
         namespace,
         name,
@@ -192,8 +188,24 @@ pub(super) fn decrypt_secret(
     })
 }
 
+/// Reads a secret. The inner error says why it cannot be used.
+pub(crate) fn find_secret(
+    view: &impl View,
+    (namespace, name): (&str, &str),
+    may_get: impl Fn(&Secret) -> bool,
+) -> Result<Result<Secret, String>, StorageFault> {
+    let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name), Record::Secret)?;
+    Ok(match secret {
+        Some(secret) if may_get(&secret) => Ok(secret),
+        Some(secret) => Err(format!("is only for http tasks to {}", secret.hosts)),
+        None => Err(format!(
+            "does not exist in namespace {namespace:?}; create it with `schedcli secret set`"
+        )),
+    })
+}
+
 /// Whether the action may get a secret that is only for some hosts.
-fn may_use_secret(secret: &Secret, action: &Action) -> bool {
+pub(crate) fn may_use_secret(secret: &Secret, action: &Action) -> bool {
     with_action_summary(action, |activity| match activity {
         ActionSummary::Http { host } => secret.hosts.allows(host),
         _ => secret.hosts.is_any(),

@@ -100,3 +100,45 @@ fn changed_definition_applies_from_the_next_run() {
         Ok(())
     });
 }
+
+#[test]
+fn mistakes_that_would_fail_a_run_are_warned_of() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let set = cluster
+            .cli_with_input(&["secret", "set", "db"], Some(&b"open sesame"[..]))
+            .await?;
+        set.expect_success()?;
+        let hook = "failure=https://example.org/#secret=hook";
+        let mistakes: [(&[&str], &str); 5] = [
+            (&["--secret-env", "A=bd", "--", "true"], "secret \"bd\" does not exist"),
+            (
+                &["--secret-env", "A=db", "--", "true"],
+                "\"db\" does not exist in namespace \"shop\"",
+            ),
+            (&["--notify", hook, "--", "true"], "secret \"hook\" does not exist"),
+            (&["--", "cd /tmp && ls | wc -l"], "/bin/sh -c"),
+            (&["--", "/bin/echo hello"], "is one word"),
+        ];
+        for (number, (flags, expected)) in mistakes.into_iter().enumerate() {
+            let name = format!("task-{number}");
+            for line in [
+                [&["enqueue", "--manual", "--name", &name, "--dry-run"][..], flags].concat(),
+                [&["enqueue", "--manual", "--name", &name][..], flags].concat(),
+                vec!["update", &name, "--tries", "2"],
+                vec!["explain", &name],
+            ] {
+                let said = cluster.cli(&[&["-n", "shop"][..], &line[..]].concat()).await?;
+                let text = if line[0] == "explain" {
+                    &said.stdout
+                } else {
+                    &said.stderr
+                };
+                ensure!(said.code == 0 && text.contains(expected), "{said}");
+            }
+        }
+        let fine = ["enqueue", "--manual", "--secret-env", "A=db", "--", "/opt/My App/run"];
+        let said = cluster.cli(&fine).await?;
+        ensure!(said.code == 0 && !said.stderr.contains("warning"), "{said}");
+        Ok(())
+    });
+}

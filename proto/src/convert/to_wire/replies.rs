@@ -13,6 +13,7 @@ pub fn submit_reply(reply: &Reply) -> Option<v1::SubmitReply> {
         name: task.name,
         state: task.state,
         next_run: task.next_run,
+        warnings: task.warnings,
     })
 }
 
@@ -26,6 +27,7 @@ pub fn task_reply(reply: &Reply) -> Option<v1::TaskReply> {
             name: name.clone(),
             state: task_state(*state).into(),
             next_run: Some(next_run(*next)),
+            warnings: Vec::new(),
         }),
         _ => None,
     }
