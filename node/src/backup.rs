@@ -13,8 +13,9 @@
 pub(crate) mod store;
 pub(crate) mod task;
 
+use crate::auth::Caller;
 use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex, offload};
-use crate::{state, status};
+use crate::{reporter, state, status};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use sched_core::Timestamp;
@@ -86,9 +87,11 @@ fn backup_error(problem: impl std::fmt::Display) -> Status {
     status::failure(FailureKind::Internal, text)
 }
 
-/// Returns a backup. A leader lets another node make it, unless the call was already forwarded.
+/// Returns a backup. A leader lets another node make it, unless the call was already forwarded. The node that makes it reports it for the
+/// audit log, before it sends the first byte.
 pub(crate) async fn open_backup_stream(
     shared: &Arc<SharedNodeState>,
+    caller: Caller,
     call: Request<BackupRequest>,
     passed_on: bool,
 ) -> Result<ChunkStream, Status> {
@@ -102,7 +105,10 @@ pub(crate) async fn open_backup_stream(
     }
     let shared = shared.clone();
     // The answer begins at once, and the copy comes when it is ready.
-    let copy = stream::once(async move { StateCopy::create(&shared, &message).await.map(StateCopy::into_chunks) });
+    let copy = stream::once(async move {
+        reporter::report_backup(&shared, &caller, &message).await;
+        StateCopy::create(&shared, &message).await.map(StateCopy::into_chunks)
+    });
     Ok(Box::pin(copy.try_flatten()))
 }
 

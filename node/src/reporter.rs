@@ -1,16 +1,17 @@
-//! Each node reports to the leader its own events: refused calls for the audit log, tokens that were used, and which cluster key it has
-//! stored.
+//! Each node reports to the leader its own events: refused calls and backups for the audit log, tokens that were used, and which cluster
+//! key it has stored.
 
-use crate::auth::{Authenticator, internal_request};
+use crate::auth::{Authenticator, Caller, internal_request};
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use sched_core::NodeId;
-use sched_core::access::Refusal;
+use sched_core::access::{Principal, Refusal};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
+use sched_core::text::truncate_for_message;
 use sched_proto::convert::access::{refusal_from_wire, refusal_to_wire};
-use sched_proto::v1::ReportRequest;
 use sched_proto::v1::access_client::AccessClient;
+use sched_proto::v1::{BackupRequest, ReportRequest, ReportedBackup};
 use sched_raft::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,11 +49,51 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
             key_epoch,
             tokens_used: tokens_used.clone(),
             refused: refused.iter().map(refusal_to_wire).collect(),
+            backup: None,
         };
         match send_report_to_leader(shared, report).await {
             Ok(()) => notes = UsageReport::default(),
             Err(problem) => tracing::debug!(problem, "report not delivered, retrying"),
         }
+    }
+}
+
+/// Writes a backup to the audit log, and waits for that. A backup must be possible without a quorum: the wait then ends, and the report is
+/// repeated as long as this node runs. A lost answer can lead to a second line.
+pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller, call: &BackupRequest) {
+    let content = match (call.without_key, call.passphrase.is_empty()) {
+        (true, _) => "state without cluster key",
+        (false, true) => "state with cluster key",
+        (false, false) => "state with encrypted cluster key",
+    };
+    let mut backup = ReportedBackup {
+        name: caller.access.name.clone(),
+        address: caller.address.map(|address| address.to_string()).unwrap_or_default(),
+        content: content.to_owned(),
+        ..ReportedBackup::default()
+    };
+    match caller.principal {
+        Principal::Token(id) => backup.token = Some(id),
+        Principal::Key { epoch } => backup.key_epoch = epoch,
+        Principal::Leader => {}
+    }
+    let report = ReportRequest {
+        node: shared.replica.node().0,
+        backup: Some(backup),
+        ..ReportRequest::default()
+    };
+    let node = Arc::downgrade(shared);
+    let delivery = tokio::spawn(async move {
+        while let Some(shared) = node.upgrade() {
+            if send_report_to_leader(&shared, report.clone()).await.is_ok() {
+                return;
+            }
+            drop(shared);
+            sleep(KEY_CHECK_INTERVAL).await;
+        }
+    });
+    if timeout(ANSWER_TIMEOUT, delivery).await.is_err() {
+        tracing::warn!(by = caller.access.name, content, "backup not in the audit log yet");
     }
 }
 
@@ -94,7 +135,18 @@ pub(crate) async fn record_node_report(shared: &SharedNodeState, report: &Report
     let refused = report.refused.iter().take(ITEMS_PER_COMMAND_MAX);
     let refused: Vec<_> = refused.filter_map(refusal_from_wire).collect();
     let refused = (!refused.is_empty()).then_some(AccessChange::CallsRefused(refused));
-    let changes = key.into_iter().chain(used).chain(refused);
+    let backup = report.backup.as_ref().map(|backup| AccessChange::BackupMade {
+        principal: backup.token.map_or(
+            Principal::Key {
+                epoch: backup.key_epoch,
+            },
+            Principal::Token,
+        ),
+        name: truncate_for_message(&backup.name),
+        address: backup.address.parse().ok(),
+        content: truncate_for_message(&backup.content),
+    });
+    let changes = key.into_iter().chain(used).chain(refused).chain(backup);
     let items = changes.map(|change| CommandWithOrigin::from_leader(Command::Access(Box::new(change))));
     for reply in shared.replica.propose_internal(items.collect()).await {
         reply?;

@@ -35,6 +35,20 @@ struct PendingAuditLine {
 }
 
 impl PendingAuditLines {
+    /// Adds a backup, which a node has reported.
+    pub(super) fn add_backup(&mut self, principal: Principal, name: &str, address: Option<IpAddr>, content: &str) {
+        let shared = AuditLineKey {
+            log: AuditLogPart::for_call(Call::Backup),
+            principal: Some(principal),
+            address,
+            call: Call::Backup,
+            is_refused: false,
+        };
+        let line = self.0.entry(shared).or_default();
+        name.clone_into(&mut line.name);
+        line.objects.push(content.to_owned());
+    }
+
     /// Adds refused calls, which the leader has counted.
     pub(super) fn add_refused(&mut self, refusal: &Refusal, name: String) {
         let shared = AuditLineKey {

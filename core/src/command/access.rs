@@ -1,9 +1,10 @@
 //! Changes of access records.
 
 use super::Reply;
-use crate::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Refusal, RefusalCounter};
+use crate::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Principal, Refusal, RefusalCounter};
 use crate::call::Call;
 use crate::ids::NodeId;
+use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 /// A change of access records. The order of the variants is part of the disk format: append new ones.
@@ -94,6 +95,17 @@ pub enum AccessChange {
     },
     /// Writes refused calls to the audit log.
     CallsRefused(Vec<Refusal>),
+    /// Writes a backup to the audit log.
+    BackupMade {
+        /// Caller.
+        principal: Principal,
+        /// Its name at that time.
+        name: String,
+        /// Its address; absent for a scheduled backup on the node that makes the copy.
+        address: Option<IpAddr>,
+        /// What the backup contains of the cluster key, in words.
+        content: String,
+    },
 }
 
 impl AccessChange {
@@ -112,6 +124,7 @@ impl AccessChange {
             AccessChange::KeyStored { .. }
             | AccessChange::SealAgain { .. }
             | AccessChange::TokensUsed { .. }
+            | AccessChange::BackupMade { .. }
             | AccessChange::CallsRefused(_) => Call::Internal,
         }
     }

@@ -329,5 +329,11 @@ fn changes() -> Vec<AccessChange> {
             call: Call::GetTask,
             times: 5,
         }]),
+        AccessChange::BackupMade {
+            principal: sched_core::access::Principal::Token(7),
+            name: "ann".into(),
+            address: Some([10, 0, 0, 1].into()),
+            content: "c".into(),
+        },
     ]
 }

@@ -54,7 +54,8 @@ impl Maintenance for MaintenanceApi {
         caller.authorize(&self.api.replica.view(), Call::Backup)?;
         tracing::info!(by = caller.access.name, "backup");
         let call = forwarded_request(&self.api, &metadata, call);
-        let pieces = backup::open_backup_stream(&self.api.shared, call, is_forwarded(&metadata)).await?;
+        let pieces =
+            backup::open_backup_stream(&self.api.shared, caller.clone(), call, is_forwarded(&metadata)).await?;
         let pieces = end_stream_on_revocation(self.api.shared.clone(), caller.principal, Call::Backup, pieces);
         Ok(Response::new(Box::pin(pieces.map(move |piece| {
             // Held until the last piece is sent.

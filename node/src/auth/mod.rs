@@ -321,7 +321,8 @@ pub(crate) fn attach_internal_admin_caller(
     Ok(())
 }
 
-fn internal_caller(shared: &SharedNodeState) -> Result<Caller, Rejection> {
+/// Returns this node as a caller, with the rights of all who have the cluster key.
+pub(crate) fn internal_caller(shared: &SharedNodeState) -> Result<Caller, Rejection> {
     let access = cluster_key_access(&shared.replica.shared_view())?;
     Ok(Caller::from_access(access))
 }

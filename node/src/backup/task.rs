@@ -8,7 +8,7 @@
 
 use super::store::Store;
 use super::{ChunkStream, open_backup_stream};
-use crate::auth::internal_request;
+use crate::auth::{internal_caller, internal_request};
 use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex, offload};
 use crate::state;
 use futures::StreamExt;
@@ -95,7 +95,8 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
     let _ = shared.replica.read_barrier().await;
     let now = state::read_counters_and_flags(&shared.replica.view()).or_stop().now;
     let name = store.backup_name(now.as_millis());
-    let pieces = open_backup_stream(shared, internal_request(shared, request), false)
+    let caller = internal_caller(shared).map_err(|refusal| refusal.to_string())?;
+    let pieces = open_backup_stream(shared, caller, internal_request(shared, request), false)
         .await
         .map_err(|status| status.message().to_owned())?;
     let end = upload_backup(&store, &name, pieces).await?;

@@ -107,6 +107,32 @@ fn missing_and_changed_audit_lines_are_noticed() {
     });
 }
 
+#[test]
+fn each_backup_has_a_line_that_says_whether_it_has_the_key() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let admin = token(cluster, "admin", |request| request.name = "ann".to_owned()).await?;
+        cluster
+            .cli_as(&admin, &["cluster", "backup", "-"])
+            .await?
+            .expect_success()?;
+        for node in [cluster.leader().await?, cluster.follower().await?] {
+            cluster
+                .cli_ok_at(node, &["cluster", "backup", "--without-key", "-"])
+                .await?;
+        }
+        let mut backups = lines(cluster, v1::AuditPart::Cluster).await?;
+        backups.retain(|line| line.call == "Backup");
+        let said = |line: &v1::AuditLine| format!("{}: {}", line.name, line.objects.concat());
+        let without = "admin: state without cluster key";
+        ensure!(
+            backups.iter().map(said).collect::<Vec<_>>() == ["ann: state with cluster key", without, without],
+            "{backups:#?}"
+        );
+        ensure!(backups.iter().all(|line| !line.address.is_empty()), "{backups:#?}");
+        Ok(())
+    });
+}
+
 /// Ways to change a line.
 const CHANGES: [fn(&mut v1::AuditLine); 5] = [
     |line| line.at_unix_ms += 1,

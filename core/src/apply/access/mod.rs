@@ -53,6 +53,15 @@ pub(super) fn apply_change<V: View>(
         } => seal_again::reencrypt_secret(ctx, (namespace, name), *version, value),
         AccessChange::TokensUsed { ids } => tokens_used::record_token_use(ctx, ids),
         AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),
+        AccessChange::BackupMade {
+            principal,
+            name,
+            address,
+            content,
+        } => {
+            ctx.lines.add_backup(*principal, name, *address, content);
+            Ok(Reply::Done)
+        }
     }?;
     // Later commands of this entry see the change.
     ctx.callers.clear();
