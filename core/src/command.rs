@@ -410,6 +410,8 @@ pub enum Command {
     Restored {
         /// Message for operators.
         message: String,
+        /// Number of ids of tasks, and of tokens, that the old cluster may have given out since the backup.
+        skipped_ids: u64,
     },
     /// Records an attempt to read a calendar's source that changes nothing. New contents are a `SetCalendar`.
     SourceRead {

@@ -94,6 +94,9 @@ enum Command {
         /// File with the passphrase, if the cluster key in the backup is encrypted.
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
+        /// Revokes all tokens in the backup. Otherwise, those that were revoked after it are valid again.
+        #[arg(long)]
+        revoke_tokens: bool,
     },
 }
 
@@ -182,7 +185,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             file,
             data_dir,
             passphrase_file,
-        } => run_restore(&file, &data_dir, passphrase_file.as_deref()),
+            revoke_tokens,
+        } => run_restore(&file, &data_dir, passphrase_file.as_deref(), revoke_tokens),
     }
 }
 
@@ -228,12 +232,17 @@ fn check_data_folder(data_dir: &Path) -> Result<ExitCode, Failure> {
     })
 }
 
-fn run_restore(file: &Path, data_dir: &Path, passphrase_file: Option<&Path>) -> Result<ExitCode, Failure> {
+fn run_restore(
+    file: &Path,
+    data_dir: &Path,
+    passphrase_file: Option<&Path>,
+    revoke_tokens: bool,
+) -> Result<ExitCode, Failure> {
     umask::keep_files_private();
     let read = |path: &Path| std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())));
     let passphrase = passphrase_file.map(read).transpose()?;
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
-    let restored = build_async_runtime()?.block_on(restore(file, data_dir, passphrase));
+    let restored = build_async_runtime()?.block_on(restore(file, data_dir, passphrase, revoke_tokens));
     let restored = restored.map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
     let (folder, key) = (
         data_dir.display(),
@@ -253,6 +262,13 @@ fn run_restore(file: &Path, data_dir: &Path, passphrase_file: Option<&Path>) -> 
         text += &format!(
             "{} runs are lost, their outcome is unknown: `schedcli runs --state lost`, then `schedcli resolve`\n",
             restored.lost
+        );
+    }
+    if !restored.valid_tokens.is_empty() {
+        text += &format!(
+            "these tokens are valid, also if they were revoked after the backup; use `schedcli token revoke ID`, or restore with \
+             --revoke-tokens:\n  {}\n",
+            restored.valid_tokens.join("\n  ")
         );
     }
     if !restored.has_key {

@@ -10,10 +10,10 @@ use crate::{keys, state};
 use ring::digest::{Context, SHA256};
 use sched_core::apply::{self, apply_entry};
 use sched_core::codec::{self, Kind};
-use sched_core::command::{Command, CommandWithOrigin, Entry, Reply};
+use sched_core::command::{AccessChange, Command, CommandWithOrigin, Entry, Reply};
 use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::RECORD_BYTES_MAX;
-use sched_core::tables::StagedView;
+use sched_core::tables::{Key, StagedView, Table, View, decode_access_token};
 use sched_core::{NodeId, StorageFault, Timestamp};
 use sched_storage::{
     AppliedState, DataDir, LogPosition, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError,
@@ -26,6 +26,10 @@ use tokio::sync::oneshot;
 
 /// First bytes of the backups of all releases.
 const MAGIC_PREFIX: &[u8] = b"sched backup ";
+/// More ids of tasks, or of tokens, than any cluster gives out in a second. After a century, ids still fit into a number of JSON.
+const IDS_PER_SECOND_MAX: u64 = 1_000_000;
+/// How far the clock of this machine may be behind that of the old cluster, in seconds.
+const CLOCK_LAG_SECONDS_MAX: u64 = 600;
 
 /// Why a backup was not restored. Then nothing is left of it in the data folder.
 #[derive(Debug, thiserror::Error)]
@@ -65,15 +69,22 @@ pub struct RestoreSummary {
     pub tasks: u64,
     /// Number of runs that are lost: an operator must decide whether they did their work.
     pub lost: u64,
+    /// Descriptions of the tokens that are valid. They may have been revoked after the backup.
+    pub valid_tokens: Vec<String>,
 }
 
 /// Makes a new cluster in an empty folder, or one that does not exist. Blocks while it copies.
 ///
-/// `file` may be `s3://BUCKET/FILE`, or `s3://BUCKET/FOLDER` for the newest backup there.
+/// `file` may be `s3://BUCKET/FILE`, or `s3://BUCKET/FOLDER` for the newest backup there. `revoke_tokens` revokes all tokens in it.
 ///
 /// # Errors
 /// The file is damaged, truncated or not a backup; the folder contains something or cannot be written; the passphrase is missing or wrong.
-pub async fn restore(file: &Path, data_dir: &Path, passphrase: Option<&[u8]>) -> Result<RestoreSummary, RestoreError> {
+pub async fn restore(
+    file: &Path,
+    data_dir: &Path,
+    passphrase: Option<&[u8]>,
+    revoke_tokens: bool,
+) -> Result<RestoreSummary, RestoreError> {
     let mut backup = Backup::open(file).await?;
     let keys = decrypt_keys(&backup.head.keys, passphrase)?;
     backup.verify()?;
@@ -82,7 +93,7 @@ pub async fn restore(file: &Path, data_dir: &Path, passphrase: Option<&[u8]>) ->
         Ok(data) => {
             let (released, is_released) = oneshot::channel::<()>();
             data.on_release(move || drop(released));
-            let restored = populate_data_dir(data, data_dir, &mut backup, &keys).await;
+            let restored = populate_data_dir(data, data_dir, &mut backup, &keys, revoke_tokens).await;
             // The databases are closed by then.
             let _ = is_released.await;
             restored
@@ -121,6 +132,7 @@ async fn populate_data_dir(
     path: &Path,
     backup: &mut Backup,
     keys: &[(u32, String)],
+    revoke_tokens: bool,
 ) -> Result<RestoreSummary, RestoreError> {
     let group = data.open_raft_group(0)?;
     backup.install(&group)?;
@@ -129,10 +141,14 @@ async fn populate_data_dir(
         backup.head.at
     );
     end_sessions(&group, message)?;
+    if revoke_tokens {
+        revoke_all_tokens(&group)?;
+    }
     let key = keys::restore(path, keys)?;
     let index = restored_cluster_first_log_index(wall_clock_now().max(backup.head.at));
     sched_raft::create_cluster_from_restore(&data, &group, rand::random(), index, key).await?;
     let meta = state::read_counters_and_flags(&group.state.view())?;
+    let valid_tokens = state::describe_valid_tokens(&group.state.view())?;
     data.finish_restore()?;
     Ok(RestoreSummary {
         node: data.identity().node,
@@ -140,6 +156,7 @@ async fn populate_data_dir(
         has_key: !keys.is_empty(),
         tasks: meta.tasks,
         lost: meta.lost,
+        valid_tokens,
     })
 }
 
@@ -155,7 +172,10 @@ fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
 /// Shuts the scheduler down, and takes back all runs from the workers of the old cluster.
 fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), RestoreError> {
     let mut tables = OfflineTables::new(group)?;
-    tables.apply(Command::Restored { message })?;
+    // The old cluster may have continued until now, and so may a cluster that was restored from the same backup before.
+    let age_ms = wall_clock_now().millis_since(state::read_counters_and_flags(&group.state.view())?.now);
+    let skipped_ids = (u64::try_from(age_ms / 1000).unwrap_or(0) + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
+    tables.apply(Command::Restored { message, skipped_ids })?;
     let sessions = state::sessions(&group.state.view())?;
     for (session, record) in sessions {
         let bound = record.bound;
@@ -167,6 +187,16 @@ fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), Restore
             })?,
             Reply::Count { more: true, .. }
         ) {}
+    }
+    Ok(())
+}
+
+fn revoke_all_tokens(group: &RaftGroupStorage) -> Result<(), RestoreError> {
+    let mut tables = OfflineTables::new(group)?;
+    let (from, to) = Key::access_tokens_range(0);
+    let tokens = group.state.view().scan(Table::Access, &from, &to, usize::MAX)?;
+    for id in tokens.iter().filter_map(|(key, _)| decode_access_token(key)) {
+        tables.apply(Command::Access(Box::new(AccessChange::RevokeToken { id })))?;
     }
     Ok(())
 }

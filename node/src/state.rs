@@ -10,8 +10,8 @@ use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MA
 use sched_core::run::Run;
 use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{
-    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_key_count, decode_namespace, decode_ready_list_key,
-    decode_record, decode_run, decode_session, decode_source_status, read_record,
+    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_access_token, decode_key_count, decode_namespace,
+    decode_ready_list_key, decode_record, decode_run, decode_session, decode_source_status, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 
@@ -20,6 +20,9 @@ pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
 
 /// Scan limit, far above the number of a cluster's workers or of a worker's slots.
 const SCANNED_RECORDS_MAX: usize = 1 << 20;
+
+/// Tokens that are described after a restore or a rotation: as many as a person reads.
+const DESCRIBED_TOKENS_MAX: usize = 100;
 
 /// Secrets read at once. Each has up to 32 KiB.
 const SECRETS_PER_PAGE: usize = 100;
@@ -32,6 +35,27 @@ pub(crate) fn read_counters_and_flags(view: &impl View) -> Result<SchedulerMetad
 /// Returns the record of an access token.
 pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessToken>, StorageFault> {
     read_record(view, &Key::AccessToken(id), Kind::AccessToken)
+}
+
+/// Describes the newest tokens that can be used, one in each line. A last line counts those that were not read.
+pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, StorageFault> {
+    let meta = read_counters_and_flags(view)?;
+    let (from, to) = Key::access_tokens_range(0);
+    let pairs = view.scan_back(Table::Access, &from, &to, DESCRIBED_TOKENS_MAX)?;
+    let mut lines = Vec::new();
+    for (key, value) in &pairs {
+        let token: AccessToken = decode_record(Table::Access, key, Kind::AccessToken, value)?;
+        if !token.is_expired(meta.now) && token.exchange.is_none_or(|terms| terms.uses_left > 0) {
+            let (id, role) = (decode_access_token(key).unwrap_or_default(), token.rights.role);
+            let AccessToken {
+                name, by, created_at, ..
+            } = token;
+            lines.push(format!("token {id} {name:?} ({role}), created by {by} at {created_at}"));
+        }
+    }
+    let more = meta.access_tokens.saturating_sub(pairs.len() as u64);
+    lines.extend((more > 0).then(|| format!("up to {more} older ones: `schedcli token list`")));
+    Ok(lines)
 }
 
 /// Returns the record of cluster keys.

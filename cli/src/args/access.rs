@@ -291,6 +291,9 @@ pub(crate) struct RotateClusterKeyArgs {
     /// Invalidate all older keys at once, for example when one was stolen: then every client needs the new fingerprint
     #[arg(long)]
     pub(crate) now: bool,
+    /// With --now: also revoke all tokens except your own, because a thief of the key can have created some
+    #[arg(long, requires = "now")]
+    pub(crate) revoke_tokens: bool,
     /// With --now: do not ask for confirmation
     #[arg(long, short, requires = "now")]
     pub(crate) yes: bool,

@@ -29,9 +29,11 @@ async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateClusterKeyArg
     let request = v1::RotateKeyRequest {
         request: None,
         now: args.now,
+        revoke_tokens: args.revoke_tokens,
     };
     let reply = cluster.client.call(request).await?;
     let newest = reply.keys.last().map(|key| key.fingerprint.clone()).unwrap_or_default();
+    let tokens = reply.valid_tokens.clone();
     show_cluster_keys(cluster, reply)?;
     if !args.now {
         output::print_message(
@@ -45,6 +47,14 @@ async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateClusterKeyArg
         "every client needs the new fingerprint: SCHED_TRUST={newest}. Copies of the old key are invalid: replace the file of \
          --cluster-key-file, the key of your user, a Kubernetes Secret"
     ));
+    if !tokens.is_empty() {
+        output::print_message(
+            "these tokens stay valid; `schedcli token revoke ID` ends one, --revoke-tokens all but your own:",
+        );
+    }
+    for token in tokens {
+        output::print_message(&format!("  {token}"));
+    }
     match newest.parse() {
         Ok(new) => update_context_fingerprints(old, new),
         Err(_) => Ok(()),

@@ -452,6 +452,7 @@ fn full_trust() -> v1::TrustReply {
         keys: vec![key(0, "c"), key(1, "d")],
         waiting_for: vec![3],
         secrets_left: 4,
+        valid_tokens: Vec::new(),
     }
 }
 

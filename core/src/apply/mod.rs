@@ -285,7 +285,7 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
         Command::Alarms { raised, over } => notice::update_alarms(ctx, raised, over),
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
-        Command::Restored { message } => upgrade::mark_restored(ctx, message),
+        Command::Restored { message, skipped_ids } => upgrade::mark_restored(ctx, message, *skipped_ids),
         Command::SourceRead {
             namespace,
             name,

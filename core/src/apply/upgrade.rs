@@ -32,7 +32,19 @@ pub(super) fn upgrade<V: View>(ctx: &mut ApplyContext<'_, V>, level: u32, now: b
 }
 
 /// Shuts the scheduler down for the operator of a restored cluster, who starts it when the old one is gone.
-pub(super) fn mark_restored<V: View>(ctx: &mut ApplyContext<'_, V>, message: &str) -> Result<Reply, HandlerError> {
+pub(super) fn mark_restored<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    message: &str,
+    skipped_ids: u64,
+) -> Result<Reply, HandlerError> {
+    let meta = &mut ctx.meta;
+    for counter in [
+        &mut meta.last_task,
+        &mut meta.skipped_task_ids,
+        &mut meta.last_access_token,
+    ] {
+        *counter = counter.saturating_add(skipped_ids);
+    }
     ctx.meta.shutdown = Some(message.to_owned());
     ctx.meta.restored_from = Some(ctx.now());
     Ok(Reply::Done)

@@ -69,6 +69,8 @@ pub enum AccessChange {
         fingerprint: [u8; 16],
         /// Invalidates all older keys.
         alone: bool,
+        /// Also revokes all tokens except the caller's own.
+        revoke_tokens: bool,
     },
     /// Records that a member has stored the newest cluster key.
     KeyStored {
@@ -142,6 +144,12 @@ impl AccessChange {
             (AccessChange::SetSecret { namespace, name, .. } | AccessChange::DeleteSecret { namespace, name }, _) => {
                 format!("secret {namespace}/{name}")
             }
+            (
+                AccessChange::AddKey {
+                    revoke_tokens: true, ..
+                },
+                _,
+            ) => "cluster key and all other tokens".to_owned(),
             (AccessChange::AddKey { .. }, _) => "cluster key".to_owned(),
             _ => return None,
         })

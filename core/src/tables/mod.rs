@@ -243,6 +243,8 @@ pub struct SchedulerMetadata {
     /// Time of the backup from which the cluster was restored. Set until the scheduler is started: before, the cluster sends no messages,
     /// because the one from which the backup is may still live.
     pub restored_from: Option<Timestamp>,
+    /// Ids below `last_task` that restores have left to the clusters before.
+    pub skipped_task_ids: u64,
     /// Set while more is due than one round fires.
     pub burst: Option<BacklogPeriod>,
     /// Hash of all changes of the tables since the beginning of the cluster.

@@ -153,6 +153,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         Call::RotateKey => access(AccessChange::AddKey {
             fingerprint: [1; 16],
             alone: false,
+            revoke_tokens: false,
         }),
         Call::Connect => Command::SessionOpen {
             worker: name,

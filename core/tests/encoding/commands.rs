@@ -251,7 +251,10 @@ pub(super) fn commands() -> Vec<Command> {
             over: vec!["quorum".into()],
         },
         Command::Upgrade { level: 2, now: true },
-        Command::Restored { message: "m".into() },
+        Command::Restored {
+            message: "m".into(),
+            skipped_ids: 5,
+        },
         Command::SourceRead {
             namespace: "default".into(),
             name: "holidays".into(),
@@ -311,6 +314,7 @@ fn changes() -> Vec<AccessChange> {
         AccessChange::AddKey {
             fingerprint: [3; 16],
             alone: true,
+            revoke_tokens: true,
         },
         AccessChange::KeyStored {
             node: NodeId(7),

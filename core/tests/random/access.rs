@@ -101,6 +101,7 @@ impl World {
             14 => AccessChange::AddKey {
                 fingerprint: [self.rng.below(3) as u8; 16],
                 alone: self.rng.one_in(2),
+                revoke_tokens: self.rng.one_in(8),
             },
             _ => AccessChange::CallsRefused(vec![Refusal {
                 principal: Some(Principal::Token(self.rng.below(30))),

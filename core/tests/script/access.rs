@@ -99,6 +99,7 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
         "key" => AccessChange::AddKey {
             fingerprint: [u8::try_from(number(0)).expect("a byte"); 16],
             alone: line.has("alone"),
+            revoke_tokens: line.has("revoke-tokens"),
         },
         "key-stored" => AccessChange::KeyStored {
             node: NodeId(number(0)),

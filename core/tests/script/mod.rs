@@ -300,6 +300,7 @@ impl ScriptRunner {
             },
             "restored" => Command::Restored {
                 message: "restored".into(),
+                skipped_ids: line.number("skip").unwrap_or(0),
             },
             "start" => Command::Start,
             "beat" => Command::Beat,

@@ -123,6 +123,9 @@ pub struct TrustView {
     pub waiting_for: Vec<String>,
     /// Secrets that are still encrypted with an older key.
     pub secrets_left: u64,
+    /// After a rotation with `now`: the tokens that stay valid, the newest first. For people.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub valid_tokens: Vec<String>,
 }
 
 /// A valid cluster key.
@@ -142,6 +145,7 @@ impl From<v1::TrustReply> for TrustView {
             keys: reply.keys.into_iter().map(key).collect(),
             waiting_for: reply.waiting_for.iter().map(u64::to_string).collect(),
             secrets_left: reply.secrets_left,
+            valid_tokens: reply.valid_tokens,
         }
     }
 }

@@ -209,11 +209,15 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
         )?;
         return pairs.iter().map(decode).collect();
     }
-    let last = state::read_counters_and_flags(view)?.last_task;
+    let meta = state::read_counters_and_flags(view)?;
+    let used = meta.last_task - meta.skipped_task_ids;
     let mut tasks: Vec<(TaskId, TaskStatus)> = Vec::new();
     for n in 0..SAMPLE_SIZE {
+        let after = tasks.last().map_or(0, |(id, _)| id.0 + 1);
+        // Once the sample is beyond the ids that a restore has skipped, it continues there.
+        let skipped = if after > used + 1 { meta.skipped_task_ids } else { 0 };
         // Ids are far below 2^53, so the product fits.
-        let first = TaskId((last * n / SAMPLE_SIZE).max(tasks.last().map_or(0, |(id, _)| id.0 + 1)));
+        let first = TaskId((skipped + used * n / SAMPLE_SIZE).max(after));
         let next = view.scan(Table::Status, &Key::Status(first).encode(), &END_KEY, 1)?;
         tasks.extend(next.iter().map(decode).collect::<Result<Vec<_>, StorageFault>>()?);
     }

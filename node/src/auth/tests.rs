@@ -83,7 +83,11 @@ fn each_valid_cluster_key_has_an_admin_token() {
     let mut state = State::default();
     let keys = Keys::in_memory(old, NodeId(1)).unwrap();
     let principal = |state: &State, token| admin_principal(&state.tables, &keys, token);
-    let add_key = |fingerprint, alone| AccessChange::AddKey { fingerprint, alone };
+    let add_key = |fingerprint, alone| AccessChange::AddKey {
+        fingerprint,
+        alone,
+        revoke_tokens: false,
+    };
     let epoch = |epoch| Ok(Principal::Key { epoch });
     assert_eq!(principal(&state, &of_old), epoch(0), "before it is recorded");
     state.apply_change(add_key(old_is, false));

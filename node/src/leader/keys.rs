@@ -95,6 +95,7 @@ async fn record_key(shared: &SharedNodeState, term: &LeaderTerm) {
     let change = AccessChange::AddKey {
         fingerprint: fingerprint.0,
         alone: false,
+        revoke_tokens: false,
     };
     match propose_one(shared, Command::Access(Box::new(change))).await {
         Ok(_) => tracing::info!(%fingerprint, term = term.number, "cluster key recorded"),

@@ -96,7 +96,7 @@ async fn restored_cluster_is_shut_down_with_interrupted_runs_lost_or_requeued() 
     let folder = tempfile::tempdir().unwrap();
     let (file, [once, again]) = make_backup(folder.path(), StoredKeys::Plain(cluster_keys()));
     let new = folder.path().join("new");
-    let restored = restore(&file, &new, None).await.unwrap();
+    let restored = restore(&file, &new, None, false).await.unwrap();
     assert!(
         restored.has_key && restored.tasks == 2 && restored.lost == 1,
         "{restored:?}"
@@ -114,7 +114,7 @@ async fn restored_cluster_is_shut_down_with_interrupted_runs_lost_or_requeued() 
     assert!(matches!(state_of(again), RunState::Ready | RunState::Delayed { .. }));
     drop((view, data));
 
-    let taken = restore(&file, &new, None).await.unwrap_err().to_string();
+    let taken = restore(&file, &new, None, false).await.unwrap_err().to_string();
     assert!(taken.contains("empty folder"), "{taken}");
     assert!(DataDir::open(&new).is_ok(), "the folder stays as it was");
 }
@@ -127,7 +127,7 @@ async fn restore_never_reuses_earlier_attempt_tokens() {
     let mut before = 1_000_000_000_000;
     for name in ["first", "second"] {
         let new = folder.path().join(name);
-        restore(&file, &new, None).await.unwrap();
+        restore(&file, &new, None, false).await.unwrap();
         let data = DataDir::open(&new).unwrap();
         let begin = data
             .open_raft_group(0)
@@ -158,11 +158,13 @@ async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
     let newer = [&b"sched backup 2\n"[..], &whole[MAGIC.len()..]].concat();
     for bytes in flipped.chain(cut).chain([longer, newer, b"PK\x03\x04".to_vec()]) {
         fs::write(&file, &bytes).unwrap();
-        let error = restore(&file, &new, None).await.unwrap_err();
+        let error = restore(&file, &new, None, false).await.unwrap_err();
         assert!(matches!(error, RestoreError::File { .. }), "{error}");
         assert!(!new.exists(), "{error}");
     }
-    let missing = restore(&folder.path().join("none"), &new, None).await.unwrap_err();
+    let missing = restore(&folder.path().join("none"), &new, None, false)
+        .await
+        .unwrap_err();
     assert!(matches!(missing, RestoreError::File { .. }), "{missing}");
 }
 
@@ -173,11 +175,11 @@ async fn an_encrypted_key_needs_its_passphrase() {
     let (file, _) = make_backup(folder.path(), StoredKeys::Locked(locked));
     let new = folder.path().join("new");
     for wrong in [None, Some(&b"correct horsf"[..])] {
-        let error = restore(&file, &new, wrong).await.unwrap_err();
+        let error = restore(&file, &new, wrong, false).await.unwrap_err();
         assert!(matches!(error, RestoreError::Passphrase(_)), "{error}");
         assert!(!new.exists());
     }
-    assert!(restore(&file, &new, Some(PASSPHRASE)).await.unwrap().has_key);
+    assert!(restore(&file, &new, Some(PASSPHRASE), false).await.unwrap().has_key);
 }
 
 #[tokio::test]
@@ -188,7 +190,7 @@ async fn interrupted_restore_blocks_startup_and_can_be_repeated() {
     drop(DataDir::open_to_restore(&new).unwrap());
     let refused = DataDir::open(&new).err().unwrap().to_string();
     assert!(refused.contains("schednode restore"), "{refused}");
-    assert!(!restore(&file, &new, None).await.unwrap().has_key);
+    assert!(!restore(&file, &new, None, false).await.unwrap().has_key);
     assert!(DataDir::open(&new).is_ok());
 }
 

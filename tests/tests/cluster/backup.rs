@@ -94,6 +94,31 @@ fn restored_cluster_waits_for_start_command_and_repeats_no_run() {
 }
 
 #[test]
+fn restore_lists_or_revokes_tokens_and_repeats_no_id() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let create = ["token", "create", "leaver", "--role", "admin", "--program"];
+        cluster.cli_ok(&create).await?;
+        let file = cluster.file("backup");
+        cluster.cli_ok(&["cluster", "backup", path_to_str(&file)?]).await?;
+        let task = cluster.enqueue(&["--manual", "--sample", "ok"]).await?;
+        let token = cluster.json(&create).await?["id"].as_u64();
+
+        let (success, said) = restore(&file, &cluster.file("kept")).await?;
+        ensure!(success && said.contains("\"leaver\" (admin)"), "{said}");
+        let revoking = ["restore", path_to_str(&file)?, "--revoke-tokens"];
+        let (success, said) = run_on_data_folder(&revoking, &cluster.file("revoked")).await?;
+        ensure!(success && !said.contains("leaver"), "{said}");
+
+        let new = start_restored_cluster(cluster, &file).await?;
+        let next = new.enqueue(&["--manual", "--sample", "ok"]).await?;
+        ensure!(next > task, "task {next} after task {task}");
+        let next = new.json(&create).await?["id"].as_u64();
+        ensure!(next > token, "token {next:?} after token {token:?}");
+        Ok(())
+    });
+}
+
+#[test]
 fn incomplete_and_existing_files_are_refused() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (file, new) = (cluster.file("backup"), cluster.file("new"));

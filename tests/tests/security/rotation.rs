@@ -4,7 +4,7 @@ use crate::{SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::load::{Arrival, Enqueue, Lateness, SubmitMode};
-use sched_tests::{Cluster, Plan, binaries, eventually, scenario, tasks};
+use sched_tests::{Cluster, Plan, binaries, cli, eventually, scenario, tasks};
 use sched_trust::{ClusterKey, Token, paths};
 use std::time::Duration;
 use tokio::process::Command;
@@ -125,11 +125,36 @@ fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
     });
 }
 
+#[test]
+fn rotation_at_once_lists_or_revokes_tokens() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let mut thief = token(cluster, "admin", |request| request.name = "thief".to_owned()).await?;
+        let mut admin = token(cluster, "admin", |request| request.name = "ann".to_owned()).await?;
+        for (flags, stays) in [(&[][..], true), (&["--revoke-tokens"][..], false)] {
+            let line = [&["trust", "rotate", "--now", "--yes"][..], flags].concat();
+            // In the home folder of this cluster, because the command writes the file of contexts.
+            let mut command = cluster.command_at(0, &line)?;
+            command.env("SCHED_TOKEN", admin.to_text().as_str());
+            let said = cli::run(command, None).await?;
+            ensure!(said.code == cli::SUCCESS, "{said}");
+            ensure!(said.stderr.contains("\"ann\" (admin)"), "{said}");
+            ensure!(said.stderr.contains("\"thief\" (admin)") == stays, "{said}");
+            let key = ClusterKey::read(&paths::cluster_key_path(&cluster.nodes[0].data))?.context("there is no key")?;
+            cluster.use_key(&key)?;
+            (thief.cluster, admin.cluster) = (key.fingerprint(), key.fingerprint());
+            check_submit_accepted(cluster, &admin).await?;
+            ensure!(check_submit_accepted(cluster, &thief).await.is_ok() == stays);
+        }
+        Ok(())
+    });
+}
+
 /// Asks for a new key.
 async fn request_rotation(cluster: &Cluster, now: bool) -> Result<v1::TrustReply> {
     let request = v1::RotateKeyRequest {
         request: Some(tasks::request_key()),
         now,
+        ..v1::RotateKeyRequest::default()
     };
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
     Ok(access

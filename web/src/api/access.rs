@@ -239,10 +239,16 @@ async fn get_trust_info(input: &ParsedRequest) -> HandlerResult {
 struct RotateKey {
     /// Invalidate all older keys at once
     now: bool,
+    /// Revoke all tokens except the caller's own, in the same step
+    revoke_tokens: bool,
 }
 
-async fn rotate_key(input: &ParsedRequest, RotateKey { now }: RotateKey) -> HandlerResult {
-    let request = v1::RotateKeyRequest { request: None, now };
+async fn rotate_key(input: &ParsedRequest, RotateKey { now, revoke_tokens }: RotateKey) -> HandlerResult {
+    let request = v1::RotateKeyRequest {
+        request: None,
+        now,
+        revoke_tokens,
+    };
     let reply = input.call_grpc(request).await?;
     Ok(json_response(&TrustView::from(reply)))
 }

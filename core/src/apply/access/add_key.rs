@@ -12,6 +12,7 @@ pub(super) fn add<V: View>(
     ctx: &mut ApplyContext<'_, V>,
     fingerprint: [u8; 16],
     alone: bool,
+    revoke_tokens: bool,
 ) -> Result<Reply, HandlerError> {
     let old: ClusterKeyRecord = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
     let mut trust = old.clone();
@@ -43,6 +44,9 @@ pub(super) fn add<V: View>(
     }
     if trust != old {
         ctx.put(&Key::Trust, Kind::Trust, &trust);
+        if revoke_tokens {
+            super::revoke_token::revoke_all_others(ctx)?;
+        }
     }
     Ok(Reply::Done)
 }

@@ -43,7 +43,11 @@ pub(super) fn apply_change<V: View>(
             hosts,
         } => secret::set(ctx, (namespace, name), *version, value, hosts),
         AccessChange::DeleteSecret { namespace, name } => secret::delete(ctx, namespace, name),
-        AccessChange::AddKey { fingerprint, alone } => add_key::add(ctx, *fingerprint, *alone),
+        AccessChange::AddKey {
+            fingerprint,
+            alone,
+            revoke_tokens,
+        } => add_key::add(ctx, *fingerprint, *alone, *revoke_tokens),
         AccessChange::KeyStored { node, epoch } => key_stored::record_key_stored(ctx, *node, *epoch),
         AccessChange::SealAgain {
             namespace,
@@ -94,12 +98,16 @@ impl<V: View> ApplyContext<'_, V> {
         }
         let id = self.meta.last_access_token + 1;
         self.meta.last_access_token = id;
+        self.store_token(id, token);
+        Ok(Reply::AccessToken { id })
+    }
+
+    fn store_token(&mut self, id: u64, token: &AccessToken) {
         self.meta.access_tokens += 1;
         self.put(&Key::AccessToken(id), Kind::AccessToken, token);
         if let Some(at) = token.expires_at {
             self.put_key(&Key::TokenExpiry(at, id));
         }
-        Ok(Reply::AccessToken { id })
     }
 
     fn remove_token(&mut self, id: u64, token: &AccessToken) {

@@ -1,9 +1,11 @@
 //! Revokes a token. Its record is deleted, so no later command under it has an effect. Workers that use it get no new runs.
 
+use crate::access::Principal;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
-use crate::error::Rejection;
-use crate::tables::View;
+use crate::error::{Rejection, StorageFault};
+use crate::tables::{Key, Table, View};
+use crate::time::Timestamp;
 
 pub(super) fn revoke<V: View>(ctx: &mut ApplyContext<'_, V>, id: u64) -> Result<Reply, HandlerError> {
     let Some(token) = ctx.access_token(id)? else {
@@ -11,4 +13,24 @@ pub(super) fn revoke<V: View>(ctx: &mut ApplyContext<'_, V>, id: u64) -> Result<
     };
     ctx.remove_token(id, &token);
     Ok(Reply::Done)
+}
+
+/// Revokes all tokens except the caller's own. The work does not grow with their number.
+pub(super) fn revoke_all_others<V: View>(ctx: &mut ApplyContext<'_, V>) -> Result<(), StorageFault> {
+    let own = match ctx.caller.principal {
+        Principal::Token(id) => ctx.access_token(id)?.map(|token| (id, token)),
+        Principal::Leader | Principal::Key { .. } => None,
+    };
+    // Two range deletions cost more than one, but this command is rare.
+    for (from, to) in [
+        Key::access_tokens_range(0),
+        Key::token_expiries_range_until(Timestamp::MAX),
+    ] {
+        ctx.staged.delete_range(Table::Access, from, to);
+    }
+    ctx.meta.access_tokens = 0;
+    if let Some((id, token)) = own {
+        ctx.store_token(id, &token);
+    }
+    Ok(())
 }

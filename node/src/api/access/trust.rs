@@ -9,6 +9,9 @@
 //!
 //! The old key signs the new one, so the fingerprints that clients know stay valid. With `now`, the new key stands alone, and the older ones are
 //! invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the leader.
+//!
+//! `revoke_tokens` is part of the first command, so that no token fetches the new key, and of the last one, because the old key can create
+//! tokens until then.
 
 use crate::api::ApiContext;
 use crate::api::changes::{propose, reply_for_repeated_request};
@@ -63,6 +66,7 @@ fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply,
         keys: trust.keys.iter().map(key).collect(),
         waiting_for: waiting.map(|node| node.0).collect(),
         secrets_left: count_secrets_to_reencrypt(view, trust.epoch())?,
+        valid_tokens: Vec::new(),
     })
 }
 
@@ -88,17 +92,21 @@ pub(super) async fn rotate_cluster_key(
             None => create_cluster_key(api, call.now).await?,
         };
         tracing::warn!(%fingerprint, by = caller.access.name, "the cluster gets a new key");
-        propose_add_key(api, &asked, fingerprint, false).await?;
+        propose_add_key(api, &asked, fingerprint, false, call.revoke_tokens).await?;
     }
     if call.now {
         wait_for_majority_to_store_key(api).await?;
         reencrypt_secrets(api).await?;
         asked.key = None;
-        propose_add_key(api, &asked, api.keys.fingerprint(), true).await?;
+        propose_add_key(api, &asked, api.keys.fingerprint(), true, call.revoke_tokens).await?;
         tracing::warn!(by = caller.access.name, "the older cluster keys were invalidated");
     }
     // The caller may have authenticated with a key that is invalid now, and needs the new fingerprint.
-    current_trust_reply(api).await
+    let mut reply = current_trust_reply(api).await?;
+    if call.now {
+        reply.valid_tokens = state::describe_valid_tokens(&api.replica.view()).or_stop();
+    }
+    Ok(reply)
 }
 
 async fn propose_add_key(
@@ -106,10 +114,12 @@ async fn propose_add_key(
     asked: &RequestContext,
     fingerprint: Fingerprint,
     alone: bool,
+    revoke_tokens: bool,
 ) -> Result<(), ApiError> {
     let add = AccessChange::AddKey {
         fingerprint: fingerprint.0,
         alone,
+        revoke_tokens,
     };
     propose(api, asked, Command::Access(Box::new(add))).await?;
     Ok(())
