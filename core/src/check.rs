@@ -4,6 +4,7 @@ mod access;
 
 pub use access::check_audit;
 
+use crate::access::Principal;
 use crate::apply::{run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::children::Children;
@@ -14,10 +15,10 @@ use crate::ids::{RunId, TaskId};
 use crate::minute::MinuteTotals;
 use crate::outcomes::OutcomeRecord;
 use crate::run::{Run, RunState};
-use crate::session::Session;
+use crate::session::{AbsentWorker, Session};
 use crate::tables::{
-    Change, GroupCapacity, Key, SchedulerMetadata, Table, TaskList, View, decode_calendar, decode_minute,
-    decode_record, decode_run, decode_session, decode_task, decode_u64,
+    Change, GroupCapacity, Key, SchedulerMetadata, Table, TaskList, View, decode_absent_of_token, decode_calendar,
+    decode_minute, decode_record, decode_run, decode_session, decode_task, decode_u64,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,8 @@ struct State {
     runs: BTreeMap<RunId, Run>,
     spool: BTreeMap<u64, SpoolOp>,
     sessions: BTreeMap<crate::ids::SessionId, Session>,
+    /// By encoded key.
+    absent: BTreeMap<Vec<u8>, AbsentWorker>,
     groups: BTreeMap<Vec<u8>, GroupCapacity>,
     /// Namespaces and names.
     calendars: BTreeSet<(String, String)>,
@@ -89,7 +92,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 24] = [
+const INVARIANTS: [Invariant; 25] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
@@ -104,6 +107,7 @@ const INVARIANTS: [Invariant; 24] = [
     due_runs_of_paused_tasks_are_paused,
     assigned_runs_have_a_session,
     journals_belong_to_one_session,
+    tokens_list_their_absent_workers,
     spool_has_no_gaps,
     revisions_belong_to_a_task,
     names_belong_to_one_task,
@@ -500,6 +504,19 @@ fn journals_belong_to_one_session(state: &State, findings: &mut Vec<String>) {
     }
 }
 
+/// Each token lists exactly the absent workers whose last session it opened.
+fn tokens_list_their_absent_workers(state: &State, findings: &mut Vec<String>) {
+    let entry = |absent: &AbsentWorker| match absent.session.principal {
+        Principal::Token(id) => Some(Key::AbsentOfToken(id, absent.since, &absent.session.worker).encode()),
+        Principal::Leader | Principal::Key { .. } => None,
+    };
+    let expected: BTreeSet<Vec<u8>> = state.absent.values().filter_map(entry).collect();
+    let listed = state.index(Table::Sessions).iter();
+    if !listed.filter(|key| decode_absent_of_token(key).is_some()).eq(&expected) {
+        findings.push("the index of absent workers by token differs from their records".to_owned());
+    }
+}
+
 /// The spool is numbered from its head to its tail without gaps.
 fn spool_has_no_gaps(state: &State, findings: &mut Vec<String>) {
     let expected = state.meta.spool_head..state.meta.spool_tail;
@@ -660,8 +677,9 @@ fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
 }
 
 /// Tables of which only the keys are kept.
-const INDEXES: [Table; 12] = [
+const INDEXES: [Table; 13] = [
     Table::Outcomes,
+    Table::Sessions,
     Table::Waiting,
     Table::Ready,
     Table::Running,
@@ -698,6 +716,10 @@ impl State {
             Table::Spool => at.insert(&mut self.spool, decode_u64, Kind::SpoolOp, value)?,
             Table::Sessions if decode_session(key).is_some() => {
                 at.insert(&mut self.sessions, decode_session, Kind::Session, value)?;
+            }
+            Table::Sessions if is_in_key_range(key, Key::absent_workers_range()) => {
+                let absent = decode_record(table, key, Kind::Absent, value)?;
+                self.absent.insert(key.to_vec(), absent);
             }
             Table::Groups if is_in_key_range(key, Key::groups_range()) => {
                 let room = decode_record(table, key, Kind::GroupCapacity, value)?;
@@ -742,6 +764,7 @@ impl State {
             Table::Runs => at.remove(&mut self.runs, decode_run)?,
             Table::Spool => at.remove(&mut self.spool, decode_u64)?,
             Table::Sessions if decode_session(key).is_some() => at.remove(&mut self.sessions, decode_session)?,
+            Table::Sessions => drop(self.absent.remove(key)),
             Table::Groups => drop(self.groups.remove(key)),
             Table::Calendars => {
                 if let Some((namespace, name)) = decode_calendar(key) {
