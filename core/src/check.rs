@@ -92,12 +92,13 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 25] = [
+const INVARIANTS: [Invariant; 26] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
     tasks_list_their_unfinished_runs,
     tasks_list_their_lost_runs,
+    tasks_list_their_yielding_runs,
     parents_count_their_children,
     children_wait_only_for_a_reason,
     retention_reaches_every_ended_run,
@@ -321,6 +322,18 @@ fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
                 "task {id} lists lost runs {:?}, expected {actual:?}",
                 status.lost
             ));
+        }
+    }
+}
+
+/// A task lists exactly its yielding runs that have not ended. Only a live run has the turn.
+fn tasks_list_their_yielding_runs(state: &State, findings: &mut Vec<String>) {
+    for (id, status) in &state.statuses {
+        let runs = state.runs.range(RunId::new(*id, 0)..=RunId::new(*id, u64::MAX));
+        let runs = runs.filter(|(_, run)| run.occurrence.yields() && run.child.is_none() && !run.state.is_terminal());
+        let (listed, turn) = (&status.yielding, status.turn);
+        if !runs.map(|(id, _)| &id.number).eq(listed) || turn.is_some_and(|turn| !status.live.contains(&turn)) {
+            findings.push(format!("task {id} has wrong yielding runs {listed:?} or turn {turn:?}"));
         }
     }
 }

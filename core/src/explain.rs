@@ -213,14 +213,18 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lin
     if let Some(expires) = bounds.expires {
         lines.push(format!("It must start by {expires}."));
     }
-    let has_live_run = !status.live.is_empty();
+    let has_live_run = status.has_regular_live_run() || status.turn.is_some();
+    let is_held_up = matches!(status.next, NextRun::At(at) if status.is_held_up_by_backfill(at));
     let overlap = match status.policy.task_overlap() {
+        OverlapPolicy::Allow => return,
+        _ if is_held_up || !status.has_regular_live_run() => {
+            "waits at most for regular runs and one run of the backfill"
+        }
         OverlapPolicy::Skip => "is skipped",
-        OverlapPolicy::QueueOne if status.deferred.is_empty() => "waits",
+        OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_none() => "waits",
         OverlapPolicy::QueueOne => "is skipped, because one is already waiting",
         OverlapPolicy::QueueAll => "waits",
         OverlapPolicy::Replace => "replaces that run",
-        OverlapPolicy::Allow => return,
     };
     if has_live_run && status.kind == ScheduleKind::Periodic {
         lines.push(format!(
@@ -343,7 +347,13 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
         .filter(|number| !status.live.contains(number));
     let failed = newest(RunOutcome::Failed)?.max(lost);
     let is_last = failed > newest(RunOutcome::Finished)?;
-    Ok(failed.filter(|_| is_last).map(|number| RunId { task: id, number }))
+    // A backfill may have ended since the failure.
+    let failing = status.recent.failing_since.map(|_| status.recent.health_run);
+    let failing = failing.filter(|number| !status.live.contains(number));
+    Ok(failed
+        .filter(|_| is_last)
+        .or(failing)
+        .map(|number| RunId { task: id, number }))
 }
 
 /// Explains a run. Returns `None` if it does not exist.
@@ -359,6 +369,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         RunOrigin::Manual(_) => "requested at",
         RunOrigin::Backfill(_) => "a backfill for",
         RunOrigin::CatchUp => "a catch-up run due at",
+        RunOrigin::After { .. } => "following another run at",
     };
     let state = run.state.as_str();
     let mut lines = vec![format!("Run {id}, {origin} {}, is {state}.", run.scheduled_at)];
@@ -397,7 +408,10 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             lines.push(format!("It waits until its task is resumed{reason}."));
             explain_failure(&run, &mut lines);
         }
-        RunState::Deferred => lines.push("It waits for an earlier run of its task.".to_owned()),
+        RunState::Deferred if run.occurrence.yields() => {
+            lines.push("It waits for its turn in the backfill. Regular runs go first.".to_owned());
+        }
+        RunState::Deferred => lines.push("It waits for another run of its task.".to_owned()),
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
                 let (worker, at, number) = (&attempt.worker, attempt.assigned_at, run.attempts_count);

@@ -23,6 +23,7 @@ pub mod level;
 pub mod limits;
 pub mod minute;
 pub mod notice;
+mod origin;
 pub mod outcomes;
 pub mod plan;
 pub mod revisions;

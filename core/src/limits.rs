@@ -32,7 +32,7 @@ pub const ENTRY_CHANGES_MAX: usize = 100_000;
 pub const RUNS_PER_TASK_FIRING_MAX: usize = 64;
 /// Runs of one session that one `SessionExpire` or `SessionClose` looks at.
 pub const RUNS_PER_SESSION_EXPIRY_MAX: usize = 512;
-/// Live runs of one task, deferred ones included. Further occurrences are skipped, with a ledger line.
+/// Live runs of one task, deferred ones included. Further occurrences are skipped, with a ledger line. Runs of backfills count apart.
 pub const LIVE_RUNS_MAX: usize = 1000;
 /// Children of one run: one command creates them all.
 pub const CHILDREN_MAX: usize = 1000;

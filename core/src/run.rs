@@ -23,14 +23,18 @@ pub enum RunOrigin {
     Backfill(Option<RequestKey>),
     /// The schedule, but late: the missed-run policy makes up for an occurrence that could not start in time.
     CatchUp,
+    /// A run of a task that this one follows.
+    After {
+        /// That run.
+        run: RunId,
+        /// Its scheduled time.
+        scheduled_at: Timestamp,
+        /// Whether a backfill began the chain.
+        is_backfill: bool,
+    },
 }
 
 impl RunOrigin {
-    /// Whether such runs of a task start one after the other, even if the overlap policy allows overlaps.
-    pub fn is_sequential(&self) -> bool {
-        matches!(self, RunOrigin::Backfill(_) | RunOrigin::CatchUp)
-    }
-
     /// Whether the schedule created the run, in time or late.
     pub fn is_scheduled(&self) -> bool {
         matches!(self, RunOrigin::Scheduled | RunOrigin::CatchUp)
@@ -39,6 +43,14 @@ impl RunOrigin {
     /// Whether a backfill created the run.
     pub fn is_backfill(&self) -> bool {
         matches!(self, RunOrigin::Backfill(_))
+    }
+
+    /// Whether a backfill created the run, or began the chain that it belongs to.
+    pub fn is_backfill(&self) -> bool {
+        matches!(
+            self,
+            RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. }
+        )
     }
 }
 

@@ -378,6 +378,10 @@ pub struct TaskStatus {
     pub ended_at: Option<Timestamp>,
     /// The live run that deferred ones wait for although the overlap policy is `allow`: the current run of a backfill or a catch-up.
     pub turn: Option<u64>,
+    /// Runs that have not ended and yield to the others ([`crate::run::RunOrigin::yields`]), ascending.
+    pub yielding: Vec<u64>,
+    /// Set while the regular runs are late because of a backfill: when the live one was released.
+    pub held_up_at: Option<Timestamp>,
     /// The newest start of a run that was caught up with.
     pub caught_up_at: Option<Timestamp>,
     /// See [`EncodedAction::queue`].

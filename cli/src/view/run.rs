@@ -113,6 +113,8 @@ pub(crate) fn run_details(details: &RunDetails, children: &[RunView]) -> String 
         ("name", run.name.clone()),
         ("parent", run.parent.clone()),
         ("state", Some(format_run_state(run))),
+        ("origin", Some(run.origin.clone())),
+        ("follows", run.follows.clone()),
         ("delayed until", clock(run.delayed_until)),
         ("scheduled", clock(Some(run.scheduled_at))),
         ("assigned", clock(run.assigned_at)),

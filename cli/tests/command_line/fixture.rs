@@ -205,7 +205,7 @@ pub(crate) fn full_run() -> v1::Run {
         id: Some(v1::RunId { task: 1, number: 2 }),
         task_name: Some("report".into()),
         state: v1::RunState::Failed.into(),
-        manual: true,
+        origin: v1::RunOrigin::Manual.into(),
         scheduled_at_unix_ms: BASE_TIME_MS,
         assigned_at_unix_ms: Some(BASE_TIME_MS + 7),
         started_at_unix_ms: Some(BASE_TIME_MS + 8),
@@ -250,6 +250,7 @@ pub(crate) fn pending_run() -> v1::Run {
         id: Some(v1::RunId { task: 1, number: 3 }),
         state: v1::RunState::Pending.into(),
         pending: v1::Pending::Delayed.into(),
+        origin: v1::RunOrigin::Schedule.into(),
         delayed_until_unix_ms: Some(BASE_TIME_MS + 60_000),
         scheduled_at_unix_ms: BASE_TIME_MS,
         ..v1::Run::default()

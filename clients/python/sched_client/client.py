@@ -69,6 +69,10 @@ class Run:
     task: int
     name: Optional[str]
     state: str
+    origin: str
+    """Why it exists: ``schedule``, ``catch_up``, ``manual``, ``after`` or ``backfill``."""
+    follows: Optional[str]
+    """The run of another task that it follows."""
     scheduled_at: datetime
     assigned_at: Optional[datetime]
     started_at: Optional[datetime]
@@ -96,6 +100,8 @@ class Run:
             task=run.id.task,
             name=run.task_name if run.HasField("task_name") else None,
             state=pb.RunState.Name(run.state).replace("RUN_STATE_", ""),
+            origin=pb.RunOrigin.Name(run.origin).replace("RUN_ORIGIN_", "").lower(),
+            follows=_run_name(run.follows) if run.HasField("follows") else None,
             scheduled_at=_at(run.scheduled_at_unix_ms),
             assigned_at=_optional_at(run, "assigned_at_unix_ms"),
             started_at=_optional_at(run, "started_at_unix_ms"),

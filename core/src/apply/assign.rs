@@ -109,10 +109,6 @@ fn assign_one<V: View>(
     new.reason = String::new();
     // The start of a parent stands for those of its children.
     let is_first_start = old.attempts_count == 0 && old.child.is_none();
-    if is_first_start {
-        let late_ms = ctx.now().millis_since(old.scheduled_at);
-        ctx.meta.minute.count_run_start(late_ms);
-    }
     begin_attempt(
         &mut new,
         token,
@@ -128,11 +124,8 @@ fn assign_one<V: View>(
         session: holder,
         namespace: hash::stable_hash(old.namespace.as_bytes()),
     });
-    if status.policy.heartbeat_url.is_some() && is_first_start {
-        ctx.emit_effect(LeaderHint::Heartbeat {
-            run: item.run,
-            ended: false,
-        });
+    if is_first_start {
+        ctx.record_first_start(&status, &old);
     }
     Ok(Some(token))
 }

@@ -58,6 +58,9 @@ pub(super) fn backfill<V: View>(
         };
         created.push((ctx.create_run(id, &mut status, new, place)?, *at));
     }
+    if at_once {
+        status.turn = old.turn;
+    }
     ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(Reply::Backfilled {

@@ -131,10 +131,7 @@ impl<V: View> ApplyContext<'_, V> {
             }
         } else {
             status.runs_created += u64::from(children.total);
-            self.meta.minute.count_run_start(now.millis_since(parent.scheduled_at));
-            if status.policy.heartbeat_url.is_some() {
-                self.emit_effect(LeaderHint::Heartbeat { run: id, ended: false });
-            }
+            self.record_first_start(status, &parent);
             for (number, worker) in children.numbers().zip(workers) {
                 self.start_child(status, None, new_child(status, &parent, number, worker))?;
             }
@@ -145,12 +142,12 @@ impl<V: View> ApplyContext<'_, V> {
     /// Writes a new or revived child, under the overlap policy for its worker.
     fn start_child(&mut self, status: &mut TaskStatus, old: Option<&Run>, mut run: Run) -> Result<(), StorageFault> {
         let is_occurrence = old.is_none() && !run.occurrence.is_sequential();
-        let overlap = status.policy.overlap;
+        let (overlap, mut obstacle) = (status.policy.overlap, None);
         for id in self.children_on_same_worker(&run)? {
             // The end of another one may have ended its parent.
             let Some(other) = self
                 .find_run(id)?
-                .filter(|other| is_occurrence && !other.state.is_terminal())
+                .filter(|other| is_occurrence && !other.state.is_terminal() && !other.occurrence.yields())
             else {
                 continue;
             };
@@ -158,16 +155,17 @@ impl<V: View> ApplyContext<'_, V> {
                 self.end_wait_for_worker(status, &other)?;
             } else if overlap == OverlapPolicy::Replace {
                 self.stop_run(status, &other, RunState::Terminated, "replaced by a later run")?;
+            } else if overlap != OverlapPolicy::Allow && other.state != RunState::Deferred {
+                obstacle.get_or_insert(id);
             }
         }
-        let skips_overlap = is_occurrence && !matches!(overlap, OverlapPolicy::Allow | OverlapPolicy::Replace);
         let absence = find_worker_absence(&*self.staged, &run)?.filter(|absence| absence.skips_child);
-        let skip_reason = match (absence, self.children_on_same_worker(&run)?.first()) {
+        let skip_reason = match (absence, obstacle) {
             (Some(absence), _) => Some(absence.reason),
-            (None, Some(other)) if skips_overlap => Some(format!(
+            (None, Some(other)) => Some(format!(
                 "run {other} has not ended on this worker, and the overlap policy is skip"
             )),
-            (None, _) => None,
+            (None, None) => None,
         };
         if let Some(reason) = skip_reason {
             return self.skip_child(status, old, run, reason);
@@ -287,14 +285,15 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Releases the next child that waits for one that has ended or is LOST.
     pub(super) fn release_deferred_child(&mut self, status: &TaskStatus, ended: &Run) -> Result<(), StorageFault> {
-        let mut next = None;
+        let mut deferred = Vec::new();
         for id in self.children_on_same_worker(ended)? {
             let run = self.listed_run(id)?;
             if run.state != RunState::Deferred {
                 return Ok(());
             }
-            next.get_or_insert(run);
+            deferred.push(run);
         }
+        let next = deferred.into_iter().min_by_key(|run| run.occurrence.yields());
         let Some(old) = next else { return Ok(()) };
         let state = self.state_for_due_run(status, &old)?;
         self.set_run(old.id, Some(&old), Some(&Run { state, ..old.clone() }))
@@ -456,7 +455,7 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     /// Returns a run that an index or another run names.
-    fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
+    pub(super) fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
         let run = self.find_run(id)?;
         run.ok_or_else(|| StorageFault::Inconsistent(format!("parent or child {id} has no record")))
     }

@@ -2,7 +2,7 @@
 
 use super::children::end_of_grace;
 use super::ctx::{ApplyContext, HandlerError};
-use super::runs::end_attempt;
+use super::runs::{InitialRunState, end_attempt};
 use super::session::update_reporting_session;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
@@ -12,7 +12,7 @@ use crate::run::{Attempt, AttemptEnd, LedgerLineContent, Run, RunResult, RunStat
 use crate::schedule::{format_approx_duration, format_duration};
 use crate::session::{JournalPosition, Session};
 use crate::tables::View;
-use crate::task::{OverlapPolicy, TaskState, TaskStatus};
+use crate::task::{TaskState, TaskStatus};
 
 /// A worker's report about an attempt.
 pub(super) struct AttemptReport {
@@ -268,16 +268,17 @@ fn requeue<V: View>(
     }
     let delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
     let until = ctx.now().plus_millis(delay);
-    let number = new.id.number;
-    let others = status.live.iter().any(|live| *live != number);
+    let (task, was_lost) = (new.id.task, matches!(old.state, RunState::Lost { .. }));
+    let is_deferred = match was_lost {
+        // The lost run no longer counts towards limits, and other runs may have taken its place.
+        true => ctx.place_run(task, status, &new.occurrence)? == InitialRunState::Deferred,
+        false => delay == 0 && ctx.defer_if_overlapping(status, &mut new)?,
+    };
     new.state = match (delay, old.state) {
         (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
         // Its worker may be gone.
         (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
-        // The lost run no longer counts towards limits, and other runs have taken its place.
-        (0, RunState::Lost { .. }) if others && status.policy.task_overlap() != OverlapPolicy::Allow => {
-            RunState::Deferred
-        }
+        (0, _) if is_deferred => RunState::Deferred,
         // The run still uses the group capacity it got when it became ready.
         (0, state) if state.uses_capacity() && status.pause.is_none() => RunState::Ready,
         (0, _) => ctx.state_for_due_run(status, &new)?,
@@ -285,11 +286,12 @@ fn requeue<V: View>(
     };
     new.reason = reason;
     ctx.set_run(new.id, Some(old), Some(&new))?;
-    if matches!(old.state, RunState::Lost { .. }) {
+    if was_lost {
         restore_lost_run(status, &new);
         ctx.update_task_state(status, None);
     }
-    Ok(())
+    // Regular runs pass a delayed run of a backfill.
+    ctx.release_next_deferred_run(status, task)
 }
 
 /// Updates the task's lists after a lost run has returned. The caller writes `status`.
@@ -299,13 +301,10 @@ pub(super) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
     }
     let number = run.id.number;
     status.lost.retain(|lost| *lost != number);
-    let list = if run.state == RunState::Deferred {
-        &mut status.deferred
-    } else {
-        &mut status.live
-    };
-    if !list.contains(&number) {
-        super::retry::insert_sorted(list, number);
+    if run.state != RunState::Deferred {
+        status.add_live_run(run);
+    } else if !status.deferred.contains(&number) {
+        super::retry::insert_sorted(&mut status.deferred, number);
     }
 }
 
@@ -415,11 +414,15 @@ fn mark_run_lost<V: View>(
     }
     ctx.set_run(new.id, Some(old), Some(&new))?;
     super::retry::insert_sorted(&mut status.lost, new.id.number);
-    // So that a later success is notified as a recovery.
-    status.recent.failing_since.get_or_insert(ctx.now());
-    ctx.notify_of_run(status, &new, false);
+    let shows_health = status.shows_health(old);
+    if shows_health {
+        // So that a later success is notified as a recovery.
+        status.recent.failing_since.get_or_insert(ctx.now());
+        status.recent.health_run = new.id.number;
+    }
+    ctx.notify_of_run(status, &new, shows_health, false);
     status.remove_live_run(new.id.number);
-    ctx.release_oldest_deferred_run(status, new.id.task)?;
+    ctx.release_next_deferred_run(status, new.id.task)?;
     if status.lost.len() > limits::LOST_RUNS_MAX {
         let oldest = RunId {
             number: status.lost[0],

@@ -4,7 +4,7 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::ids::RunId;
 use crate::limits;
-use crate::run::{Run, RunOrigin, RunState};
+use crate::run::{Run, RunState};
 use crate::schedule::format_duration;
 use crate::tables::View;
 use crate::time::Timestamp;
@@ -24,7 +24,7 @@ pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
 fn deadline(run: &Run) -> Option<Timestamp> {
     let cannot_be_stopped =
         run.stopping.is_some() || run.state.is_terminal() || matches!(run.state, RunState::Lost { .. });
-    if cannot_be_stopped || run.tries_before.is_some() || matches!(run.occurrence, RunOrigin::Backfill(_)) {
+    if cannot_be_stopped || run.tries_before.is_some() || run.occurrence.is_backfill() {
         return None;
     }
     let within = i64::try_from(run.policy.finish_within_ms?).unwrap_or(i64::MAX);
@@ -65,9 +65,12 @@ pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[R
         if let RunState::Delayed { until } = old.state
             && (until <= ctx.now() || old.is_delayed_before_clock_reset(ctx.now()))
         {
-            let mut new = old.clone();
-            new.state = ctx.state_for_due_run(&ctx.status(id.task)?, &old)?;
-            ctx.set_run(*id, Some(&old), Some(&new))?;
+            let old_status = ctx.status(id.task)?;
+            let mut status = old_status.clone();
+            ctx.end_delay(&mut status, &old)?;
+            if status != old_status {
+                ctx.set_status(id.task, Some(&old_status), Some(&status))?;
+            }
             count += 1;
         }
     }

@@ -1,7 +1,7 @@
 //! `Fire`: turns due occurrences into runs or ledger lines and advances the cursor, in one step.
 
 use super::ctx::{ApplyContext, HandlerError};
-use super::runs::{InitialRunState, NewRun};
+use super::runs::NewRun;
 use crate::command::{FireItem, Reply};
 use crate::ids::RunId;
 use crate::limits;
@@ -105,8 +105,9 @@ fn fire_task<V: View>(
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
         status.next = NextRun::Never;
     }
-    let busy_before = !status.live.is_empty();
+    let busy_before = status.has_regular_live_run();
     for at in &item.runs {
+        let is_held_up = status.is_held_up_by_backfill(*at);
         status.last_scheduled = Some(*at);
         let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
         let outage = *at < leader_since && !late;
@@ -115,28 +116,24 @@ fn fire_task<V: View>(
         } else {
             RunOrigin::Scheduled
         };
-        let place = match apply_overlap_policy(&status, &occurrence, busy_before && !outage) {
-            Ok(place) => place,
-            Err(reason) => {
-                ctx.record_skipped(id, &mut status, *at, reason);
-                ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
-                continue;
-            }
-        };
-        if status.policy.task_overlap() == OverlapPolicy::Replace && !status.live.is_empty() {
-            ctx.stop_all_runs(id, &mut status, "replaced by a later run")?;
+        let is_spared = is_held_up || occurrence.yields();
+        status.held_up_at = status.held_up_at.filter(|_| is_spared);
+        if let Some(reason) = reason_to_skip(&status, &occurrence, busy_before && !outage && !is_spared) {
+            ctx.record_skipped(id, &mut status, *at, reason);
+            ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
+            continue;
         }
-        let place = if status.live.is_empty() {
-            InitialRunState::Ready
-        } else {
-            place
-        };
+        let place = ctx.place_run(id, &status, &occurrence)?;
         let new = NewRun {
             occurrence,
             scheduled_at: *at,
             params: Vec::new(),
         };
-        created.push(ctx.create_run(id, &mut status, new, place)?);
+        let run = ctx.create_run(id, &mut status, new, place)?;
+        if !is_spared {
+            ctx.replace_runs(&mut status, run, "replaced by a later run")?;
+        }
+        created.push(run);
     }
     if let Some(left) = status.to_follow.checked_sub(1) {
         status.to_follow = left;
@@ -147,33 +144,21 @@ fn fire_task<V: View>(
     Ok(())
 }
 
-/// Returns where an occurrence goes under the overlap policy, or why it is skipped.
+/// Returns why an occurrence gets no run.
 ///
 /// Only a run from before this step may cause skips (`may_drop`). Catch-up runs of one step, and occurrences that came due without a
 /// leader, wait for each other instead. Catch-up runs wait regardless of the policy.
-fn apply_overlap_policy(
-    status: &TaskStatus,
-    occurrence: &RunOrigin,
-    may_drop: bool,
-) -> Result<InitialRunState, String> {
-    let alive = status.live.len() + status.deferred.len();
+fn reason_to_skip(status: &TaskStatus, occurrence: &RunOrigin, may_drop: bool) -> Option<String> {
+    let alive = status.count_unfinished_runs(occurrence);
     if alive >= limits::LIVE_RUNS_MAX {
-        return Err(format!("the task has {alive} unfinished runs, which is the maximum"));
+        return Some(format!("the task has {alive} unfinished runs, which is the maximum"));
     }
-    let Some(oldest) = status.live.first() else {
-        return Ok(InitialRunState::Ready);
-    };
+    let oldest = status.regular_runs(&status.live).next().filter(|_| may_drop)?;
     match status.policy.task_overlap() {
-        OverlapPolicy::Allow if occurrence.is_sequential() && !status.can_start_sequential_run() => {
-            Ok(InitialRunState::Deferred)
+        OverlapPolicy::Skip => Some(format!("run {oldest} has not ended, and the overlap policy is skip")),
+        OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_some() => {
+            Some("one run is already waiting, and the overlap policy is queue-one".to_owned())
         }
-        OverlapPolicy::Allow => Ok(InitialRunState::Ready),
-        OverlapPolicy::Skip if may_drop => Err(format!("run {oldest} has not ended, and the overlap policy is skip")),
-        OverlapPolicy::QueueOne if may_drop && !status.deferred.is_empty() => {
-            Err("one run is already waiting, and the overlap policy is queue-one".to_owned())
-        }
-        OverlapPolicy::Skip | OverlapPolicy::QueueOne | OverlapPolicy::QueueAll | OverlapPolicy::Replace => {
-            Ok(InitialRunState::Deferred)
-        }
+        _ => None,
     }
 }

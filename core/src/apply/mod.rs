@@ -25,6 +25,7 @@ mod index;
 mod move_task;
 mod notice;
 mod outcomes;
+mod overlap;
 mod pause;
 mod requests;
 mod resolve;

@@ -14,11 +14,11 @@ use crate::task::{NotifyEvent, NotifyTarget, TaskStatus};
 
 impl<V: View> ApplyContext<'_, V> {
     /// Notifies the receivers of a run's new state. `recovered`: it finished after a failure.
-    pub(super) fn notify_of_run(&mut self, status: &TaskStatus, run: &Run, recovered: bool) {
+    pub(super) fn notify_of_run(&mut self, status: &TaskStatus, run: &Run, shows_health: bool, recovered: bool) {
         let applies = |on| match on {
             NotifyEvent::End => run.state.is_terminal(),
-            NotifyEvent::Failure => matches!(run.state, RunState::Failed | RunState::Lost { .. }),
-            NotifyEvent::Recovery => run.state == RunState::Finished && recovered,
+            NotifyEvent::Failure => shows_health && matches!(run.state, RunState::Failed | RunState::Lost { .. }),
+            NotifyEvent::Recovery => shows_health && run.state == RunState::Finished && recovered,
             NotifyEvent::Miss => false,
         };
         for notify in status.policy.notify.iter().filter(|notify| applies(notify.on)) {

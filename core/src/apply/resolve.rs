@@ -58,11 +58,14 @@ pub(super) fn resolve_lost_run<V: View>(
                 // It keeps its place.
                 status.pause.as_ref().map_or(RunState::Ready, |_| RunState::Paused)
             } else {
-                match ctx.manual_run_state(id.task, &status)? {
+                match ctx.manual_run_state(id.task, &status, &old.occurrence)? {
                     InitialRunState::Ready => ctx.state_for_due_run(&status, &new)?,
                     InitialRunState::Deferred => RunState::Deferred,
                 }
             };
+            if old.state.uses_capacity() {
+                ctx.defer_if_overlapping(&mut status, &mut new)?;
+            }
             restore_lost_run(&mut status, &new);
             ctx.set_run(id, Some(&old), Some(&new))?;
             ctx.update_task_state(&mut status, None);

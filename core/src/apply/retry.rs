@@ -21,13 +21,16 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
     if old.state == TaskState::Terminated {
         return Err(wrong_task_state(id.task, &old, "runs of a dequeued task cannot be retried").into());
     }
-    let place = ctx.manual_run_state(id.task, &old)?;
+    let place = ctx.manual_run_state(id.task, &old, &old_run.occurrence)?;
     let mut status = old.clone();
     let mut run = old_run.clone();
     begin_new_round(&mut run);
+    if run.occurrence.yields() {
+        insert_sorted(&mut status.yielding, id.number);
+    }
     run.state = match place {
         InitialRunState::Ready => {
-            insert_sorted(&mut status.live, id.number);
+            status.add_live_run(&run);
             ctx.state_for_due_run(&status, &run)?
         }
         InitialRunState::Deferred => {

@@ -43,25 +43,21 @@ impl<V: View> ApplyContext<'_, V> {
         status.runs_created += 1;
         status.newest_run = status.runs_created;
         let id = RunId::new(task, status.runs_created);
-        let state = match place {
-            InitialRunState::Ready => {
-                status.live.push(id.number);
-                RunState::Ready
-            }
-            InitialRunState::Deferred => {
-                status.deferred.push(id.number);
-                RunState::Deferred
-            }
-        };
+        if new.occurrence.yields() {
+            status.yielding.push(id.number);
+        } else if !status.has_regular_live_run() {
+            status.held_up_at = (place == InitialRunState::Deferred).then(|| self.now());
+        }
         let mut run = Run {
             params: new.params,
-            state,
+            state: RunState::Deferred,
             by: self.by.clone(),
             trace: self.trace,
             ..Run::new(id, status, new.occurrence, new.scheduled_at)
         };
-        if place == InitialRunState::Ready {
-            self.release_run(status, &mut run)?;
+        match place {
+            InitialRunState::Ready => self.release_run(status, &mut run)?,
+            InitialRunState::Deferred => status.deferred.push(id.number),
         }
         self.set_run(id, None, Some(&run))?;
         Ok(id)
@@ -69,10 +65,8 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Releases a run for which its task has no more obstacles. It becomes ready or blocked, or is delayed to keep the minimum interval
     /// between catch-up runs. The caller writes `status` and `run`.
-    fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), StorageFault> {
-        if run.occurrence.is_sequential() {
-            status.turn = Some(run.id.number);
-        }
+    pub(super) fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), StorageFault> {
+        status.add_live_run(run);
         if run.occurrence == RunOrigin::CatchUp {
             let every = status.policy.catch_up_every_ms;
             let pace = i64::try_from(every).unwrap_or(i64::MAX);
@@ -89,33 +83,43 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(())
     }
 
-    /// Returns where a manual run goes under the overlap policy.
+    /// Returns where a run that an operator starts or repeats goes under the overlap policy.
     pub(super) fn manual_run_state(
         &mut self,
         id: TaskId,
         status: &TaskStatus,
+        origin: &RunOrigin,
     ) -> Result<InitialRunState, HandlerError> {
-        if status.live.len() + status.deferred.len() >= limits::LIVE_RUNS_MAX {
+        if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
             let what = format!(
                 "task {id} has {} unfinished runs, which is the maximum",
                 limits::LIVE_RUNS_MAX
             );
             return Err(Rejection::overloaded(what, 1000).into());
         }
-        if status.live.is_empty() {
-            return Ok(InitialRunState::Ready);
-        }
         let busy = |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
         match status.policy.task_overlap() {
-            OverlapPolicy::Allow => Ok(InitialRunState::Ready),
-            OverlapPolicy::Skip => {
+            OverlapPolicy::Skip if !origin.yields() && status.count_unfinished_runs(origin) > 0 => {
                 Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into())
             }
-            OverlapPolicy::QueueOne if !status.deferred.is_empty() => {
+            OverlapPolicy::QueueOne if !origin.yields() && status.regular_runs(&status.deferred).next().is_some() => {
                 Err(busy("its overlap policy is queue-one, and one run is already waiting").into())
             }
-            OverlapPolicy::QueueOne | OverlapPolicy::QueueAll => Ok(InitialRunState::Deferred),
-            OverlapPolicy::Replace => Ok(InitialRunState::Deferred),
+            _ => Ok(self.place_run(id, status, origin)?),
+        }
+    }
+
+    /// Counts the first start of a run, and tells the task's heartbeat address. A backfill is not late.
+    pub(super) fn record_first_start(&mut self, status: &TaskStatus, run: &Run) {
+        let late_ms = self.now().millis_since(run.scheduled_at);
+        self.meta
+            .minute
+            .count_run_start(if run.occurrence.is_current() { late_ms } else { 0 });
+        if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
+            self.emit_effect(LeaderHint::Heartbeat {
+                run: run.id,
+                ended: false,
+            });
         }
     }
 
@@ -140,21 +144,25 @@ impl<V: View> ApplyContext<'_, V> {
         self.set_run(new.id, Some(old), Some(&new))?;
         let recovered = status.recent.failing_since.is_some() && state == RunState::Finished;
         let now = self.now();
-        status.recent.record_run_end(state, new.ran_ms, now);
+        let shows_health = status.shows_health(old);
+        if shows_health {
+            status.recent.record_run_end(state, new.ran_ms, now);
+        }
+        if shows_health && state != RunState::Terminated {
+            status.recent.health_run = new.id.number;
+        }
         self.meta.minute.count_run_end(state);
-        self.notify_of_run(status, &new, recovered);
-        if status.policy.heartbeat_url.is_some() {
+        self.notify_of_run(status, &new, shows_health, recovered);
+        if status.policy.heartbeat_url.is_some() && shows_health {
             self.emit_effect(LeaderHint::Heartbeat {
                 run: new.id,
                 ended: true,
             });
         }
         self.emit_effect(LeaderHint::RunClosed { run: new.id, state });
-        status.live.retain(|number| *number != new.id.number);
+        status.remove_live_run(new.id.number);
         status.deferred.retain(|number| *number != new.id.number);
-        if status.turn == Some(new.id.number) {
-            status.turn = None;
-        }
+        status.yielding.retain(|number| *number != new.id.number);
         status.lost.retain(|number| *number != new.id.number);
         self.record_run_outcome(status, &new)?;
         status.update_current_runs(&new, now);
@@ -170,7 +178,7 @@ impl<V: View> ApplyContext<'_, V> {
                 status.failed_kept += 1;
             }
         }
-        self.release_oldest_deferred_run(status, new.id.task)?;
+        self.release_next_deferred_run(status, new.id.task)?;
         self.update_task_state(status, Some(state));
         let recurs = status.kind != ScheduleKind::OneShot && status.state != TaskState::Terminated;
         if recurs && status.dependents > 0 {
@@ -183,29 +191,6 @@ impl<V: View> ApplyContext<'_, V> {
             status.dependents = self.update_dependents_after_run(new.id.task, ended)?;
         }
         self.prune_ended_runs(status, new.id)
-    }
-
-    /// Releases the oldest deferred run if no other run is in its way. If runs may overlap, only runs that must run one after the other
-    /// wait for each other.
-    pub(super) fn release_oldest_deferred_run(
-        &mut self,
-        status: &mut TaskStatus,
-        task: TaskId,
-    ) -> Result<(), StorageFault> {
-        if status.deferred.is_empty() || !status.can_start_sequential_run() {
-            return Ok(());
-        }
-        let number = status.deferred.remove(0);
-        let id = RunId::new(task, number);
-        let Some(old) = self.find_run(id)? else {
-            return Err(StorageFault::Inconsistent(format!("deferred run {id} has no record")));
-        };
-        let mut new = old.clone();
-        self.release_run(status, &mut new)?;
-        let at = status.live.partition_point(|other| *other < number);
-        status.live.insert(at, number);
-        self.set_run(id, Some(&old), Some(&new))?;
-        Ok(())
     }
 
     /// Updates a task's state from its runs and schedule. `ended` is the final state of a run that has just ended.
@@ -222,6 +207,7 @@ impl<V: View> ApplyContext<'_, V> {
             (false, NextRun::Never, ScheduleKind::OneShot) if !status.waits_for.is_empty() => TaskState::Queued,
             (false, NextRun::Never, ScheduleKind::OneShot) => match ended {
                 Some(RunState::Finished) => TaskState::Finished,
+                None if status.state == TaskState::Finished => TaskState::Finished,
                 Some(_) | None => TaskState::Failed,
             },
         };
@@ -336,26 +322,6 @@ impl<V: View> ApplyContext<'_, V> {
             token,
             session,
         });
-        Ok(())
-    }
-
-    /// Cancels all runs of a task, deferred ones first so that none of them starts. The caller writes `status`.
-    pub(super) fn stop_all_runs(
-        &mut self,
-        task: TaskId,
-        status: &mut TaskStatus,
-        reason: &str,
-    ) -> Result<(), StorageFault> {
-        let numbers: Vec<u64> = status.deferred.iter().chain(&status.live).copied().collect();
-        for number in numbers {
-            let id = RunId::new(task, number);
-            let Some(run) = self.find_run(id)? else {
-                return Err(StorageFault::Inconsistent(format!("live run {id} has no record")));
-            };
-            if !run.state.is_terminal() {
-                self.stop_run(status, &run, RunState::Terminated, reason)?;
-            }
-        }
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! `Submit`: accepts a task into the waiting queue, or into the spool if that is in use.
 
 use super::ctx::{ApplyContext, HandlerError};
-use super::runs::{InitialRunState, NewRun};
+use super::runs::NewRun;
 use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply, SpoolAction};
 use crate::config::Config;
@@ -119,7 +119,10 @@ pub(super) fn queue_task<V: View>(
             scheduled_at: now,
             params: Vec::new(),
         };
-        ctx.create_run(id, status, new, InitialRunState::Ready)?;
+        // The task's only occurrence waits for earlier runs, instead of being skipped.
+        let place = ctx.place_run(id, status, &new.occurrence)?;
+        let run = ctx.create_run(id, status, new, place)?;
+        ctx.replace_runs(status, run, "replaced by a later run")?;
         status.state = TaskState::Running;
     }
     Ok(())

@@ -7,7 +7,7 @@ use crate::error::Rejection;
 use crate::ids::{RequestKey, TaskId, TaskRef};
 use crate::run::RunOrigin;
 use crate::tables::View;
-use crate::task::{OverlapPolicy, TaskState, TaskStatus};
+use crate::task::{TaskState, TaskStatus};
 
 pub(super) fn trigger<V: View>(
     ctx: &mut ApplyContext<'_, V>,
@@ -38,23 +38,16 @@ pub(super) fn trigger_now<V: View>(
 ) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
     reject_if_task_terminated(id, &old)?;
-    let place = ctx.manual_run_state(id, &old)?;
+    let occurrence = RunOrigin::Manual(request);
+    let place = ctx.manual_run_state(id, &old, &occurrence)?;
     let mut status = old.clone();
-    if status.policy.task_overlap() == OverlapPolicy::Replace {
-        ctx.stop_all_runs(id, &mut status, "replaced by a manual run")?;
-    }
-    // Cancelling may have ended the conflicting runs immediately.
-    let place = if status.live.is_empty() {
-        super::runs::InitialRunState::Ready
-    } else {
-        place
-    };
     let new = NewRun {
-        occurrence: RunOrigin::Manual(request),
+        occurrence,
         scheduled_at: ctx.now(),
         params: params.to_vec(),
     };
     let run = ctx.create_run(id, &mut status, new, place)?;
+    ctx.replace_runs(&mut status, run, "replaced by a manual run")?;
     ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(Reply::Run {

@@ -55,6 +55,9 @@ pub(super) fn update<V: View>(
         requeue_waiting_runs(ctx, id, &status)?;
         ctx.requeue_waiting_children(id, &status)?;
     }
+    if old.policy.task_overlap() != policy.task_overlap() {
+        ctx.apply_changed_overlap(&mut status, id)?;
+    }
     if let Some(next) = next {
         record_due_occurrences(ctx, id, &mut status, due)?;
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;

@@ -4,7 +4,7 @@ use super::{
     ExecutionLocation, NextRun, OverlapPolicy, Policy, RecentActivity, ScheduleKind, TaskSpec, TaskState, TaskStatus,
 };
 use crate::lease;
-use crate::run::{Run, RunState};
+use crate::run::{Run, RunOrigin, RunState};
 use crate::schedule::RequiredOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -94,6 +94,8 @@ impl TaskStatus {
             ledger_lines: 0,
             ended_at: None,
             turn: None,
+            yielding: Vec::new(),
+            held_up_at: None,
             caught_up_at: None,
             queue: spec.action.queue.clone(),
         }
@@ -171,12 +173,40 @@ impl TaskStatus {
 
     /// Whether the next run of a backfill or catch-up may start. If runs may overlap, it waits only for runs of that kind.
     pub fn can_start_sequential_run(&self) -> bool {
-        match self.policy.task_overlap() {
-            OverlapPolicy::Allow => self.turn.is_none(),
-            OverlapPolicy::Skip | OverlapPolicy::QueueOne | OverlapPolicy::QueueAll | OverlapPolicy::Replace => {
-                self.live.is_empty()
-            }
+        self.turn.is_none() && (self.policy.task_overlap() == OverlapPolicy::Allow || !self.has_regular_live_run())
+    }
+
+    /// Returns those of the task's runs that do not yield.
+    pub fn regular_runs<'a>(&'a self, numbers: &'a [u64]) -> impl Iterator<Item = u64> + 'a {
+        let numbers = numbers.iter().copied();
+        numbers.filter(|number| self.yielding.binary_search(number).is_err())
+    }
+
+    /// Whether a live run does not yield.
+    pub fn has_regular_live_run(&self) -> bool {
+        self.regular_runs(&self.live).next().is_some()
+    }
+
+    /// Returns the number of live and deferred runs that share a limit with a run of this origin.
+    pub fn count_unfinished_runs(&self, origin: &RunOrigin) -> usize {
+        let regular = self.regular_runs(&self.live).count() + self.regular_runs(&self.deferred).count();
+        match origin.yields() {
+            true => self.live.len() + self.deferred.len() - regular,
+            false => regular,
         }
+    }
+
+    /// Whether only a backfill is to blame if an occurrence finds a live run. It is not once a regular run has lasted a whole interval.
+    pub fn is_held_up_by_backfill(&self, at: Timestamp) -> bool {
+        let interval_ms = at.millis_since(self.last_scheduled.unwrap_or(at));
+        let is_late = |since| !self.has_regular_live_run() || at.millis_since(since) < interval_ms;
+        self.held_up_at.is_some_and(is_late)
+    }
+
+    /// Whether the outcome of a run says how the task is now. That of a retried or LOST run does not, once a later run has had one.
+    pub fn shows_health(&self, run: &Run) -> bool {
+        let has_had_outcome = run.tries_before.is_some() || matches!(run.state, RunState::Lost { .. });
+        run.occurrence.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
     }
 
     /// Returns the lease of an attempt that is assigned now, in milliseconds.
@@ -190,6 +220,14 @@ impl TaskStatus {
             ExecutionLocation::Worker | ExecutionLocation::Remote => lease::SESSION_LEASE_MS,
             ExecutionLocation::Machine => lease::default_detached_lease_ms(period),
         })
+    }
+
+    /// Adds a run to the live runs. It takes the turn if it needs one.
+    pub(crate) fn add_live_run(&mut self, run: &Run) {
+        if let Err(at) = self.live.binary_search(&run.id.number) {
+            self.live.insert(at, run.id.number);
+            self.turn = self.turn.or(run.occurrence.is_sequential().then_some(run.id.number));
+        }
     }
 
     /// Removes a run from the live runs, so that others need not wait for it.

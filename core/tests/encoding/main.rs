@@ -177,6 +177,8 @@ fn status() -> TaskStatus {
         ledger_lines: 6,
         ended_at: None,
         turn: Some(2),
+        yielding: vec![4],
+        held_up_at: Some(t(6)),
         caught_up_at: Some(t(7)),
         queue: Some("images".into()),
     }
@@ -191,6 +193,7 @@ fn recent_activity() -> RecentActivity {
         failed_at: Some(t(2)),
         missed_at: Some(t(3)),
         failing_since: Some(t(4)),
+        health_run: 2,
         usual_ms: Some(5),
     }
 }

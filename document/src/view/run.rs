@@ -81,7 +81,10 @@ pub struct RunView {
     pub delayed_until: Option<Instant>,
     /// The zone of its task's times, by its IANA name.
     pub time_zone: String,
-    pub manual: bool,
+    /// Why it exists: `schedule`, `catch_up`, `manual`, `after` or `backfill`.
+    pub origin: String,
+    /// The run of another task that it follows.
+    pub follows: Option<String>,
     pub scheduled_at: Instant,
     pub assigned_at: Option<Instant>,
     pub started_at: Option<Instant>,
@@ -110,9 +113,6 @@ pub struct RunView {
     pub progress: Option<ProgressView>,
     /// The generation of the task that created it.
     pub generation: u64,
-    pub backfill: bool,
-    /// It makes up for a missed occurrence.
-    pub catch_up: bool,
     pub snoozes: u32,
     /// Usual duration of the task's runs that finish.
     pub usual_ms: Option<u64>,
@@ -159,13 +159,15 @@ impl RunView {
     pub fn new(run: v1::Run) -> Self {
         let pending = run.pending();
         let state = run.state();
+        let origin = strip_enum_prefix(run.origin().as_str_name(), "RUN_ORIGIN_").to_ascii_lowercase();
         let v1::Run {
             id,
             task_name,
             state: _,
             pending: _,
             delayed_until_unix_ms,
-            manual,
+            origin: _,
+            follows,
             scheduled_at_unix_ms,
             assigned_at_unix_ms,
             started_at_unix_ms,
@@ -182,9 +184,7 @@ impl RunView {
             losses,
             stale_reports,
             generation,
-            backfill,
             snoozes,
-            catch_up,
             progress,
             queue,
             zone,
@@ -217,7 +217,8 @@ impl RunView {
             state: State(state),
             pending,
             delayed_until: format_optional_instant(delayed_until_unix_ms),
-            manual,
+            origin,
+            follows: follows.map(format_run_id),
             scheduled_at: format_instant(scheduled_at_unix_ms),
             assigned_at: format_optional_instant(assigned_at_unix_ms),
             started_at: format_optional_instant(started),
@@ -242,8 +243,6 @@ impl RunView {
             queue,
             progress: progress.map(ProgressView::new),
             generation,
-            backfill,
-            catch_up,
             snoozes,
             usual_ms,
             last_line: Some(last_line).filter(|line| !line.is_empty()),

@@ -374,6 +374,14 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         }
     };
     let usage = run.attempts.last().and_then(|attempt| attempt.usage);
+    let (origin, follows) = match run.occurrence {
+        RunOrigin::Scheduled => (v1::RunOrigin::Schedule, None),
+        RunOrigin::CatchUp => (v1::RunOrigin::CatchUp, None),
+        RunOrigin::Manual(_) => (v1::RunOrigin::Manual, None),
+        RunOrigin::Backfill(_) => (v1::RunOrigin::Backfill, None),
+        RunOrigin::After { run, is_backfill, .. } if is_backfill => (v1::RunOrigin::Backfill, Some(run_id(run))),
+        RunOrigin::After { run, .. } => (v1::RunOrigin::After, Some(run_id(run))),
+    };
     v1::Run {
         id: Some(run_id(run.id)),
         task_name: task.name.clone(),
@@ -381,7 +389,8 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         state: run_state(run.state).into(),
         pending: pending.into(),
         delayed_until_unix_ms: delayed_until.map(Timestamp::as_millis),
-        manual: matches!(run.occurrence, RunOrigin::Manual(_)),
+        origin: origin.into(),
+        follows,
         scheduled_at_unix_ms: run.scheduled_at.as_millis(),
         assigned_at_unix_ms: run.assigned_at.map(Timestamp::as_millis),
         started_at_unix_ms: started_at.map(Timestamp::as_millis),
@@ -400,9 +409,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         losses: run.losses,
         stale_reports: run.stale_reports,
         generation: run.generation,
-        backfill: matches!(run.occurrence, RunOrigin::Backfill(_)),
         snoozes: run.snoozes,
-        catch_up: run.occurrence == RunOrigin::CatchUp,
         // The leader adds it.
         progress: None,
         queue: run.queue.clone(),

@@ -121,7 +121,7 @@ fn to_stored_run(run: &v1::Run, id: v1::RunId) -> StoredRun {
         run: format!("{}:{}", id.task, id.number),
         state: strip_enum_prefix(run.state().as_str_name(), "RUN_STATE_"),
         scheduled_at_ms: run.scheduled_at_unix_ms,
-        manual: run.manual,
+        manual: run.origin == i32::from(v1::RunOrigin::Manual),
         waits: matches!(
             run.pending(),
             v1::Pending::Delayed | v1::Pending::Deferred | v1::Pending::Blocked | v1::Pending::Paused

@@ -157,6 +157,7 @@ fn schedule_ends_at_its_limits_and_backfill_runs_past_occurrences() {
             ensure!(rows(&runs)?.len() == 7, "{runs}");
             let mut times: Vec<&str> = Vec::new();
             for run in rows(&runs)? {
+                ensure!(run["origin"] == "backfill", "{run}");
                 times.push(text(run, "scheduled_at")?);
             }
             times.sort_unstable();

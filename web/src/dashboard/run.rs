@@ -328,6 +328,12 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     time("Started", run.started_at_unix_ms);
     time("Ended", run.ended_at_unix_ms);
     time("Waits until", run.delayed_until_unix_ms);
+    let origin = match run.origin() {
+        v1::RunOrigin::Manual => "hand",
+        v1::RunOrigin::CatchUp => "a catch-up",
+        v1::RunOrigin::Backfill => "a backfill",
+        v1::RunOrigin::Unspecified | v1::RunOrigin::Schedule | v1::RunOrigin::After => "",
+    };
     let texts = [
         ("Late", format_lateness(run)),
         (
@@ -336,7 +342,8 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         ),
         ("Progress", format_progress(run)),
         ("Queue", escape(run.queue.as_deref().unwrap_or_default())),
-        ("Started by", if run.manual { "hand".to_owned() } else { String::new() }),
+        ("Started by", origin.to_owned()),
+        ("Follows", run.follows.map(format_run_id).unwrap_or_default()),
         ("Usually", run.usual_ms.map(format_duration).unwrap_or_default()),
         ("Definition", format!("generation {}", run.generation)),
     ];

@@ -1,0 +1,136 @@
+//! Decides which runs of a task wait for each other, by overlap policy and origin ([`crate::origin`]).
+//!
+//! A *regular* run is one that does not yield. It waits for at most one run of a backfill: the one that has the task's turn. Runs of a
+//! backfill that start at once take no turn, so nothing waits for them. All methods leave it to the caller to write `status`.
+
+use super::ctx::ApplyContext;
+use super::retry::insert_sorted;
+use super::runs::InitialRunState;
+use crate::error::StorageFault;
+use crate::ids::{RunId, TaskId};
+use crate::run::{Run, RunOrigin, RunState};
+use crate::tables::View;
+use crate::task::{OverlapPolicy, TaskStatus};
+
+impl<V: View> ApplyContext<'_, V> {
+    /// Returns where a run goes that is neither skipped nor refused.
+    pub(super) fn place_run(
+        &self,
+        task: TaskId,
+        status: &TaskStatus,
+        origin: &RunOrigin,
+    ) -> Result<InitialRunState, StorageFault> {
+        let waits = if origin.yields() || status.policy.task_overlap() == OverlapPolicy::Allow {
+            origin.is_sequential() && !status.can_start_sequential_run()
+        } else {
+            self.has_obstacle(task, status, None)?
+        };
+        Ok(match waits {
+            true => InitialRunState::Deferred,
+            false => InitialRunState::Ready,
+        })
+    }
+
+    /// Whether a live run besides `except` keeps others from starting. A run of a backfill lets them pass while it is delayed.
+    fn has_obstacle(&self, task: TaskId, status: &TaskStatus, except: Option<u64>) -> Result<bool, StorageFault> {
+        if status.regular_runs(&status.live).any(|number| Some(number) != except) {
+            return Ok(true);
+        }
+        let Some(turn) = status.turn.filter(|turn| Some(*turn) != except) else {
+            return Ok(false);
+        };
+        let state = self.listed_run(RunId::new(task, turn))?.state;
+        Ok(!matches!(state, RunState::Delayed { .. }))
+    }
+
+    /// Defers a live run that must not start beside another one, and returns whether it did. The caller writes `run`.
+    pub(super) fn defer_if_overlapping(&self, status: &mut TaskStatus, run: &mut Run) -> Result<bool, StorageFault> {
+        let number = run.id.number;
+        let is_exempt = run.child.is_some()
+            || status.policy.task_overlap() == OverlapPolicy::Allow
+            || (run.occurrence.yields() && status.turn != Some(number));
+        if is_exempt || !self.has_obstacle(run.id.task, status, Some(number))? {
+            return Ok(false);
+        }
+        status.remove_live_run(number);
+        insert_sorted(&mut status.deferred, number);
+        run.state = RunState::Deferred;
+        Ok(true)
+    }
+
+    /// Ends the delay of a run.
+    pub(super) fn end_delay(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
+        let mut new = old.clone();
+        if !self.defer_if_overlapping(status, &mut new)? {
+            new.state = self.state_for_due_run(status, old)?;
+        }
+        self.set_run(old.id, Some(old), Some(&new))
+    }
+
+    /// Releases the next deferred run if no other run is in its way: the oldest regular one, or else the oldest.
+    pub(super) fn release_next_deferred_run(
+        &mut self,
+        status: &mut TaskStatus,
+        task: TaskId,
+    ) -> Result<(), StorageFault> {
+        let regular = status.regular_runs(&status.deferred).next();
+        let is_free = match regular {
+            Some(_) if status.policy.task_overlap() != OverlapPolicy::Allow => {
+                !self.has_obstacle(task, status, None)?
+            }
+            _ => status.can_start_sequential_run(),
+        };
+        match regular.or(status.deferred.first().copied()) {
+            Some(number) if is_free => self.release_deferred_run(status, &self.listed_run(RunId::new(task, number))?),
+            _ => Ok(()),
+        }
+    }
+
+    fn release_deferred_run(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
+        let mut new = old.clone();
+        status.deferred.retain(|number| *number != old.id.number);
+        status.held_up_at = status.held_up_at.map(|_| self.now());
+        self.release_run(status, &mut new)?;
+        self.set_run(old.id, Some(old), Some(&new))
+    }
+
+    /// Applies a changed overlap policy to the runs that wait.
+    pub(super) fn apply_changed_overlap(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), StorageFault> {
+        // The newest come first, so that the oldest stays.
+        for number in status.live.clone().into_iter().rev() {
+            let old = self.listed_run(RunId::new(task, number))?;
+            let mut new = old.clone();
+            let is_due = matches!(old.state, RunState::Ready | RunState::Blocked | RunState::Paused);
+            if is_due && self.defer_if_overlapping(status, &mut new)? {
+                self.set_run(old.id, Some(&old), Some(&new))?;
+            }
+        }
+        for number in status.deferred.clone() {
+            let old = self.listed_run(RunId::new(task, number))?;
+            if self.place_run(task, status, &old.occurrence)? == InitialRunState::Ready {
+                self.release_deferred_run(status, &old)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Under the policy `replace`, cancels the regular runs before a new one: deferred ones first, so that none of them starts.
+    pub(super) fn replace_runs(
+        &mut self,
+        status: &mut TaskStatus,
+        new: RunId,
+        reason: &str,
+    ) -> Result<(), StorageFault> {
+        if status.policy.task_overlap() != OverlapPolicy::Replace {
+            return Ok(());
+        }
+        let regular = status
+            .regular_runs(&status.deferred)
+            .chain(status.regular_runs(&status.live));
+        for number in regular.filter(|number| *number != new.number).collect::<Vec<_>>() {
+            let run = self.listed_run(RunId::new(new.task, number))?;
+            self.stop_run(status, &run, RunState::Terminated, reason)?;
+        }
+        Ok(())
+    }
+}
