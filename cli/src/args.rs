@@ -144,7 +144,7 @@ pub(crate) enum Verb {
     Revisions(RevisionsArgs),
     /// Run a task now
     Run(RunNow),
-    /// Give failed or cancelled runs a new round of tries
+    /// Give failed or cancelled runs a new round of tries, or start a delayed run now
     #[command(after_help = "Example:\n  schedcli retry 42:3\n  schedcli retry backup")]
     Retry(RunIdsArgs),
     /// Set the outcome of LOST runs, which their workers have not reported

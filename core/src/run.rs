@@ -413,6 +413,14 @@ impl Run {
         !matches!(self.occurrence, RunOrigin::Manual(_))
     }
 
+    /// Gives a run that waits the present policies and queue of its task.
+    pub(crate) fn adopt_policy(&mut self, status: &TaskStatus) {
+        self.policy = status.policy.run.clone();
+        // A run that has had an attempt stays with one worker: its action may still go on, and children would start it again.
+        self.policy.each_worker &= self.attempts_count == 0;
+        self.queue.clone_from(&status.queue);
+    }
+
     /// Returns how much of its output the record keeps, in bytes.
     pub fn output_tail_bytes_max(&self) -> usize {
         match self.state {

@@ -52,7 +52,19 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
 pub(super) async fn retry(cluster: &CommandContext, args: &RunIdsArgs) -> Result<(), CliError> {
     let client = &cluster.client;
     let failed = [v1::RunState::Failed, v1::RunState::Terminated];
-    change_each_run(cluster, args, &failed, |run| async move { client.retry(run).await }).await
+    let mut args = RunIdsArgs {
+        runs: args.runs.clone(),
+    };
+    for word in &mut args.runs {
+        if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await? {
+            let pending = super::newest_runs(client, &task, &[v1::RunState::Pending], 0).await?;
+            let delayed = pending.iter().find(|run| run.pending() == v1::Pending::Delayed);
+            if let Some(id) = delayed.and_then(|run| run.id) {
+                *word = format_run_id(id);
+            }
+        }
+    }
+    change_each_run(cluster, &args, &failed, |run| async move { client.retry(run).await }).await
 }
 
 pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLostRunArgs) -> Result<(), CliError> {

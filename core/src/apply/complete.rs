@@ -268,6 +268,9 @@ fn requeue<V: View>(
     }
     let delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
     let until = ctx.now().plus_millis(delay);
+    if delay > 0 && new.child.is_none() {
+        new.adopt_policy(status);
+    }
     let (task, was_lost) = (new.id.task, matches!(old.state, RunState::Lost { .. }));
     let is_deferred = match was_lost {
         // The lost run no longer counts towards limits, and other runs may have taken its place.

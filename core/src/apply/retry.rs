@@ -1,30 +1,41 @@
-//! `Retry`: gives a failed or terminated run a new round of tries.
+//! `Retry`: gives a failed or terminated run a new round of tries, or ends the delay of a waiting one.
 
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
 use super::runs::InitialRunState;
 use crate::command::Reply;
-use crate::ids::RunId;
-use crate::run::{Run, RunState};
+use crate::error::StorageFault;
+use crate::ids::{RunId, TaskId};
+use crate::run::{AttemptEnd, Run, RunState};
 use crate::tables::View;
-use crate::task::TaskState;
+use crate::task::{RetryPolicy, TaskState, TaskStatus};
 
 pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
     let old_run = ctx.run(id)?;
+    let old = ctx.status(id.task)?;
+    let mut status = old.clone();
+    let reply = Reply::Run {
+        run: Some(id),
+        task: id.task,
+    };
+    if matches!(old_run.state, RunState::Delayed { .. }) {
+        ctx.end_delay(&mut status, &old_run)?;
+        ctx.set_status(id.task, Some(&old), Some(&status))?;
+        return Ok(reply);
+    }
     if let Some(parent) = old_run.parent() {
         return Err(wrong_run_state(&old_run, &format!("it is a child; retry its parent, run {parent}")).into());
     }
     if !matches!(old_run.state, RunState::Failed | RunState::Terminated) {
-        let expected = "only a FAILED or TERMINATED run can be retried; use `resolve` for a LOST one";
+        let expected = "only a FAILED, TERMINATED or delayed run can be retried; use `resolve` for a LOST one";
         return Err(wrong_run_state(&old_run, expected).into());
     }
-    let old = ctx.status(id.task)?;
     if old.state == TaskState::Terminated {
         return Err(wrong_task_state(id.task, &old, "runs of a dequeued task cannot be retried").into());
     }
     let place = ctx.manual_run_state(id.task, &old, &old_run.occurrence)?;
-    let mut status = old.clone();
     let mut run = old_run.clone();
     begin_new_round(&mut run);
+    run.adopt_policy(&status);
     if run.occurrence.yields() {
         insert_sorted(&mut status.yielding, id.number);
     }
@@ -43,10 +54,47 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
     status.failed_kept = status.failed_kept.saturating_sub(1);
     ctx.update_task_state(&mut status, None);
     ctx.set_status(id.task, Some(&old), Some(&status))?;
-    Ok(Reply::Run {
-        run: Some(id),
-        task: id.task,
-    })
+    Ok(reply)
+}
+
+/// Applies changed tries and delays to the runs that wait for their next try. The caller writes `status`.
+pub(super) fn apply_changed_tries<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    task: TaskId,
+    status: &mut TaskStatus,
+    before: RetryPolicy,
+) -> Result<(), StorageFault> {
+    let (tries, listed) = (status.policy.tries, status.deferred.iter().chain(&status.live));
+    let mut ids: Vec<RunId> = listed.map(|number| RunId::new(task, *number)).collect();
+    ids.extend(ctx.unfinished_children_of_task(task)?);
+    for id in ids {
+        // The end of a child can end others, and retention can delete those.
+        let Some(old) = ctx.find_run(id)? else { continue };
+        let done = old.tries.saturating_sub(old.tries_before.unwrap_or(0));
+        let has_failed = old
+            .attempts
+            .last()
+            .is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
+        if done == 0 || !has_failed || old.state.is_terminal() {
+            continue;
+        }
+        let cause = old
+            .reason
+            .split_once(" failed: ")
+            .map_or(&*old.reason, |(_, cause)| cause);
+        let mut new = old.clone();
+        if done >= tries.max {
+            ctx.end_run(status, &old, new, RunState::Failed, cause.to_owned())?;
+            continue;
+        }
+        if let RunState::Delayed { until } = &mut new.state {
+            let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(done)).unwrap_or(i64::MAX);
+            *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
+        }
+        new.reason = format!("try {done} of {} failed: {cause}", tries.max);
+        ctx.set_run(id, Some(&old), Some(&new))?;
+    }
+    Ok(())
 }
 
 /// Gives an ended run all its tries again.

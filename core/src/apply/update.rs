@@ -58,6 +58,9 @@ pub(super) fn update<V: View>(
     if old.policy.task_overlap() != policy.task_overlap() {
         ctx.apply_changed_overlap(&mut status, id)?;
     }
+    if old.policy.tries != policy.tries {
+        super::retry::apply_changed_tries(ctx, id, &mut status, old.policy.tries)?;
+    }
     if let Some(next) = next {
         record_due_occurrences(ctx, id, &mut status, due)?;
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
@@ -161,10 +164,7 @@ fn requeue_waiting_runs<V: View>(
         // Leaves the old group first, to free its capacity for other runs or for this one.
         ctx.set_run(id, Some(&old), None)?;
         let mut new = old;
-        new.policy = status.policy.run.clone();
-        // A run that has had an attempt stays with one worker: its action may still go on, and children would start it again.
-        new.policy.each_worker &= new.attempts_count == 0;
-        new.queue = status.queue.clone();
+        new.adopt_policy(status);
         if matches!(new.state, RunState::Ready | RunState::Blocked) {
             new.state = ctx.state_for_due_run(status, &new)?;
         }
