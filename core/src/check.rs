@@ -565,7 +565,7 @@ fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
         let Some(group) = &run.policy.group else { continue };
         let key = Key::Group(&run.namespace, &group.name).encode();
         let room = expected.entry(key).or_default();
-        room.taken += u64::from(run.state.uses_capacity());
+        room.taken += u64::from(run.uses_capacity());
         room.blocked += u64::from(run.state == RunState::Blocked);
     }
     expected.retain(|_, room| *room != GroupCapacity::default());

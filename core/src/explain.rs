@@ -650,8 +650,16 @@ fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFau
     };
     let key = Key::Group(&run.namespace, &group.name);
     let room: GroupCapacity = read_record(view, &key, Kind::GroupCapacity)?.unwrap_or_default();
+    let (from, to) = Key::blocked_runs_range(&run.namespace, &group.name);
+    let first = view.scan(Table::Groups, &from, &to, 1)?.pop();
+    let behind = match first.and_then(|(key, _)| crate::tables::decode_run(&key)) {
+        Some(first) if room.taken < u64::from(group.limit) => {
+            format!(" Run {first} is ahead of it, with a lower limit.")
+        }
+        _ => String::new(),
+    };
     Ok(format!(
-        "It waits for capacity in group {:?}: limit {}, in use {}, waiting {}.",
+        "It waits for capacity in group {:?}: limit {}, in use {}, waiting {}.{behind}",
         group.name, group.limit, room.taken, room.blocked
     ))
 }

@@ -77,8 +77,10 @@ pub const MISSED_THRESHOLD_MS: i64 = 15_000;
 pub const BACKLOG_WAIT_MS_MAX: i64 = 15 * 60 * 1000;
 /// Attempts stored in full in a run's record; older ones are only counted.
 pub const ATTEMPTS_KEPT_MAX: usize = 8;
-/// Blocked runs that one change admits to a group: normally one, more only when tasks state different limits for the group.
-pub const UNBLOCKED_RUNS_MAX: usize = 16;
+/// Blocked runs that one change admits to a group: normally one, more when limits differ or are raised, or runs have no worker.
+pub const UNBLOCKED_RUNS_MAX: usize = 1000;
+/// Sessions searched for the worker of a run in a group. In a larger cluster, the run counts as having one.
+pub const GROUP_WORKER_SEARCH_MAX: usize = 1000;
 /// Largest limit of a group.
 pub const GROUP_LIMIT_MAX: u32 = 100_000;
 /// Tasks that one task may wait for.

@@ -322,6 +322,8 @@ pub struct Run {
     pub state: RunState,
     /// State in which the run ends once its worker has stopped it.
     pub stopping: Option<RunState>,
+    /// Whether the run is ready without group capacity, because no worker could take it. Its assignment needs capacity.
+    pub has_left_group: bool,
     /// Number of tries.
     pub tries: u32,
     /// Number of tries before the last retry by an operator, if there was one.
@@ -383,6 +385,7 @@ impl Run {
             params: Vec::new(),
             state: RunState::Ready,
             stopping: None,
+            has_left_group: false,
             tries: 0,
             tries_before: None,
             followed_try: None,
@@ -419,6 +422,18 @@ impl Run {
         // A run that has had an attempt stays with one worker: its action may still go on, and children would start it again.
         self.policy.each_worker &= self.attempts_count == 0;
         self.queue.clone_from(&status.queue);
+        self.has_left_group = false;
+    }
+
+    /// Whether the run uses group capacity.
+    pub fn uses_capacity(&self) -> bool {
+        self.state.uses_capacity() && !self.has_left_group
+    }
+
+    /// Whether the run belongs to a group, and needs a worker with certain labels or a queue.
+    pub fn is_selective_in_group(&self) -> bool {
+        let is_selective = self.queue.is_some() || !self.policy.placement.require.is_empty();
+        is_selective && self.policy.group.is_some() && self.child.is_none() && !self.is_parent()
     }
 
     /// Returns how much of its output the record keeps, in bytes.

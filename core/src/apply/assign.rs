@@ -98,8 +98,14 @@ fn assign_one<V: View>(
         ctx.set_status(item.run.task, Some(&status), Some(&new_status))?;
         return Ok(None);
     }
-    let (token, holder) = (ctx.new_attempt_token(), item.session);
     let mut new = old.clone();
+    new.has_left_group = false;
+    if old.has_left_group && ctx.state_for_due_run(&status, &old)? == RunState::Blocked {
+        new.state = RunState::Blocked;
+        ctx.set_run(item.run, Some(&old), Some(&new))?;
+        return Ok(None);
+    }
+    let (token, holder) = (ctx.new_attempt_token(), item.session);
     let lease_ms = status.lease_ms();
     new.state = if lease::needs_grant(status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce), lease_ms) {
         RunState::Assigned { token, session: holder }

@@ -446,7 +446,7 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(others)
     }
 
-    fn scan_run_ids(&self, (from, to): (Vec<u8>, Vec<u8>)) -> Result<Vec<RunId>, StorageFault> {
+    pub(super) fn scan_run_ids(&self, (from, to): (Vec<u8>, Vec<u8>)) -> Result<Vec<RunId>, StorageFault> {
         let keys = self
             .staged
             .scan(Table::Running, &from, &to, limits::UNFINISHED_CHILDREN_MAX)?;

@@ -283,7 +283,7 @@ fn requeue<V: View>(
         (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
         (0, _) if is_deferred => RunState::Deferred,
         // The run still uses the group capacity it got when it became ready.
-        (0, state) if state.uses_capacity() && status.pause.is_none() => RunState::Ready,
+        (0, state) if state.uses_capacity() && status.pause.is_none() && !ctx.lacks_worker(&new)? => RunState::Ready,
         (0, _) => ctx.state_for_due_run(status, &new)?,
         _ => RunState::Delayed { until },
     };

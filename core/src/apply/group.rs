@@ -1,14 +1,19 @@
 //! Group capacity: a run becomes ready only if its group has capacity, and is blocked in the group's own order otherwise.
 //!
-//! A run uses capacity from when it becomes ready, not from its assignment, so that every run in the ready list may start.
+//! A run uses capacity from when it becomes ready, not from its assignment, so that every run in the ready list may start. The exception
+//! is a run that no worker can take: it leaves the group, and needs capacity again when a worker is found.
 
 use super::ctx::ApplyContext;
+use super::worker::is_drained;
 use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::limits;
+use crate::plan::WorkerRequirements;
 use crate::run::{Run, RunState};
-use crate::tables::{GroupCapacity, Key, Table, View, decode_run};
+use crate::session::Session;
+use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run};
 use crate::task::TaskStatus;
+use std::collections::BTreeSet;
 
 impl<V: View> ApplyContext<'_, V> {
     /// Returns the new state of a run that is due and that no other run of its task holds up.
@@ -23,11 +28,50 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(RunState::Ready);
         };
         let capacity = self.group_capacity(&run.namespace, &group.name)?;
-        // Blocked runs come first.
-        if capacity.blocked > 0 || capacity.taken >= u64::from(group.limit) {
+        // Blocked runs come first. `unblock_runs` lets a run without a worker leave the group.
+        if capacity.blocked > 0 || capacity.taken >= u64::from(group.limit) || self.lacks_worker(run)? {
             return Ok(RunState::Blocked);
         }
         Ok(RunState::Ready)
+    }
+
+    /// Whether a run of a group needs labels or a queue that no available worker has.
+    pub(super) fn lacks_worker(&self, run: &Run) -> Result<bool, StorageFault> {
+        if !run.is_selective_in_group() {
+            return Ok(false);
+        }
+        let ((from, to), demands) = (Key::sessions_range(), WorkerRequirements::from_run(run));
+        let sessions = self
+            .staged
+            .scan(Table::Sessions, &from, &to, limits::GROUP_WORKER_SEARCH_MAX)?;
+        for (key, value) in &sessions {
+            let session: Session = decode_record(Table::Sessions, key, Kind::Session, value)?;
+            if !session.closing && demands.allows_session(&session) && !is_drained(self, &session.worker)? {
+                return Ok(false);
+            }
+        }
+        Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
+    }
+
+    /// Frees the capacity of the ready runs for which a worker that has left or was drained was the last one.
+    pub(super) fn free_capacity_of_worker(&mut self, session: &Session) -> Result<(), StorageFault> {
+        // Saves a search for each further run with the same demands.
+        let mut served = BTreeSet::new();
+        for id in self.scan_run_ids(Key::selective_runs_range())? {
+            let old = self.listed_run(id)?;
+            let class = old.worker_requirements_key();
+            if served.contains(&class) || !WorkerRequirements::from_run(&old).allows_session(session) {
+                continue;
+            }
+            let mut new = old.clone();
+            new.has_left_group = self.lacks_worker(&old)?;
+            if new.has_left_group {
+                self.set_run(id, Some(&old), Some(&new))?;
+            } else {
+                served.insert(class);
+            }
+        }
+        Ok(())
     }
 
     fn group_capacity(&self, namespace: &str, group: &str) -> Result<GroupCapacity, StorageFault> {
@@ -48,7 +92,7 @@ impl<V: View> ApplyContext<'_, V> {
         let Some((run, group)) = old.or(new).and_then(|run| Some((run, run.policy.group.as_ref()?))) else {
             return Ok(());
         };
-        let takes = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state.uses_capacity()));
+        let takes = |run: Option<&Run>| u64::from(run.is_some_and(Run::uses_capacity));
         let waits = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state == RunState::Blocked));
         let after = (takes(new), waits(new));
         let previous = (takes(old), waits(old));
@@ -67,7 +111,10 @@ impl<V: View> ApplyContext<'_, V> {
             self.put(&key, Kind::GroupCapacity, &capacity);
         }
         // A blocked run that leaves may have held up one with a higher limit.
-        if capacity.taken + capacity.blocked < before.taken + before.blocked || capacity.taken < before.taken {
+        let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| run.state != RunState::Ready);
+        // One that arrives may be the first in the order, and have a higher limit than the others.
+        let may_fit = capacity.blocked > before.blocked && capacity.taken < u64::from(group.limit);
+        if has_shrunk || may_fit || capacity.taken < before.taken {
             self.unblock_runs(&run.namespace, &group.name)?;
         }
         Ok(())
@@ -76,7 +123,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Makes blocked runs ready, in order, while the group has capacity.
     fn unblock_runs(&mut self, namespace: &str, group: &str) -> Result<(), StorageFault> {
         let (from, to) = Key::blocked_runs_range(namespace, group);
-        for _ in 0..limits::UNBLOCKED_RUNS_MAX {
+        for left in (0..limits::UNBLOCKED_RUNS_MAX).rev() {
             let Some((key, _)) = self.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
                 break;
             };
@@ -90,7 +137,8 @@ impl<V: View> ApplyContext<'_, V> {
                 break;
             }
             let mut new = old.clone();
-            new.state = RunState::Ready;
+            // The last one keeps its capacity, so that its end continues this work.
+            (new.state, new.has_left_group) = (RunState::Ready, left > 0 && self.lacks_worker(&old)?);
             self.set_run(id, Some(&old), Some(&new))?;
         }
         Ok(())

@@ -85,12 +85,14 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
         }
     };
     let worker = run.required_worker();
+    let is_selective = run.state == RunState::Ready && run.uses_capacity() && run.is_selective_in_group();
     let is_lost = matches!(run.state, RunState::Lost { .. });
     [
         Some(worker.map_or(Key::Unfinished(at, run.id), |_| Key::UnfinishedChild(run.id))),
         worker
             .filter(|_| !is_lost)
-            .map(|worker| Key::WorkerChild(worker, run.id)),
+            .map(|worker| Key::WorkerChild(worker, run.id))
+            .or(is_selective.then_some(Key::Selective(run.id))),
         list,
         due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id))),
     ]

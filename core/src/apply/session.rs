@@ -320,6 +320,7 @@ fn close_or_remove<V: View>(
         remove(ctx, id, &session)?;
     }
     ctx.update_children_of_worker(&session.worker)?;
+    ctx.free_capacity_of_worker(&session)?;
     Ok(stays)
 }
 

@@ -43,6 +43,11 @@ pub(super) fn drain<V: View>(
         note: note.to_owned(),
     };
     ctx.put(&Key::Drained(worker), Kind::Drained, &record);
+    if let Some(id) = ctx.get(&Key::Worker(worker), Kind::WorkerEntry)?
+        && let Some(session) = ctx.get(&Key::Session(id), Kind::Session)?
+    {
+        ctx.free_capacity_of_worker(&session)?;
+    }
     ctx.update_children_of_worker(worker)?;
     ctx.emit_effect(LeaderHint::WorkerDrained {
         worker: worker.to_owned(),

@@ -78,6 +78,8 @@ pub enum Key<'a> {
     Lost(RunId),
     /// A parent whose children have not all ended.
     Expanded(RunId),
+    /// A ready run that uses group capacity, and that only some workers can take.
+    Selective(RunId),
     /// A child that has not ended.
     UnfinishedChild(RunId),
     /// A child that has not ended and is not LOST, by worker.
@@ -239,6 +241,7 @@ const TAG_UNFINISHED: u8 = 3;
 const TAG_EXPANDED: u8 = 4;
 const TAG_UNFINISHED_CHILD: u8 = 5;
 const TAG_WORKER_CHILD: u8 = 6;
+const TAG_SELECTIVE: u8 = 27;
 const TAG_ENDED: u8 = 1;
 const TAG_ENDED_OF_TASK: u8 = 2;
 const TAG_ENDED_TASK: u8 = 3;
@@ -285,7 +288,7 @@ impl Key<'_> {
             Key::Spool(_) => Table::Spool,
             Key::Waiting(..) => Table::Waiting,
             Key::Ready(..) => Table::Ready,
-            Key::Running(..) | Key::Lost(_) | Key::Unfinished(..) => Table::Running,
+            Key::Running(..) | Key::Lost(_) | Key::Unfinished(..) | Key::Selective(_) => Table::Running,
             Key::Expanded(_) | Key::UnfinishedChild(_) | Key::WorkerChild(..) => Table::Running,
             Key::Ended(..) | Key::EndedOfTask(..) | Key::EndedTask(..) | Key::Expiry(..) => Table::Ended,
             Key::NamedEndedTask(..) => Table::Ended,
@@ -343,6 +346,10 @@ impl Key<'_> {
             }
             Key::Lost(id) => {
                 out.push(TAG_LOST);
+                push_run_id(&mut out, id);
+            }
+            Key::Selective(id) => {
+                out.push(TAG_SELECTIVE);
                 push_run_id(&mut out, id);
             }
             Key::Expanded(id) => {
@@ -559,6 +566,11 @@ impl Key<'_> {
     /// Returns the range of all parents whose children have not all ended.
     pub fn expanded_runs_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_EXPANDED], vec![TAG_EXPANDED + 1])
+    }
+
+    /// Returns the range of [`Key::Selective`].
+    pub fn selective_runs_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_SELECTIVE], vec![TAG_SELECTIVE + 1])
     }
 
     /// Returns the range of a task's children with these numbers that have not ended.

@@ -215,6 +215,7 @@ fn run() -> Run {
             session: SESSION,
         },
         stopping: Some(RunState::Terminated),
+        has_left_group: true,
         tries: 2,
         tries_before: Some(1),
         followed_try: Some(2),

@@ -70,6 +70,9 @@ fn keys_round_trip() {
         assert!(!(from <= other && other < to), "{other:?}");
     }
     assert!(Key::namespace_labels_end("n") < Key::Label("na", "app", "db", TaskId(4)).encode());
+    let (key, (from, to)) = (Key::Selective(run_id(3, 4)).encode(), Key::selective_runs_range());
+    assert!(from <= key && key < to);
+    assert_eq!(decode_run(&key), Some(run_id(3, 4)));
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
     assert_eq!(decode_trailing_task_id(&key), Some(TaskId(4)));
     let key = Key::Waiting(0, t, WaitingEntry::Run(run_id(3, 4))).encode();
