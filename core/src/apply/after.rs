@@ -154,6 +154,7 @@ impl<V: View> ApplyContext<'_, V> {
         &mut self,
         parent: TaskId,
         ended: TaskState,
+        is_current: bool,
     ) -> Result<u32, StorageFault> {
         let (from, to) = Key::dependents_range(parent);
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
@@ -164,6 +165,9 @@ impl<V: View> ApplyContext<'_, V> {
             if old.kind == ScheduleKind::Chained {
                 left += 1;
                 self.make_due_after_parent_run(child, &mut new, parent, ended);
+            } else if !is_current {
+                // It waits for the next run, not for a past one.
+                left += 1;
             } else {
                 self.delete(&Key::Dependent(parent, child));
                 new.waits_for.retain(|id| *id != parent);

@@ -188,7 +188,7 @@ impl<V: View> ApplyContext<'_, V> {
             } else {
                 TaskState::Failed
             };
-            status.dependents = self.update_dependents_after_run(new.id.task, ended)?;
+            status.dependents = self.update_dependents_after_run(new.id.task, ended, new.occurrence.is_current())?;
         }
         self.prune_ended_runs(status, new.id)
     }
