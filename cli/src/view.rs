@@ -34,7 +34,10 @@ pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
         } else {
             task.id.to_string()
         };
-        let note = note.as_ref().map(|note| format!("; {note}")).unwrap_or_default();
+        let note = note
+            .as_ref()
+            .map(|note| format!("; {}", time::localize_instants(note, &task.time_zone)))
+            .unwrap_or_default();
         table.add_row([
             id,
             name,

@@ -5,7 +5,7 @@ mod access;
 pub use access::check_audit;
 
 use crate::access::Principal;
-use crate::apply::{run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
+use crate::apply::{need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::children::Children;
 use crate::codec::Kind;
@@ -92,7 +92,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 26] = [
+const INVARIANTS: [Invariant; 27] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
@@ -114,6 +114,7 @@ const INVARIANTS: [Invariant; 26] = [
     names_belong_to_one_task,
     group_counters_match_runs,
     parents_list_waiting_tasks,
+    needs_are_indexed_and_hold_runs_back,
     calendars_list_their_tasks,
     sources_have_a_status,
     task_list_indexes_match_tasks,
@@ -224,6 +225,7 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
                         | RunState::Blocked
                         | RunState::Paused
                         | RunState::Absent { .. }
+                        | RunState::Needing { .. }
                 )
             }),
         ),
@@ -614,6 +616,30 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
                 status.dependents
             ));
         }
+    }
+}
+
+/// The indexes of needs match tasks and runs. A run with unmet needs has had no attempt, and is `Needing` once it is due.
+fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String>) {
+    let of_tasks = state
+        .statuses
+        .iter()
+        .flat_map(|(id, status)| needed_by_keys(*id, status));
+    let mut expected: BTreeSet<Vec<u8>> = of_tasks.map(|key| key.encode()).collect();
+    for (id, run) in &state.runs {
+        expected.extend(need_keys(run).iter().map(Key::encode));
+        let fits = match run.state {
+            RunState::Needing { .. } => run.has_unmet_needs(),
+            RunState::Deferred | RunState::Delayed { .. } | RunState::Failed | RunState::Terminated => true,
+            _ => !run.has_unmet_needs(),
+        };
+        if !fits || run.has_unmet_needs() && run.attempts_count > 0 {
+            findings.push(format!("run {id} is {:?} with needs {:?}", run.state, run.needs));
+        }
+    }
+    let (from, to) = Key::need_indexes_range();
+    if !state.index(Table::Groups).range(from..to).eq(&expected) {
+        findings.push("the indexes of needs differ from tasks and runs".to_owned());
     }
 }
 

@@ -19,6 +19,7 @@ use crate::codec::EncodedItem;
 use crate::config::Config;
 use crate::error::Rejection;
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
+use crate::needs::NeededOccurrence;
 use crate::notice::Alarm;
 use crate::run::RunResult;
 use crate::schedule::Schedule;
@@ -455,6 +456,15 @@ pub enum Command {
         /// Worker name.
         worker: String,
     },
+    /// Pairs a run with the occurrences that it needs, and releases it if their runs have finished.
+    Release {
+        /// Run with unmet needs.
+        run: RunId,
+        /// Generation of its task that the leader saw.
+        generation: u64,
+        /// One item for each of its needs.
+        needed: Vec<NeededOccurrence>,
+    },
 }
 
 impl Command {
@@ -498,6 +508,7 @@ impl Command {
             | Command::Assign { .. }
             | Command::AssignSubmitted { .. }
             | Command::Expand { .. }
+            | Command::Release { .. }
             | Command::SessionExpire { .. }
             | Command::Retain { .. }
             | Command::SearchedAgain { .. }

@@ -38,6 +38,8 @@ pub struct NextOccurrenceFacts {
     pub open: Option<NextRun>,
     /// Calendars that close nothing after the next occurrence, or only soon after it, each with its last closed time.
     pub over: Vec<(String, Timestamp)>,
+    /// Occurrences that the next run needs, in words ([`crate::needs::PairingInputs::describe_pairs`]).
+    pub needs: Option<String>,
 }
 
 impl NextOccurrenceFacts {
@@ -68,6 +70,7 @@ impl NextOccurrenceFacts {
             after_pause,
             over,
             closed: Some((name.to_owned(), stretch.to)),
+            needs: None,
             open: Some(next_run(occurrences.next_allowed_by_calendars(next), next)),
         }
     }
@@ -200,6 +203,7 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lin
         NextRun::Never => {}
     }
     explain_calendars(status, ahead, lines);
+    lines.extend(ahead.needs.iter().map(|needs| format!("Its next run needs {needs}.")));
     let bounds = &status.bounds;
     if let Some(count) = bounds.count {
         lines.push(format!(
@@ -227,8 +231,13 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lin
         OverlapPolicy::Replace => "replaces that run",
     };
     if has_live_run && status.kind == ScheduleKind::Periodic {
+        let run = if status.policy.needs.is_empty() {
+            "the current"
+        } else {
+            "a released"
+        };
         lines.push(format!(
-            "If an occurrence comes due before the current run ends, it {overlap}."
+            "If an occurrence comes due before {run} run ends, it {overlap}."
         ));
     }
 }
@@ -412,6 +421,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             lines.push("It waits for its turn in the backfill. Regular runs go first.".to_owned());
         }
         RunState::Deferred => lines.push("It waits for another run of its task.".to_owned()),
+        RunState::Needing { .. } => {}
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
                 let (worker, at, number) = (&attempt.worker, attempt.assigned_at, run.attempts_count);
@@ -449,6 +459,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         }
         RunState::Finished | RunState::Failed | RunState::Terminated => explain_ended_run(&run, &mut lines),
     }
+    crate::needs::explain_wait(view, &run, &mut lines)?;
     if let Some((parent, worker)) = run.parent().zip(run.required_worker()) {
         lines.push(format!("It is the child of run {parent} for worker {worker}."));
     }

@@ -22,6 +22,7 @@ pub mod lease;
 pub mod level;
 pub mod limits;
 pub mod minute;
+pub mod needs;
 pub mod notice;
 mod origin;
 pub mod outcomes;

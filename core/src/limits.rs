@@ -12,6 +12,8 @@ pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 pub const OUTPUT_TAIL_BYTES_MAX: usize = 16 * 1024;
 /// Largest result of a remote worker in bytes: it is replicated to every node.
 pub const RESULT_BYTES_MAX: usize = 16 * 1024;
+/// Largest sum of the inputs of a run in bytes: they are copied into its record.
+pub const INPUTS_BYTES_MAX: usize = 64 * 1024;
 /// Queues that one worker serves.
 pub const WORKER_QUEUES_MAX: usize = 32;
 /// Commands in one log entry: bounds the time of one `apply`.
@@ -85,6 +87,8 @@ pub const GROUP_WORKER_SEARCH_MAX: usize = 1000;
 pub const GROUP_LIMIT_MAX: u32 = 100_000;
 /// Tasks that one task may wait for.
 pub const PARENTS_MAX: usize = 100;
+/// Tasks that one task may need: each costs every run an index entry and a search.
+pub const NEEDS_MAX: usize = 16;
 /// Tasks that may wait for one task: all are released in one step.
 pub const DEPENDENTS_MAX: u32 = 1000;
 /// Occurrences that one backfill creates.

@@ -4,6 +4,7 @@ use crate::children::{Child, Children};
 use crate::hash::Fnv;
 use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId};
 use crate::limits;
+use crate::needs::Need;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -38,11 +39,6 @@ impl RunOrigin {
     /// Whether the schedule created the run, in time or late.
     pub fn is_scheduled(&self) -> bool {
         matches!(self, RunOrigin::Scheduled | RunOrigin::CatchUp)
-    }
-
-    /// Whether a backfill created the run.
-    pub fn is_backfill(&self) -> bool {
-        matches!(self, RunOrigin::Backfill(_))
     }
 
     /// Whether a backfill created the run, or began the chain that it belongs to.
@@ -102,6 +98,11 @@ pub enum RunState {
         /// End of the wait.
         until: Timestamp,
     },
+    /// Due, but waits for the runs that it needs ([`crate::needs`]). It uses no group capacity.
+    Needing {
+        /// End of the wait.
+        until: Timestamp,
+    },
 }
 
 impl RunState {
@@ -113,6 +114,7 @@ impl RunState {
             | RunState::Deferred
             | RunState::Blocked
             | RunState::Paused
+            | RunState::Needing { .. }
             | RunState::Absent { .. } => "PENDING",
             RunState::Assigned { .. } => "ASSIGNED",
             RunState::Running { .. } | RunState::Expanded => "RUNNING",
@@ -318,6 +320,8 @@ pub struct Run {
     pub namespace: String,
     /// Parameters of a manual trigger, passed to the process as `SCHED_PARAM_*`.
     pub params: Vec<(String, String)>,
+    /// Results of the runs that it follows or needs, by task name.
+    pub inputs: Vec<(String, Vec<u8>)>,
     /// Current state.
     pub state: RunState,
     /// State in which the run ends once its worker has stopped it.
@@ -370,6 +374,8 @@ pub struct Run {
     pub child: Option<Child>,
     /// Its children, if it is a parent that was expanded.
     pub children: Option<Children>,
+    /// Occurrences of other tasks that it needs.
+    pub needs: Vec<Need>,
 }
 
 impl Run {
@@ -383,6 +389,7 @@ impl Run {
             policy: status.policy.run.clone(),
             namespace: status.namespace.clone(),
             params: Vec::new(),
+            inputs: Vec::new(),
             state: RunState::Ready,
             stopping: None,
             has_left_group: false,
@@ -408,6 +415,7 @@ impl Run {
             trace: None,
             child: None,
             children: None,
+            needs: Vec::new(),
         }
     }
 

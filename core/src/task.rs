@@ -386,4 +386,6 @@ pub struct TaskStatus {
     pub caught_up_at: Option<Timestamp>,
     /// See [`EncodedAction::queue`].
     pub queue: Option<String>,
+    /// Whether a run has ever needed this task. Other tasks are spared the reads of the index of needs.
+    pub is_needed: bool,
 }

@@ -1,6 +1,6 @@
 //! `enqueue -f`: sends the tasks of a file in batches, and each whose name is taken to the call `Apply`, which changes it or leaves it alone.
 
-use super::order::sort_parents_first;
+use super::order::{prerequisites, sort_parents_first};
 use super::{CommandContext, current_folder, document_context, runs, tasks, to_submission, warnings};
 use crate::args::{Enqueue, PruneSelector};
 use crate::error::{CliError, REFUSED};
@@ -107,7 +107,7 @@ async fn submit(
 ) -> Result<Vec<AppliedTaskView>, CliError> {
     let progress = progress_bar(submissions.len());
     // Where tasks follow others, each batch and each `Apply` waits for the one before.
-    let is_chained = |submission: &Submission| matches!(submission.spec.schedule, Schedule::After { .. });
+    let is_chained = |submission: &Submission| !prerequisites(&submission.spec).is_empty();
     let (batch, concurrent) = match submissions.iter().any(is_chained) {
         true => (SUBMIT_MANY_ITEMS_MAX, 1),
         false => (submissions.len().max(1), CONCURRENT_APPLIES_MAX),
@@ -290,13 +290,11 @@ async fn dry_run(
             dry_run: true,
             ..submission.to_apply_request()
         };
-        if let Schedule::After { parents, .. } = &spec.schedule {
-            let created_name = |parent: &TaskRef| match parent {
-                TaskRef::Name { namespace, name } if created.contains(&(namespace, Some(name))) => Some(name.clone()),
-                _ => None,
-            };
-            request.created_before = parents.iter().filter_map(created_name).collect();
-        }
+        let created_name = |parent: &TaskRef| match parent {
+            TaskRef::Name { namespace, name } if created.contains(&(namespace, Some(name))) => Some(name.clone()),
+            _ => None,
+        };
+        request.created_before = prerequisites(spec).iter().filter_map(created_name).collect();
         match cluster.client.call(request).await {
             Ok(reply) => {
                 created.extend(

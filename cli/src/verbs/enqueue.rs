@@ -6,12 +6,12 @@ use crate::error::CliError;
 use crate::flags::{expand_file_references, replace_fields_with_flags, usage_error};
 use crate::output;
 use crate::view::or_dash;
-use crate::view::time::{format_duration, format_in_zone, now};
+use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
-use sched_document::view::{ChangedTaskView, Instant, State};
+use sched_document::view::{AppliedTaskView, ChangedTaskView, Instant, State};
 use sched_document::{Document, name};
 
 pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(), CliError> {
@@ -36,6 +36,12 @@ async fn enqueue_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<
     cluster.print(&handle, |handle| format!("{}\n", handle.id))?;
     if cluster.global.output.is_human_readable() {
         report_due_time(&spec, &args.task.0, &handle);
+        if spec.policy.get("needs").is_some()
+            && let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(id))).await
+            && let Some(note) = reply.task.as_ref().and_then(AppliedTaskView::needs_note)
+        {
+            output::print_message(&localize_instants(&note, spec.time_zone().unwrap_or_default()));
+        }
     }
     warnings::print_from_node(cluster, [&handle]);
     warnings::print(cluster, warnings::check_task(cluster, id, &spec)).await;

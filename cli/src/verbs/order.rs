@@ -5,6 +5,15 @@ use sched_core::schedule::Schedule;
 use sched_core::task::TaskSpec;
 use std::collections::BTreeMap;
 
+/// Returns the tasks that a task follows or needs.
+pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
+    if let Schedule::After { parents, .. } = &spec.schedule {
+        return parents.clone();
+    }
+    let needs = spec.policy.pairs().filter(|(policy, _)| *policy == "needs");
+    needs.map(|(_, name)| TaskRef::parse(name, &spec.namespace)).collect()
+}
+
 /// Returns the places of the tasks in an order in which each one comes after the tasks that it follows, if those are in the list. Apart
 /// from that, the order stays.
 ///
@@ -22,10 +31,7 @@ pub(super) fn sort_parents_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<
             TaskRef::Name { namespace, name } => places.get(&(namespace.as_str(), name.as_str())).copied(),
             TaskRef::Id(_) => None,
         };
-        match &specs[place].schedule {
-            Schedule::After { parents, .. } => parents.iter().rev().filter_map(place_of).collect(),
-            _ => Vec::new(),
-        }
+        prerequisites(specs[place]).iter().rev().filter_map(place_of).collect()
     };
     let mut order = Vec::with_capacity(specs.len());
     let (mut is_done, mut is_on_path) = (vec![false; specs.len()], vec![false; specs.len()]);

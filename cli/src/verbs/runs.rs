@@ -33,6 +33,9 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
         && let Ok(reply) = cluster.client.task(&task).await
         && let Some(spec) = reply.task.as_ref().and_then(decode_task_spec)
     {
+        if spec.policy.get("needs").is_some() {
+            output::print_message("schedcli: a manual run does not wait for the tasks of --needs, and gets no inputs");
+        }
         for warning in warnings::check_missing_workers(cluster, std::iter::once(&spec)).await {
             output::print_message(&format!("schedcli: warning: {warning}"));
         }

@@ -14,7 +14,7 @@ use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
 use sched_proto::action::{CONTAINER_QUEUE, KUBERNETES_QUEUE};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Tasks of a file that are read again because they have calendars. Each is a call.
+/// Tasks of a file that are read again because they have calendars or needs. Each is a call.
 const CALENDAR_LOOKUPS_MAX: usize = 100;
 /// Warnings of the node that are printed. Each task of a large file can have one.
 const NODE_WARNINGS_PRINTED_MAX: usize = 20;
@@ -194,13 +194,15 @@ pub(super) async fn check_file_tasks(
     cluster: &CommandContext,
     accepted: &mut [(&Submission, AppliedTaskView)],
 ) -> Vec<String> {
+    let has_more = |spec: &TaskSpec| !spec.bounds.calendars.is_empty() || spec.policy.get("needs").is_some();
     let with_calendars = accepted
         .iter_mut()
-        .filter(|(submission, applied)| applied.result != "unchanged" && !submission.spec.bounds.calendars.is_empty());
+        .filter(|(submission, applied)| applied.result != "unchanged" && has_more(&submission.spec));
     for (_, applied) in with_calendars.take(CALENDAR_LOOKUPS_MAX) {
         if let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(applied.task.id))).await
             && let Some(task) = reply.task
         {
+            applied.note = AppliedTaskView::needs_note(&task).or(applied.note.take());
             applied.task = ChangedTaskView {
                 warnings: std::mem::take(&mut applied.task.warnings),
                 ..ChangedTaskView::from(TaskView::new(task))

@@ -112,6 +112,7 @@ pub(crate) fn run_details(details: &RunDetails, children: &[RunView]) -> String 
         ("run", Some(run.run.clone())),
         ("name", run.name.clone()),
         ("parent", run.parent.clone()),
+        ("needs", Some(run.needs.join(" "))),
         ("state", Some(format_run_state(run))),
         ("origin", Some(run.origin.clone())),
         ("follows", run.follows.clone()),

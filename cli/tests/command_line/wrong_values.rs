@@ -72,7 +72,12 @@ const NAME: &str = "\"nightly\"";
 pub(crate) fn invalid_value_cases() -> Vec<InvalidValueCase> {
     let of_policy = |policy: &PolicyField| InvalidValueCase {
         right: policy.example,
-        ..enqueue_case(policy.name.replace('_', "-").leak(), "--sample ok", "no such value", "")
+        ..enqueue_case(
+            policy.name.replace('_', "-").leak(),
+            "--sample ok",
+            "no such value,",
+            "",
+        )
     };
     let mut rows: Vec<InvalidValueCase> = POLICIES
         .iter()

@@ -3,7 +3,7 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
 use crate::codec::Kind;
-use crate::command::Reply;
+use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::schedule::Bounds;
@@ -26,6 +26,8 @@ pub(super) fn set<V: View>(
         changed_at: ctx.now(),
     };
     ctx.put(&Key::Calendar(namespace, name), Kind::Calendar, &calendar);
+    // Closed occurrences are not needed.
+    ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
     if spec.source.is_some() {
         // The leader has read it just before.
         let status = SourceStatus::after_success(ctx.now());

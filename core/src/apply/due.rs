@@ -12,7 +12,7 @@ use crate::time::Timestamp;
 /// Returns when `Due` concerns a run that has not ended.
 pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
     let of_state = match run.state {
-        RunState::Delayed { until } | RunState::Absent { until } => Some(until),
+        RunState::Delayed { until } | RunState::Absent { until } | RunState::Needing { until } => Some(until),
         RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
         _ => None,
     };
@@ -21,7 +21,7 @@ pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
 
 /// Returns when a run is stopped unless it has finished. A run that an operator backfills or retries begins after its time, and has no
 /// deadline.
-fn deadline(run: &Run) -> Option<Timestamp> {
+pub(super) fn deadline(run: &Run) -> Option<Timestamp> {
     let cannot_be_stopped =
         run.stopping.is_some() || run.state.is_terminal() || matches!(run.state, RunState::Lost { .. });
     if cannot_be_stopped || run.tries_before.is_some() || run.occurrence.is_backfill() {
@@ -39,6 +39,14 @@ pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[R
             break;
         }
         let Some(old) = ctx.find_run(*id)? else { continue };
+        if ctx.is_wait_for_needs_over(&old) {
+            let old_status = ctx.status(id.task)?;
+            let mut status = old_status.clone();
+            ctx.end_wait_for_needs(&mut status, &old)?;
+            ctx.set_status(id.task, Some(&old_status), Some(&status))?;
+            count += 1;
+            continue;
+        }
         if deadline(&old).is_some_and(|deadline| deadline <= ctx.now()) {
             let within = format_duration(old.policy.finish_within_ms.unwrap_or(0));
             let reason = format!("not finished within {within} of its scheduled time");

@@ -105,6 +105,7 @@ fn fire_task<V: View>(
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
         status.next = NextRun::Never;
     }
+    ctx.end_waits_before_firing(id, &mut status, &item.runs)?;
     let busy_before = status.has_regular_live_run();
     for at in &item.runs {
         let is_held_up = status.is_held_up_by_backfill(*at);

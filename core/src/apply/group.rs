@@ -18,6 +18,10 @@ use std::collections::BTreeSet;
 impl<V: View> ApplyContext<'_, V> {
     /// Returns the new state of a run that is due and that no other run of its task holds up.
     pub(super) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
+        if run.has_unmet_needs() {
+            let until = self.end_of_wait_for_needs(status, run);
+            return Ok(RunState::Needing { until });
+        }
         if status.pause.is_some() {
             return Ok(RunState::Paused);
         }

@@ -68,6 +68,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
         }
         // The task of a deferred or paused run lists it.
         RunState::Delayed { .. } | RunState::Deferred | RunState::Paused | RunState::Absent { .. } => None,
+        RunState::Needing { .. } => None,
         RunState::Expanded => Some(Key::Expanded(run.id)),
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
@@ -96,6 +97,27 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
         list,
         due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id))),
     ]
+}
+
+/// Returns the entries of a run in the index of unmet needs.
+pub(crate) fn need_keys(run: &Run) -> Vec<Key<'static>> {
+    let unmet = run
+        .needs
+        .iter()
+        .filter(|need| need.met_by.is_none() && !run.state.is_terminal());
+    unmet
+        .map(|need| Key::Need(need.task, need.at.unwrap_or(Timestamp::MIN), run.id))
+        .collect()
+}
+
+/// Returns the entries of a task under the names of the tasks that it needs.
+pub(crate) fn needed_by_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
+    let names = status
+        .policy
+        .needs
+        .iter()
+        .filter(|_| status.state != TaskState::Terminated);
+    names.map(|name| Key::NeededBy(&status.namespace, name, id)).collect()
 }
 
 /// Returns the index for an ended run.
@@ -141,6 +163,13 @@ impl<V: View> ApplyContext<'_, V> {
             (None, None) => self.delete(&Key::Status(id)),
         }
         self.update_calendar_uses(id, old, new);
+        let [needed_before, needed] = [old, new].map(|status| status.map(|status| needed_by_keys(id, status)));
+        self.move_keys(&needed_before.unwrap_or_default(), &needed.unwrap_or_default());
+        let schedule = |status: &TaskStatus| (status.generation, status.next == NextRun::Never);
+        if old.is_some_and(|old| old.is_needed) && old.map(schedule) != new.map(schedule) {
+            let (task, at) = (Some(id), None);
+            self.emit_effect(LeaderHint::WakeReleaser { task, at });
+        }
         self.update_task_list_indexes(id, old, new);
         self.update_task_count(old, new)?;
         let waits = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::Waiting(..))));
@@ -168,14 +197,32 @@ impl<V: View> ApplyContext<'_, V> {
         }
     }
 
+    fn move_keys(&mut self, before: &[Key<'_>], after: &[Key<'_>]) {
+        before
+            .iter()
+            .filter(|key| !after.contains(key))
+            .for_each(|key| self.delete(key));
+        after
+            .iter()
+            .filter(|key| !before.contains(key))
+            .for_each(|key| self.put_index_key(key));
+    }
+
     /// Writes an index entry, and tells the duty that reads the index.
     fn put_index_key(&mut self, key: &Key<'_>) {
         self.put_key(key);
         match *key {
             Key::Waiting(priority, at, _) => self.emit_effect(LeaderHint::Due { priority, at }),
             Key::Ready(place) => self.emit_effect(LeaderHint::RunReady(place)),
+            Key::Need(task, at, _) if at == Timestamp::MIN => self.wake_releaser(task, at),
             _ => {}
         }
+    }
+
+    /// Tells the releaser of a change that concerns the runs which need an occurrence.
+    pub(super) fn wake_releaser(&mut self, task: TaskId, at: Timestamp) {
+        let (task, at) = (Some(task), Some(at));
+        self.emit_effect(LeaderHint::WakeReleaser { task, at });
     }
 
     /// Updates the lists of tasks, of the task's namespace and of all.
@@ -243,6 +290,10 @@ impl<V: View> ApplyContext<'_, V> {
         {
             self.put_index_key(key);
         }
+        self.move_keys(
+            &old.map(need_keys).unwrap_or_default(),
+            &new.map(need_keys).unwrap_or_default(),
+        );
         let holder = |run: Option<&Run>| run?.state.current_attempt_and_session();
         if let Some((token, session)) = holder(old).filter(|_| holder(old) != holder(new)) {
             self.emit_effect(LeaderHint::AttemptEnded {
@@ -278,6 +329,7 @@ impl<V: View> ApplyContext<'_, V> {
             | RunState::Deferred
             | RunState::Blocked
             | RunState::Paused
+            | RunState::Needing { .. }
             | RunState::Absent { .. } => &mut self.meta.delayed,
             RunState::Assigned { .. } | RunState::Running { .. } => &mut self.meta.running,
             RunState::Lost { .. } => &mut self.meta.lost,

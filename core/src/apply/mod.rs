@@ -23,6 +23,7 @@ mod group;
 mod history;
 mod index;
 mod move_task;
+mod needs;
 mod notice;
 mod outcomes;
 mod overlap;
@@ -52,7 +53,9 @@ use crate::time::Timestamp;
 pub use ctx::LogPosition;
 use ctx::{ApplyContext, HandlerError};
 
-pub(crate) use index::{run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
+pub(crate) use index::{
+    need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,
+};
 
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
 ///
@@ -240,6 +243,11 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
             generation,
             workers,
         } => children::expand(ctx, *run, *generation, workers),
+        Command::Release {
+            run,
+            generation,
+            needed,
+        } => needs::release(ctx, *run, *generation, needed),
         Command::Backfill {
             task,
             generation,

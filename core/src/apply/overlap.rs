@@ -23,7 +23,8 @@ impl<V: View> ApplyContext<'_, V> {
         let waits = if origin.yields() || status.policy.task_overlap() == OverlapPolicy::Allow {
             origin.is_sequential() && !status.can_start_sequential_run()
         } else {
-            self.has_obstacle(task, status, None)?
+            // Occurrences keep their order, also while the earlier one waits for its needs.
+            origin.is_scheduled() && status.has_regular_live_run() || self.has_obstacle(task, status, None)?
         };
         Ok(match waits {
             true => InitialRunState::Deferred,
@@ -31,16 +32,25 @@ impl<V: View> ApplyContext<'_, V> {
         })
     }
 
-    /// Whether a live run besides `except` keeps others from starting. A run of a backfill lets them pass while it is delayed.
+    /// Whether a live run besides `except` keeps others from starting. A run lets them pass while it waits for its needs, and a
+    /// run of a backfill also while it is delayed.
     fn has_obstacle(&self, task: TaskId, status: &TaskStatus, except: Option<u64>) -> Result<bool, StorageFault> {
-        if status.regular_runs(&status.live).any(|number| Some(number) != except) {
-            return Ok(true);
+        let state = |number| self.listed_run(RunId::new(task, number)).map(|run| run.state);
+        for number in status
+            .regular_runs(&status.live)
+            .filter(|number| Some(*number) != except)
+        {
+            if status.policy.needs.is_empty() || !matches!(state(number)?, RunState::Needing { .. }) {
+                return Ok(true);
+            }
         }
         let Some(turn) = status.turn.filter(|turn| Some(*turn) != except) else {
             return Ok(false);
         };
-        let state = self.listed_run(RunId::new(task, turn))?.state;
-        Ok(!matches!(state, RunState::Delayed { .. }))
+        Ok(!matches!(
+            state(turn)?,
+            RunState::Delayed { .. } | RunState::Needing { .. }
+        ))
     }
 
     /// Defers a live run that must not start beside another one, and returns whether it did. The caller writes `run`.

@@ -18,6 +18,8 @@ use crate::time::Timestamp;
 
 /// Ended runs per read of their index. Usually one has expired.
 const RUNS_PER_PAGE: usize = 8;
+/// Shortest time until a needed run is looked at again, however short its retention is.
+const NEEDED_RUN_RECHECK_MS: i64 = 60_000;
 const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
 pub(super) fn apply_retention<V: View>(
@@ -95,7 +97,14 @@ fn expire_runs<V: View>(
         let mut is_done = numbers.len() < RUNS_PER_PAGE;
         for number in numbers {
             let run = ctx.ended_run(RunId::new(id, number))?;
-            let ended_at = run.ended_at.unwrap_or(until);
+            // A needed run stays for another period. Later runs of other tasks pair with the newest occurrence.
+            let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
+            let ended_at = match run.ended_at.unwrap_or(until) {
+                at if at <= until && (is_newest || ctx.is_awaited(status, &run)?) => {
+                    ctx.now().plus_millis(NEEDED_RUN_RECHECK_MS)
+                }
+                at => at,
+            };
             next = number + 1;
             if ended_at <= until {
                 let mut is_current = false;

@@ -39,6 +39,9 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
     if run.occurrence.yields() {
         insert_sorted(&mut status.yielding, id.number);
     }
+    if run.has_unmet_needs() {
+        run.needs = ctx.new_needs(&status, &run.occurrence)?;
+    }
     run.state = match place {
         InitialRunState::Ready => {
             status.add_live_run(&run);

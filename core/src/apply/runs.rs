@@ -53,6 +53,7 @@ impl<V: View> ApplyContext<'_, V> {
             state: RunState::Deferred,
             by: self.by.clone(),
             trace: self.trace,
+            needs: self.new_needs(status, &new.occurrence)?,
             ..Run::new(id, status, new.occurrence, new.scheduled_at)
         };
         match place {
@@ -83,7 +84,8 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(())
     }
 
-    /// Returns where a run that an operator starts or repeats goes under the overlap policy.
+    /// Returns where a run that an operator starts or repeats goes under the overlap policy. It overtakes runs that wait for
+    /// their needs.
     pub(super) fn manual_run_state(
         &mut self,
         id: TaskId,
@@ -96,6 +98,9 @@ impl<V: View> ApplyContext<'_, V> {
                 limits::LIVE_RUNS_MAX
             );
             return Err(Rejection::overloaded(what, 1000).into());
+        }
+        if !origin.yields() && self.are_all_live_runs_needing(id, status)? {
+            return Ok(InitialRunState::Ready);
         }
         let busy = |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
         match status.policy.task_overlap() {
@@ -160,6 +165,9 @@ impl<V: View> ApplyContext<'_, V> {
             });
         }
         self.emit_effect(LeaderHint::RunClosed { run: new.id, state });
+        if status.is_needed && state == RunState::Finished {
+            self.wake_releaser(new.id.task, new.scheduled_at);
+        }
         status.remove_live_run(new.id.number);
         status.deferred.retain(|number| *number != new.id.number);
         status.yielding.retain(|number| *number != new.id.number);
@@ -251,7 +259,7 @@ impl<V: View> ApplyContext<'_, V> {
                     .flatten()
                     .any(|current| current.number == run.id.number);
                 let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
-                if run.id == ended || is_current || is_retried {
+                if run.id == ended || is_current || is_retried || self.is_awaited(status, run)? {
                     number = number.min(run.id.number);
                 } else {
                     self.delete_run(status, run)?;

@@ -32,6 +32,7 @@ pub(super) fn submit<V: View>(
     first: NextRun,
 ) -> Result<Reply, HandlerError> {
     let id = TaskId(ctx.meta.last_task + 1);
+    ctx.check_needs(id, (spec, policy), None)?;
     if let Some(name) = &spec.name {
         let key = Key::Name(&spec.namespace, name);
         if let Some(by) = ctx.get(&key, Kind::NameEntry)? {

@@ -42,6 +42,8 @@ pub(super) fn update<V: View>(
         });
     }
     check_update(ctx, id, &old, &stored, spec, next.is_some())?;
+    ctx.check_needs(id, (spec, policy), Some((&stored.spec, &old.policy)))?;
+    ctx.rename_in_needs(&stored.spec, spec)?;
     let waits_for = resolve_new_parents(ctx, id, &old, spec, next.is_some())?;
     let mut status = old.clone();
     update_name_and_label_indexes(ctx, id, &stored.spec, spec);
@@ -64,6 +66,9 @@ pub(super) fn update<V: View>(
     if let Some(next) = next {
         record_due_occurrences(ctx, id, &mut status, due)?;
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
+    }
+    if !old.policy.needs.is_empty() {
+        ctx.update_needs_of_runs(id, &mut status)?;
     }
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(task_reply(id, task.spec.name, &status))
@@ -158,7 +163,7 @@ fn requeue_waiting_runs<V: View>(
             old.state,
             RunState::Ready | RunState::Blocked | RunState::Paused | RunState::Deferred | RunState::Delayed { .. }
         );
-        if !waits {
+        if !waits && !old.has_unmet_needs() {
             continue;
         }
         // Leaves the old group first, to free its capacity for other runs or for this one.

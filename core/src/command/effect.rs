@@ -85,6 +85,13 @@ pub enum LeaderHint {
         /// Number of the ledger line.
         line: u64,
     },
+    /// Runs with unmet needs must be looked at again.
+    WakeReleaser {
+        /// Needed task; absent for all.
+        task: Option<TaskId>,
+        /// Needed occurrence; absent for all.
+        at: Option<Timestamp>,
+    },
     /// A notification waits to be sent.
     WakeNotifier,
     /// A session ended.

@@ -13,6 +13,9 @@ use std::cell::Cell;
 /// Step limit for all searches of one decision: less than a tenth of a second with the slowest rule.
 pub const DECISION_STEPS_MAX: u32 = 10 * RemainingSearchSteps::PER_SEARCH_MAX;
 
+/// Spans in which an earlier occurrence is searched, one after the other: a minute, two days, and a century.
+const LOOK_BACK_MS: [i64; 3] = [60_000, 2 * 86_400_000, 36_600 * 86_400_000];
+
 /// Step limit shared by several searches.
 #[derive(Debug)]
 pub(super) struct SearchStepBudget {
@@ -142,6 +145,30 @@ impl<'a> Occurrences<'a> {
             from,
             to,
         )
+    }
+
+    /// Returns the time of an occurrence before jitter.
+    pub(crate) fn time_before_jitter(&self, at: Timestamp) -> Timestamp {
+        let (from, to) = (at.plus_millis(1 - self.jitter_ms()), at.plus_millis(1));
+        let next = |after| self.flag_if_incomplete(self.recurrence.next_on_open_day_after(after, &self.budget), to);
+        super::find_last_occurrence(next, from, to).unwrap_or(at)
+    }
+
+    /// Returns the last occurrence that no calendar closes and whose time before jitter is at or before `at`.
+    pub(crate) fn latest_by_time_before_jitter(&self, at: Timestamp) -> Option<Timestamp> {
+        // Jitter never reaches the next occurrence.
+        let reach = at.plus_millis(self.jitter_ms().max(1));
+        let next = self.recurrence.next_on_open_day_after(at, &self.budget).at();
+        let to = next.map_or(reach, |next| next.min(reach));
+        LOOK_BACK_MS
+            .into_iter()
+            .find_map(|ms| self.latest_allowed_by_calendars_in(at.plus_millis(-ms), to))
+    }
+
+    fn jitter_ms(&self) -> i64 {
+        self.recurrence
+            .jitter
+            .map_or(0, |jitter| i64::try_from(jitter.ms).unwrap_or(i64::MAX))
     }
 
     /// Counts the occurrences in `from..to`, on open or closed times. Also returns whether the count is complete: it stops at `most`, and

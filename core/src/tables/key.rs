@@ -110,6 +110,10 @@ pub enum Key<'a> {
     Blocked(&'a str, &'a str, i8, Timestamp, RunId),
     /// A task that waits for the end of another: the parent, then the dependent task.
     Dependent(TaskId, TaskId),
+    /// A task that needs another, by namespace and the name of the needed one.
+    NeededBy(&'a str, &'a str, TaskId),
+    /// An unmet need of a run, by needed task and occurrence. The time is [`Timestamp::MIN`] until the run is paired.
+    Need(TaskId, Timestamp, RunId),
     /// A session.
     Session(SessionId),
     /// The newest session of a worker.
@@ -252,6 +256,8 @@ const TAG_WAITING_RUN: u8 = 2;
 const TAG_GROUP: u8 = 1;
 const TAG_BLOCKED: u8 = 2;
 const TAG_DEPENDENT: u8 = 3;
+const TAG_NEEDED_BY: u8 = 16;
+const TAG_NEED: u8 = 17;
 const TAG_SESSION: u8 = 1;
 const TAG_WORKER: u8 = 2;
 const TAG_DRAINED: u8 = 3;
@@ -297,6 +303,7 @@ impl Key<'_> {
             Key::Name(..) => Table::Names,
             Key::Label(..) => Table::Labels,
             Key::Group(..) | Key::Blocked(..) | Key::Dependent(..) => Table::Groups,
+            Key::NeededBy(..) | Key::Need(..) => Table::Groups,
             Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) => Table::Sessions,
             Key::Absent(_) | Key::AbsentOfToken(..) => Table::Sessions,
             Key::Request(..) | Key::CallerKeyExpiry(..) | Key::KeyCount(_) => Table::Requests,
@@ -419,6 +426,14 @@ impl Key<'_> {
                 out.push(TAG_DEPENDENT);
                 out.extend_from_slice(&parent.0.to_be_bytes());
                 out.extend_from_slice(&child.0.to_be_bytes());
+            }
+            Key::NeededBy(namespace, name, task) => {
+                push_tagged_texts(&mut out, TAG_NEEDED_BY, &[namespace, name]);
+                out.extend_from_slice(&task.0.to_be_bytes());
+            }
+            Key::Need(task, at, run) => {
+                out = Key::needs_range(Some(task), Some(at)).0;
+                push_run_id(&mut out, run);
             }
             Key::Session(id) => {
                 out.push(TAG_SESSION);
@@ -709,6 +724,28 @@ impl Key<'_> {
     /// Returns the range of all tasks that wait for other tasks.
     pub fn all_dependents_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_DEPENDENT], vec![TAG_DEPENDENT + 1])
+    }
+
+    /// Returns the range of the unmet needs: of one occurrence, of one task, or all.
+    pub fn needs_range(task: Option<TaskId>, at: Option<Timestamp>) -> (Vec<u8>, Vec<u8>) {
+        let mut from = vec![TAG_NEED];
+        from.extend(task.iter().flat_map(|task| task.0.to_be_bytes()));
+        from.extend(task.and(at).into_iter().flat_map(encode_time));
+        let to = [&from[..], &[0xff; 33]].concat();
+        (from, to)
+    }
+
+    /// Returns the range of both indexes of needs.
+    pub fn need_indexes_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_NEEDED_BY], vec![TAG_NEED + 1])
+    }
+
+    /// Returns the bounds of a task's runs with one scheduled time, in each index by due time.
+    pub fn runs_at_bounds(task: TaskId, at: Timestamp) -> [(Key<'static>, Key<'static>); 3] {
+        let (first, last) = (RunId::new(task, 0), RunId::new(task, u64::MAX));
+        let ended = |outcome| (Key::Ended(outcome, at, first, at), Key::Ended(outcome, at, last, at));
+        let unfinished = (Key::Unfinished(at, first), Key::Unfinished(at, last));
+        [unfinished, ended(RunOutcome::Finished), ended(RunOutcome::Failed)]
     }
 
     /// Returns the range of the capacity records of all groups.

@@ -48,6 +48,8 @@ pub struct Policy {
     pub parallel: Option<u32>,
     /// Number of failed or LOST children after which a run starts no others.
     pub stop_after: Option<u32>,
+    /// Names of the tasks whose runs each run waits for ([`crate::needs`]).
+    pub needs: Vec<String>,
     /// Policies that each run copies.
     pub run: RunPolicy,
 }
@@ -84,6 +86,7 @@ impl Default for Policy {
             heartbeat_url: None,
             parallel: None,
             stop_after: None,
+            needs: Vec::new(),
             run: RunPolicy::default(),
         }
     }
@@ -162,6 +165,8 @@ pub static POLICIES: &[PolicyField] = &[
         "Time limit of an attempt, or none; after it the whole process tree is killed"),
     policy!("finish_within" "D" "2h" |policy| PolicyValue::Limit(&mut policy.run.finish_within_ms),
         "A run that has not finished this long after its scheduled time is killed and fails, even if tries remain"),
+    policy!("needs" "NAME,…" "orders" |policy| PolicyValue::Tasks(&mut policy.needs),
+        "Each run waits until these recurring tasks have finished their newest occurrence at or before its time, and gets their results"),
     policy!("priority" "N" "-7" |policy| PolicyValue::Priority(&mut policy.run.priority),
         "Among the due runs of its namespace, higher ones start first, then older ones: -100 to 100"),
     policy!("group" "NAME:LIMIT" "reports:2" |policy| PolicyValue::Group(&mut policy.run.group),
@@ -439,10 +444,10 @@ mod tests {
                 "{}: the example is not the default",
                 field.name
             );
-            let problem = PolicySpec::parse([(field.name, "no such value")])
+            let problem = PolicySpec::parse([(field.name, "no such value,")])
                 .unwrap_err()
                 .to_string();
-            let named = format!("policy.{}: \"no such value\"", field.name);
+            let named = format!("policy.{}: \"no such value,\"", field.name);
             assert!(
                 problem.starts_with(&named) && problem.contains(field.example),
                 "{problem}"
@@ -473,6 +478,8 @@ mod tests {
             ("notify", "end=https://x/#a", "secret=NAME"),
             ("notify", "end=https://x/#secret=a,b,c", "secret=NAME"),
             ("heartbeat_url", "hc-ping.com/1", "is not an http or https address"),
+            ("needs", "42", "names of tasks"),
+            ("needs", "a,b,c,d,e,f,g,h,i,j,k,l,m,n,o,p,q", "at most 16"),
             ("trys", "3", "did you mean tries?"),
         ] {
             let problem = PolicySpec::parse([(name, text)]).unwrap_err().to_string();

@@ -98,6 +98,7 @@ impl TaskStatus {
             held_up_at: None,
             caught_up_at: None,
             queue: spec.action.queue.clone(),
+            is_needed: false,
         }
     }
 
@@ -117,7 +118,7 @@ impl TaskStatus {
             is_overdue: false,
         };
         // Only the times of a schedule show whether a backfill is of an older day.
-        let is_dated = !run.occurrence.is_backfill() || self.kind == ScheduleKind::Periodic;
+        let is_dated = run.occurrence.is_current() || self.kind == ScheduleKind::Periodic;
         // A run from the future is from before the clock was set back.
         let is_later = |old: CurrentRun| {
             is_dated && (new.scheduled_at, new.number) >= (old.scheduled_at, old.number) || old.scheduled_at > now

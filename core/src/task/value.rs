@@ -6,7 +6,7 @@ use super::{
 };
 use crate::lease;
 use crate::limits::{
-    CATCH_UP_MAX, CHILDREN_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_URL_BYTES_MAX,
+    CATCH_UP_MAX, CHILDREN_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NEEDS_MAX, NOTIFY_URL_BYTES_MAX,
     TASK_NOTIFICATIONS_MAX,
 };
 use crate::schedule::{format_duration, parse_duration};
@@ -39,6 +39,8 @@ pub(super) enum PolicyValue<'a> {
     Group(&'a mut Option<ConcurrencyGroup>),
     Labels(&'a mut BTreeMap<String, String>),
     Notify(&'a mut Vec<NotifyRule>),
+    /// Names of tasks. A text may have several, separated by commas.
+    Tasks(&'a mut Vec<String>),
     /// An http or https address.
     Url(&'a mut Option<String>),
 }
@@ -56,7 +58,7 @@ impl PolicyValue<'_> {
             PolicyValue::Overlap(_) => PolicyValueKind::Word(keywords_with_help::<OverlapPolicy>()),
             PolicyValue::Delivery(_) => PolicyValueKind::Word(keywords_with_help::<DeliveryGuarantee>()),
             PolicyValue::Labels(_) => PolicyValueKind::Map,
-            PolicyValue::Notify(_) => PolicyValueKind::List,
+            PolicyValue::Notify(_) | PolicyValue::Tasks(_) => PolicyValueKind::List,
             PolicyValue::Duration(_)
             | PolicyValue::Limit(_)
             | PolicyValue::Lease(_)
@@ -94,6 +96,7 @@ impl PolicyValue<'_> {
                 return labels.iter().map(|(label, value)| format!("{label}={value}")).collect();
             }
             PolicyValue::Notify(list) => return list.iter().map(ToString::to_string).collect(),
+            PolicyValue::Tasks(names) => return names.clone(),
             PolicyValue::Url(url) => return url.iter().cloned().collect(),
         };
         vec![text]
@@ -171,6 +174,19 @@ impl PolicyValue<'_> {
                 let is_url = is_http_url(text) && text.len() <= NOTIFY_URL_BYTES_MAX;
                 let expected = format!("an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes");
                 *url = Some(is_url.then(|| text.to_owned()).ok_or_else(|| not(&expected))?);
+            }
+            PolicyValue::Tasks(names) => {
+                for name in text.split(',').map(str::trim) {
+                    if !is_valid_name(name) || name.parse::<u64>().is_ok() {
+                        return Err(not("a list of names of tasks; ids are not accepted"));
+                    }
+                    if !names.iter().any(|known| known == name) {
+                        names.push(name.to_owned());
+                    }
+                    if names.len() > NEEDS_MAX {
+                        return Err(format!("too many tasks are given, at most {NEEDS_MAX}"));
+                    }
+                }
             }
             PolicyValue::Notify(list) => {
                 list.push(text.parse()?);

@@ -214,6 +214,15 @@ pub(super) fn commands() -> Vec<Command> {
             generation: 2,
             workers: ["w".into()].into(),
         },
+        Command::Release {
+            run: RUN,
+            generation: 2,
+            needed: vec![NeededOccurrence {
+                task: TaskId(3),
+                generation: 4,
+                at: Some(t(900)),
+            }],
+        },
         Command::Retain {
             expired: vec![TaskId(1)],
             oldest: vec![TaskId(2)],

@@ -25,6 +25,7 @@ use sched_core::command::{
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::minute::MinuteTotals;
+use sched_core::needs::{Need, NeededOccurrence};
 use sched_core::notice::{Alarm, Event, Notification};
 use sched_core::run::{
     Attempt, AttemptEnd, LedgerLine, LedgerLineContent, ResourceUsage, Run, RunOrigin, RunResult, RunState, Verdict,
@@ -181,6 +182,7 @@ fn status() -> TaskStatus {
         held_up_at: Some(t(6)),
         caught_up_at: Some(t(7)),
         queue: Some("images".into()),
+        is_needed: true,
     }
 }
 
@@ -210,6 +212,7 @@ fn run() -> Run {
         policy: policy().run,
         namespace: "default".into(),
         params: vec![("K".into(), "v".into())],
+        inputs: vec![("a".into(), b"in".to_vec())],
         state: RunState::Running {
             token: TOKEN,
             session: SESSION,
@@ -269,6 +272,11 @@ fn run() -> Run {
             stop_after: Some(6),
             is_stopped: true,
         }),
+        needs: vec![Need {
+            task: TaskId(3),
+            at: Some(t(900)),
+            met_by: Some(4),
+        }],
     }
 }
 

@@ -17,7 +17,7 @@ const RULE_TIME_LIMIT_S: &str = "0.25";
 const REPOSITORY_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Returns a Python with dateutil: from `scripts/setup.sh test`, or from the system.
-fn python() -> Option<PathBuf> {
+pub(crate) fn python() -> Option<PathBuf> {
     let own = Path::new(REPOSITORY_ROOT).join(".tools/dateutil/bin/python");
     [own, "python3".into(), "/usr/bin/python3".into()]
         .into_iter()
@@ -28,7 +28,7 @@ fn python() -> Option<PathBuf> {
 }
 
 /// Prints why the test is skipped; fails instead if `CI` is set.
-fn skip_or_fail_in_ci(reason: &str) {
+pub(crate) fn skip_or_fail_in_ci(reason: &str) {
     assert!(
         !std::env::var("CI").is_ok_and(|value| value == "true" || value == "1"),
         "cannot run here, and CI is set: {reason}"

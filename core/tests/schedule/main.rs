@@ -16,6 +16,7 @@ mod explain;
 mod forms;
 mod hostile;
 mod model;
+mod needs;
 mod open_days;
 mod oracle;
 mod support;

@@ -3,6 +3,7 @@
 //! A script runs `apply_entry` on tables in memory and checks all invariants after every line.
 
 mod access;
+mod needs;
 mod recent;
 mod show;
 mod words;
@@ -34,6 +35,7 @@ pub(crate) struct ScriptRunner {
     term: u64,
     now: Timestamp,
     sessions: BTreeMap<String, SessionId>,
+    releaser: needs::Releaser,
 }
 
 /// A line has the form `verb plain… key=value…`.
@@ -46,6 +48,7 @@ impl ScriptRunner {
             term: 1,
             now,
             sessions: BTreeMap::new(),
+            releaser: needs::Releaser::default(),
         }
     }
 
@@ -82,6 +85,7 @@ impl ScriptRunner {
                 "outcomes" => recent::show_outcomes(&self.tables, &mut out, line.plain[0]),
                 "minutes" => recent::show_minutes(&self.tables, &mut out),
                 "selected" => self.show_selected_workers(&mut out, line.plain[0]),
+                "release" | "plan-release" | "new-releaser" | "needs" | "work" => self.run_needs_verb(&mut out, &line),
                 "come-and-go" => self.open_and_close_sessions(&line),
                 _ => {
                     workers.push((line.verb == "open").then(|| line.plain[0].to_owned()));
@@ -137,6 +141,7 @@ impl ScriptRunner {
         let changes = staged.into_changes();
         self.tables.write(changes);
         for (outcome, worker) in outcomes.iter().zip(workers) {
+            self.releaser.note_effects(&outcome.effects);
             if let (Some(worker), Ok(Reply::Session { id, .. })) = (worker, &outcome.reply) {
                 self.sessions.insert(worker, *id);
             }
@@ -499,7 +504,9 @@ impl ScriptRunner {
             ended_at,
             // Lines are separated by `|`.
             output_tail: text("output").replace('|', "\n").into_bytes(),
-            result: text("result").as_bytes().to_vec(),
+            result: text("result")
+                .as_bytes()
+                .repeat(line.number("repeat").unwrap_or(1) as usize),
             usage: None,
         }
     }

@@ -20,6 +20,7 @@ pub(super) fn show_state(state: RunState) -> String {
         RunState::Paused => format!("{word} paused"),
         RunState::Blocked => format!("{word} blocked"),
         RunState::Absent { until } => format!("{word} absent until={}", until.as_millis()),
+        RunState::Needing { until } => format!("{word} needing until={}", until.as_millis()),
         RunState::Delayed { until } => format!("{word} until={}", until.as_millis()),
         RunState::Assigned { token, session } | RunState::Running { token, session } => {
             format!("{word} token={token} session={session}")
@@ -103,6 +104,7 @@ pub(super) fn show_effect(effect: &LeaderHint) -> Option<String> {
         LeaderHint::AccessChanged => "access changed".into(),
         LeaderHint::SessionEnded { session } => format!("session {session} ended"),
         LeaderHint::AttemptEnded { .. }
+        | LeaderHint::WakeReleaser { .. }
         | LeaderHint::RunChanged { .. }
         | LeaderHint::TaskChanged { .. }
         | LeaderHint::RunClosed { .. }

@@ -4,7 +4,7 @@ use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::command::{CalendarSkippedRange, DueOccurrences, FireItem, MissedRange, SpoolReleaseItem};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
-use sched_core::schedule::{Bounds, Interval, RequiredOutcome, Schedule};
+use sched_core::schedule::{Bounds, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::session::JournalPosition;
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicyField, PolicySpec, TaskSpec};
 use sched_core::{AttemptToken, Command, RunId, TaskId, Timestamp};
@@ -171,6 +171,7 @@ pub(super) fn bounds(line: &Line<'_>) -> Bounds {
     Bounds {
         expires: line.timestamp("expires"),
         count: line.number("count"),
+        jitter: line.number("jitter").map(|ms| Jitter { ms, seed: 1 }),
         calendars: line.list("calendars").map(str::to_owned).collect(),
         ..Bounds::default()
     }

@@ -30,19 +30,26 @@ impl AppliedTaskView {
     pub fn from_reply(reply: v1::ApplyReply, is_dry_run: bool) -> Self {
         let result = strip_enum_prefix(reply.result().as_str_name(), "APPLY_RESULT_").to_ascii_lowercase();
         let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
-        let mut task = ChangedTaskView::from(TaskView::new(reply.task.unwrap_or_default()));
+        let task = reply.task.unwrap_or_default();
+        let note = Self::needs_note(&task);
+        let mut task = ChangedTaskView::from(TaskView::new(task));
         task.warnings = reply.warnings;
         if task.id == 0 {
             task.state = None;
         }
-        Self::new(
-            task,
-            &if is_planned {
-                format!("would be {result}")
-            } else {
-                result
-            },
-        )
+        let result = if is_planned {
+            format!("would be {result}")
+        } else {
+            result
+        };
+        Self { task, result, note }
+    }
+
+    /// Returns the note that names the occurrences which the next run of a task needs.
+    pub fn needs_note(task: &v1::Task) -> Option<String> {
+        task.next_needs
+            .as_ref()
+            .map(|needs| format!("its next run needs {needs}"))
     }
 }
 

@@ -76,7 +76,7 @@ pub struct RunView {
     pub task: u64,
     pub name: Option<String>,
     pub state: State<v1::RunState>,
-    /// Why a pending run does not run: `ready`, `delayed`, `deferred`, `blocked`, `paused` or `absent`.
+    /// Why a pending run does not run: `ready`, `delayed`, `deferred`, `blocked`, `paused`, `absent` or `needing`.
     pub pending: Option<String>,
     pub delayed_until: Option<Instant>,
     /// The zone of its task's times, by its IANA name.
@@ -124,6 +124,9 @@ pub struct RunView {
     pub children: Option<ChildrenView>,
     /// It is a child that was left out on purpose.
     pub skipped: bool,
+    /// The runs of other tasks that it needs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub needs: Vec<String>,
 }
 
 /// Numbers of a run's children. Those that are in none of the others wait or run.
@@ -195,6 +198,7 @@ impl RunView {
             parent,
             children,
             skipped,
+            needs,
         } = run;
         let id = id.unwrap_or_default();
         let is_alive = matches!(state, v1::RunState::Assigned | v1::RunState::Running);
@@ -256,6 +260,7 @@ impl RunView {
                 lost: children.lost,
             }),
             skipped,
+            needs: needs.into_iter().map(format_run_id).collect(),
         }
     }
 }

@@ -178,6 +178,7 @@ impl TaskView {
             failing_since_unix_ms: _,
             usual_ms: _,
             last_failure: _,
+            next_needs: _,
         } = task;
 
         let wire = spec.unwrap_or_default();

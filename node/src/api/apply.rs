@@ -107,6 +107,11 @@ async fn plan_definition_change(
     {
         drop_parents_not_yet_created(spec, call);
     }
+    if let Command::Submit { policy, .. } | Command::Update { policy, .. } = &mut command {
+        policy
+            .needs
+            .retain(|name| !(call.dry_run && call.created_before.contains(name)));
+    }
     items.push(asked.to_proposal_item(command));
     Ok(ApplyPlan { result, changed, items })
 }

@@ -17,6 +17,7 @@ use sched_core::explain::{self, NextOccurrenceFacts};
 use sched_core::fleet::find_worker_absence;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::LEDGER_LINES_MAX;
+use sched_core::needs::{PairingInputs, needed_runs};
 use sched_core::run::{LedgerLine, Run, RunState};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{Key, Table, View, decode_record};
@@ -104,9 +105,14 @@ pub(super) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
     )
 }
 
-/// Returns a run in wire form. If its worker is silent or absent, its reason says since when.
+/// Returns a run in wire form. If its worker is silent or absent, its reason says since when. It links to the runs that it needs.
 pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
+    shown.needs = needed_runs(view, run)
+        .or_stop()
+        .into_iter()
+        .map(to_wire::run_id)
+        .collect();
     let session = run
         .state
         .current_attempt_and_session()
@@ -231,10 +237,14 @@ pub(super) fn compute_next_occurrence(
     task: &Task,
     status: &TaskStatus,
 ) -> Result<NextOccurrenceFacts, StorageFault> {
-    if status.state.is_ended() || status.pause.is_none() && status.bounds.calendars.is_empty() {
+    if status.state.is_ended()
+        || status.pause.is_none() && status.bounds.calendars.is_empty() && status.policy.needs.is_empty()
+    {
         return Ok(NextOccurrenceFacts::default());
     }
-    let calendars = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
+    let mut compile =
+        |task: &TaskStatus| calendars.get_or_compile(view, zones, &task.namespace, &task.bounds.calendars);
+    let calendars = compile(status)?;
     let look = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         Some(NextOccurrenceFacts::compute(
@@ -243,7 +253,12 @@ pub(super) fn compute_next_occurrence(
         ))
     };
     // If the time zone is missing, the answer omits this part.
-    Ok(catch_panic(look).flatten().unwrap_or_default())
+    let mut facts = catch_panic(look).flatten().unwrap_or_default();
+    if let NextRun::At(at) = facts.open.or(facts.after_pause).unwrap_or(status.next) {
+        let calendars = &mut compile;
+        facts.needs = PairingInputs { zones, calendars }.describe_pairs(view, (task, status), at)?;
+    }
+    Ok(facts)
 }
 
 /// Reads a task with what its pause and calendars make of its next occurrence. That is a search, so it blocks.
@@ -274,6 +289,7 @@ pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
         task.next_run = Some(to_wire::next_run(next));
     }
     task.closed_by = ahead.closed.map(|(calendar, _)| calendar);
+    task.next_needs = ahead.needs;
     task.next_open_unix_ms = match ahead.open {
         Some(NextRun::At(at)) => Some(at.as_millis()),
         _ => None,

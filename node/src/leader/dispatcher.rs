@@ -149,7 +149,9 @@ fn has_waiters_for_batch(shared: &SharedNodeState, round: &DispatchBatch) -> Res
 
 fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, StorageFault> {
     let status = state::read_task_status(view, report.run.task)?;
-    Ok(status.is_some_and(|task| task.dependents > 0 || !task.deferred.is_empty() || task.policy.run.group.is_some()))
+    Ok(status.is_some_and(|task| {
+        task.dependents > 0 || task.is_needed || !task.deferred.is_empty() || task.policy.run.group.is_some()
+    }))
 }
 
 /// Brings slots and ready list up to date with all effects so far. `first` was received already.

@@ -29,6 +29,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, mut
                 term.ticker.request_full_scan();
                 term.drain.notify_one();
                 term.expand.notify_one();
+                term.releaser.request_scan(None, None);
                 term.notify.notify_one();
                 resend_assigned_runs(&shared, &term).or_stop();
             }
@@ -46,6 +47,7 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
             LeaderHint::Due { priority, at } => term.ticker.notify_due(*priority, *at),
             LeaderHint::WakeTicker => term.ticker.request_full_scan(),
             LeaderHint::WakeDrain => term.drain.notify_one(),
+            LeaderHint::WakeReleaser { task, at } => term.releaser.request_scan(*task, *at),
             LeaderHint::RunReady(place) if place.class == PARENT_CLASS => term.expand.notify_one(),
             LeaderHint::WakeDispatcher => term.expand.notify_one(),
             LeaderHint::StartAttempt {

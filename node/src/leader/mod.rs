@@ -22,6 +22,7 @@ mod outbox;
 mod quorum;
 mod refresh;
 pub(crate) mod registry;
+mod releaser;
 mod reports;
 mod sessions;
 mod spool_release;
@@ -71,6 +72,7 @@ pub(crate) struct LeaderTerm {
     ticker: ticker::TickerWaker,
     drain: Notify,
     expand: Notify,
+    releaser: releaser::ReleaserWaker,
     notify: Notify,
     reports: reports::Queue,
     /// Set while this node's clock, or the state's time, is too far from the majority's clocks. Nothing is fired meanwhile.
@@ -224,6 +226,7 @@ impl LeaderJobs {
             ticker: ticker::TickerWaker::default(),
             drain: Notify::new(),
             expand: Notify::new(),
+            releaser: releaser::ReleaserWaker::default(),
             notify: Notify::new(),
             reports,
             // Nothing is fired until a majority's clocks are known.
@@ -246,6 +249,7 @@ impl LeaderJobs {
         tasks.spawn(ticker::run(shared.clone(), term.clone()));
         tasks.spawn(dispatcher::run(shared.clone(), term.clone(), dispatch, queue));
         tasks.spawn(expander::run(shared.clone(), term.clone()));
+        tasks.spawn(releaser::run(shared.clone(), term.clone()));
         tasks.spawn(spool_release::run(shared.clone(), term.clone()));
         tasks.spawn(leases::confirm_heartbeats(shared.clone(), term.clone()));
         tasks.spawn(leases::expire_sessions(shared.clone(), term.clone()));

@@ -601,7 +601,7 @@ fn immediately_assignable_runs(
     };
     let caught_up = item.runs.iter().filter(missed).count();
     let count = match (status.policy.overlap, idle) {
-        _ if policy.group.is_some() || policy.each_worker => 0,
+        _ if policy.group.is_some() || policy.each_worker || !status.policy.needs.is_empty() => 0,
         (OverlapPolicy::Allow, _) if caught_up == 0 => item.runs.len(),
         (_, true) if status.caught_up_at.is_none() || caught_up == 0 => item.runs.len().min(1),
         _ => 0,

@@ -257,6 +257,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         waiting: false,
         closed_by: None,
         next_open_unix_ms: None,
+        next_needs: None,
         policy_defaults: policy_defaults(&task.spec, &status.policy),
         by: task.by.clone(),
         recent: status
@@ -311,6 +312,7 @@ pub fn run_state(state: RunState) -> v1::RunState {
         | RunState::Deferred
         | RunState::Blocked
         | RunState::Paused
+        | RunState::Needing { .. }
         | RunState::Absent { .. } => v1::RunState::Pending,
         RunState::Assigned { .. } => v1::RunState::Assigned,
         RunState::Running { .. } | RunState::Expanded => v1::RunState::Running,
@@ -357,6 +359,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         RunState::Blocked => (v1::Pending::Blocked, None),
         RunState::Paused => (v1::Pending::Paused, None),
         RunState::Absent { until } => (v1::Pending::Absent, Some(until)),
+        RunState::Needing { until } => (v1::Pending::Needing, Some(until)),
         _ => (v1::Pending::Unspecified, None),
     };
     let attempt_began = run.attempts.last().map(|attempt| attempt.assigned_at);
@@ -366,6 +369,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         | RunState::Deferred
         | RunState::Blocked
         | RunState::Paused
+        | RunState::Needing { .. }
         | RunState::Absent { .. } => (None, None, None),
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => (attempt_began, None, None),
         RunState::Expanded => (run.started_at, None, None),
@@ -424,6 +428,8 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
             lost: children.lost,
         }),
         skipped: run.is_skipped(),
+        // The node adds them.
+        needs: Vec::new(),
         last_line: match run.state {
             RunState::Failed => last_line(&run.output_tail),
             _ => String::new(),
@@ -454,6 +460,9 @@ fn run_state_reason(run: &Run) -> String {
     }
     if run.state == RunState::Paused && run.reason.is_empty() {
         return "waiting for its task to be resumed".to_owned();
+    }
+    if matches!(run.state, RunState::Needing { .. }) {
+        return "waiting for the runs that it needs".to_owned();
     }
     match &run.policy.group {
         Some(group) if run.state == RunState::Blocked && run.reason.is_empty() => {

@@ -124,7 +124,11 @@ fn to_stored_run(run: &v1::Run, id: v1::RunId) -> StoredRun {
         manual: run.origin == i32::from(v1::RunOrigin::Manual),
         waits: matches!(
             run.pending(),
-            v1::Pending::Delayed | v1::Pending::Deferred | v1::Pending::Blocked | v1::Pending::Paused
+            v1::Pending::Delayed
+                | v1::Pending::Deferred
+                | v1::Pending::Blocked
+                | v1::Pending::Paused
+                | v1::Pending::Needing
         ),
         attempts: run.attempts_count,
         success_token: run.attempts.iter().find(succeeded).map(token),

@@ -40,6 +40,7 @@ pages! {
     containers: "docs/containers.md", 1;
     dashboard: "docs/dashboard.md", 1;
     http: "docs/http.md", 1;
+    needs: "docs/needs.md", 1;
     observability: "docs/observability.md", 1;
     operations: "docs/operations.md", 3;
     remote_workers: "docs/remote-workers.md", 1;

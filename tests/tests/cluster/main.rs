@@ -15,6 +15,7 @@ mod history;
 mod http;
 mod members;
 mod misplaced;
+mod needs;
 mod policies;
 mod runs;
 mod scheduler;

@@ -334,8 +334,10 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         v1::RunOrigin::Backfill => "a backfill",
         v1::RunOrigin::Unspecified | v1::RunOrigin::Schedule | v1::RunOrigin::After => "",
     };
+    let needs: Vec<String> = run.needs.iter().map(|needed| run_link(visit, *needed)).collect();
     let texts = [
         ("Late", format_lateness(run)),
+        ("Needs", needs.join(" ")),
         (
             "Exit code",
             run.exit_code.map(|code| code.to_string()).unwrap_or_default(),

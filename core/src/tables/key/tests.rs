@@ -73,6 +73,22 @@ fn keys_round_trip() {
     let (key, (from, to)) = (Key::Selective(run_id(3, 4)).encode(), Key::selective_runs_range());
     assert!(from <= key && key < to);
     assert_eq!(decode_run(&key), Some(run_id(3, 4)));
+    let key = Key::Need(TaskId(7), t, run_id(3, 4)).encode();
+    assert_eq!(decode_run(&key), Some(run_id(3, 4)));
+    for (task, at, is_inside) in [
+        (None, None, true),
+        (Some(7), None, true),
+        (Some(7), Some(t), true),
+        (Some(6), None, false),
+        (Some(7), Some(Timestamp::MIN), false),
+    ] {
+        let (from, to) = Key::needs_range(task.map(TaskId), at);
+        assert_eq!((from..to).contains(&key), is_inside, "{task:?} {at:?}");
+    }
+    assert_eq!(
+        decode_trailing_task_id(&Key::NeededBy("n", "a", TaskId(4)).encode()),
+        Some(TaskId(4))
+    );
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
     assert_eq!(decode_trailing_task_id(&key), Some(TaskId(4)));
     let key = Key::Waiting(0, t, WaitingEntry::Run(run_id(3, 4))).encode();

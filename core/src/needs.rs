@@ -1,0 +1,326 @@
+//! Runs that wait for runs of other tasks (the policy `needs`).
+//!
+//! A run for the time T needs, of each named task, the run of its newest occurrence at or before T. The leader computes these pairs
+//! ([`plan_release`]). `apply` stores them, and releases the run once the needed runs have finished.
+//!
+//! Needs are independent of the overlap queue: a deferred run is paired and released like any other, and keeps its place. A run is
+//! [`RunState::Needing`] only once its needs are the next obstacle. Tasks name each other, so a task that is enqueued again under its
+//! name is needed again.
+
+use crate::codec::Kind;
+use crate::command::Command;
+use crate::error::StorageFault;
+use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
+use crate::limits;
+use crate::run::{Run, RunOrigin, RunState};
+use crate::schedule::{Calendars, Occurrences, Zones};
+use crate::tables::{Key, View, decode_ended_run_key, decode_run, decode_trailing_task_id, read_record};
+use crate::task::{NextRun, ScheduleKind, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// Runs of one task and instant that are read of each index. Only manual runs of that very millisecond are passed over.
+const RUNS_PER_INSTANT_MAX: usize = 16;
+
+/// One need of a run. The needs of a run that waits are in the order of its task's policy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Need {
+    /// Needed task; 0 if no task had the name.
+    pub task: TaskId,
+    /// Scheduled time of the needed occurrence; absent until the leader has found it.
+    pub at: Option<Timestamp>,
+    /// Number of the run that has met the need. The release sets it for all needs at once.
+    pub met_by: Option<u64>,
+}
+
+/// One needed task of [`Command::Release`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NeededOccurrence {
+    /// Needed task.
+    pub task: TaskId,
+    /// Generation that the leader saw; 0 if the task does not exist.
+    pub generation: u64,
+    /// Scheduled time of the occurrence; absent if none was found.
+    pub at: Option<Timestamp>,
+}
+
+impl Run {
+    /// Whether the run has needs and was not released.
+    pub fn has_unmet_needs(&self) -> bool {
+        self.needs.iter().any(|need| need.met_by.is_none())
+    }
+
+    /// Whether the next occurrence of its task ends the wait for its needs.
+    pub(crate) fn waits_until_next_occurrence(&self) -> bool {
+        self.occurrence.is_scheduled() && (self.policy.finish_within_ms.is_none() || self.tries_before.is_some())
+    }
+}
+
+/// Returns the scheduled time of the occurrence that a run needs. `own` are the occurrences of its task, and `at` is its scheduled time.
+pub fn pair(own: &Occurrences<'_>, at: Timestamp, needed: &Occurrences<'_>) -> Option<Timestamp> {
+    let found = needed.latest_by_time_before_jitter(own.time_before_jitter(at));
+    found.filter(|_| !own.hit_step_limit() && !needed.hit_step_limit())
+}
+
+/// The leader's inputs for pairing, besides the tables.
+pub struct PairingInputs<'a> {
+    /// Time zone data.
+    pub zones: &'a dyn Zones,
+    /// Returns the compiled calendars of a task.
+    pub calendars: &'a mut dyn FnMut(&TaskStatus) -> Result<Calendars, StorageFault>,
+}
+
+impl PairingInputs<'_> {
+    /// Describes the occurrences that a run of a task for the time `at` would need.
+    ///
+    /// # Errors
+    /// When the tables cannot be read.
+    pub fn describe_pairs(
+        &mut self,
+        view: &impl View,
+        own: (&Task, &TaskStatus),
+        at: Timestamp,
+    ) -> Result<Option<String>, StorageFault> {
+        let mut pairs = Vec::new();
+        for name in &own.1.policy.needs {
+            let task = read_record(view, &Key::Name(&own.1.namespace, name), Kind::NameEntry)?;
+            pairs.push(
+                match self.find_occurrence(view, own, at, task.unwrap_or(TaskId(0)))?.at {
+                    Some(at) => format!("{name} at {at}"),
+                    None => format!("{name} (no such occurrence, so the run will fail)"),
+                },
+            );
+        }
+        Ok((!pairs.is_empty()).then(|| pairs.join(" and ")))
+    }
+
+    /// Returns the occurrence of a task that a run for the time `at` needs. `own` is the run's task.
+    fn find_occurrence(
+        &mut self,
+        view: &impl View,
+        own: (&Task, &TaskStatus),
+        at: Timestamp,
+        task: TaskId,
+    ) -> Result<NeededOccurrence, StorageFault> {
+        let (mut generation, mut found) = (0, None);
+        if let Some((needed, status)) = read_task(view, task)? {
+            let calendars = ((self.calendars)(own.1)?, (self.calendars)(&status)?);
+            let compile = |task: &Task| compile_schedule(&task.spec, self.zones).ok();
+            let search = || {
+                let mut occurrences = Occurrences::new(&compile(&needed)?, &calendars.1);
+                if status.next == NextRun::Never && status.bounds.count.is_some() {
+                    occurrences.set_end(status.last_scheduled?);
+                }
+                pair(&Occurrences::new(&compile(own.0)?, &calendars.0), at, &occurrences)
+            };
+            (generation, found) = (status.generation, catch_panic(search).flatten());
+        }
+        Ok(NeededOccurrence {
+            task,
+            generation,
+            at: found,
+        })
+    }
+}
+
+/// Returns the `Release` of a run, if it would change anything: pair the run, release it, or fail it.
+///
+/// # Errors
+/// When the tables cannot be read.
+pub fn plan_release(
+    view: &impl View,
+    inputs: &mut PairingInputs<'_>,
+    id: RunId,
+) -> Result<Option<Command>, StorageFault> {
+    let run = read_record::<Run>(view, &Key::Run(id), Kind::Run)?;
+    let run = run.filter(|run| run.has_unmet_needs() && !run.state.is_terminal());
+    let Some((run, (task, status))) = run.zip(read_task(view, id.task)?) else {
+        return Ok(None);
+    };
+    let (mut needed, mut is_new) = (Vec::new(), false);
+    for need in &run.needs {
+        let found = inputs.find_occurrence(view, (&task, &status), run.scheduled_at, need.task)?;
+        is_new |= found.at.is_none() || found.at != need.at;
+        needed.push(found);
+    }
+    let states = read_need_states(view, &run, &status)?;
+    let is_decided = states.iter().any(|state| state.status.is_none()) || states.iter().all(NeedState::is_met);
+    let generation = status.generation;
+    Ok((is_new || is_decided).then_some(Command::Release {
+        run: id,
+        generation,
+        needed,
+    }))
+}
+
+fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, TaskStatus)>, StorageFault> {
+    let task = read_record(view, &Key::Task(id), Kind::Task)?;
+    Ok(task.zip(read_record(view, &Key::Status(id), Kind::TaskStatus)?))
+}
+
+/// Returns the tasks that need the task with a name, also after that one was dequeued.
+///
+/// # Errors
+/// When the tables cannot be read.
+pub fn needing_tasks(view: &impl View, namespace: &str, name: &str) -> Result<Vec<TaskId>, StorageFault> {
+    let (first, last) = (
+        Key::NeededBy(namespace, name, TaskId(0)),
+        Key::NeededBy(namespace, name, TaskId(u64::MAX)),
+    );
+    let keys = view.scan(
+        first.table(),
+        &first.encode(),
+        &last.encode(),
+        limits::DEPENDENTS_MAX as usize,
+    )?;
+    Ok(keys
+        .iter()
+        .filter_map(|(key, _)| decode_trailing_task_id(key))
+        .collect())
+}
+
+/// Returns the runs that have met a run's needs or, before its release, those of the needed occurrences that exist.
+///
+/// # Errors
+/// When the tables cannot be read.
+pub fn needed_runs(view: &impl View, run: &Run) -> Result<Vec<RunId>, StorageFault> {
+    let find = |need: &Need| match need.met_by {
+        Some(number) => Ok(Some(RunId::new(need.task, number))),
+        None => Ok(find_run(view, need)?.map(|run| run.id)),
+    };
+    run.needs.iter().map(find).filter_map(Result::transpose).collect()
+}
+
+/// Returns the newest run of a needed occurrence.
+fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> {
+    let Some(at) = need.at else { return Ok(None) };
+    let mut ids = Vec::new();
+    for (first, last) in Key::runs_at_bounds(need.task, at) {
+        for (key, _) in view.scan_back(first.table(), &first.encode(), &last.encode(), RUNS_PER_INSTANT_MAX)? {
+            ids.extend(decode_ended_run_key(&key).map(|(_, id)| id).or(decode_run(&key)));
+        }
+    }
+    ids.sort_unstable();
+    for id in ids.into_iter().rev() {
+        let run = read_record::<Run>(view, &Key::Run(id), Kind::Run)?;
+        if let Some(run) = run.filter(|run| !matches!(run.occurrence, RunOrigin::Manual(_))) {
+            return Ok(Some(run));
+        }
+    }
+    Ok(None)
+}
+
+/// What has become of one need.
+pub(crate) struct NeedState<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) need: Need,
+    /// Status of the needed task; absent unless it is a recurring task that was not dequeued.
+    pub(crate) status: Option<TaskStatus>,
+    pub(crate) run: Option<Run>,
+}
+
+/// Reads the needs of a run that waits. `status` is that of its own task.
+pub(crate) fn read_need_states<'a>(
+    view: &impl View,
+    run: &Run,
+    status: &'a TaskStatus,
+) -> Result<Vec<NeedState<'a>>, StorageFault> {
+    let read = |(name, need): (&'a String, &Need)| {
+        let status = read_record::<TaskStatus>(view, &Key::Status(need.task), Kind::TaskStatus)?;
+        let status =
+            status.filter(|status| status.kind == ScheduleKind::Periodic && status.state != TaskState::Terminated);
+        let (need, run) = (*need, find_run(view, need)?);
+        Ok(NeedState {
+            name,
+            need,
+            status,
+            run,
+        })
+    };
+    status.policy.needs.iter().zip(&run.needs).map(read).collect()
+}
+
+impl NeedState<'_> {
+    pub(crate) fn is_met(&self) -> bool {
+        self.run.as_ref().is_some_and(|run| run.state == RunState::Finished)
+    }
+
+    /// Describes the need, to follow the words "it needs".
+    pub(crate) fn describe(&self) -> String {
+        let name = self.name;
+        match (&self.status, &self.run, self.need.at) {
+            (None, ..) => format!("task {name}, which was dequeued"),
+            (_, Some(run), _) => {
+                let since = run.ended_at.map(|at| format!(" since {at}")).unwrap_or_default();
+                format!("{name}:{}, which is {}{since}", run.id.number, run.state.as_str())
+            }
+            (_, None, Some(at)) => format!("the occurrence of {name} at {at}, which has no run"),
+            (_, None, None) => format!("an occurrence of {name} at or before its time, of which none is known"),
+        }
+    }
+
+    /// Returns the commands that repair a need which time alone does not meet.
+    fn repair(&self) -> Option<String> {
+        let (status, at) = (self.status.as_ref()?, self.need.at?);
+        // An id needs no quotes and no namespace.
+        let is_plain = self.name.starts_with(char::is_alphanumeric)
+            && self.name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+        let task = match is_plain && status.namespace == DEFAULT_NAMESPACE {
+            true => self.name.to_owned(),
+            false => self.need.task.to_string(),
+        };
+        // Front ends rewrite instants that end with Z for people, in a form that flags do not take.
+        let time = at.to_string().replace('Z', "+00:00");
+        let is_ahead = status.next != NextRun::Never
+            && status.last_scheduled < Some(at)
+            && !matches!(status.next, NextRun::At(next) if next > at);
+        let command = match self.run.as_ref().map(|run| (run.state, run.id.number)) {
+            Some((RunState::Finished, _)) => return None,
+            Some((RunState::Failed | RunState::Terminated, number)) => Some(format!("schedcli retry {task}:{number}")),
+            Some((RunState::Lost { .. }, number)) => Some(format!("schedcli resolve {task}:{number} --as retry")),
+            // Without `--repeat`, an occurrence whose finished run was deleted would be left out.
+            None if !is_ahead || status.pause.is_some() => {
+                Some(format!("schedcli backfill {task} --from {time} --to {time} --repeat"))
+            }
+            _ => None,
+        };
+        let resume = status.pause.as_ref().map(|_| format!("schedcli resume {task}"));
+        resume
+            .into_iter()
+            .chain(command)
+            .reduce(|first, second| format!("{first} && {second}"))
+    }
+}
+
+/// Describes the needs that are not met, to follow the words "it needs".
+pub(crate) fn describe_unmet(states: &[NeedState<'_>]) -> String {
+    let unmet = states.iter().filter(|state| !state.is_met()).map(NeedState::describe);
+    unmet
+        .reduce(|all, next| format!("{all}, and {next}"))
+        .unwrap_or_else(|| "runs that finished too late".to_owned())
+}
+
+/// Adds the needs of a run that waits for them, their repairs, and the end of the wait.
+pub(crate) fn explain_wait(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
+    let status = read_record::<TaskStatus>(view, &Key::Status(run.id.task), Kind::TaskStatus)?;
+    let Some(status) = status.filter(|_| run.has_unmet_needs() && !run.state.is_terminal()) else {
+        return Ok(());
+    };
+    let states = read_need_states(view, run, &status)?;
+    lines.extend(states.iter().map(|state| format!("It needs {}.", state.describe())));
+    if let RunState::Needing { until } = run.state {
+        let until = match status.next {
+            NextRun::At(next) if run.waits_until_next_occurrence() && status.pause.is_none() => until.min(next),
+            _ => until,
+        };
+        lines.push(format!(
+            "It fails at {until}, unless all that it needs has finished by then."
+        ));
+    }
+    lines.extend(
+        states
+            .iter()
+            .filter_map(|state| Some(format!("To repair that: {}", state.repair()?))),
+    );
+    Ok(())
+}
