@@ -30,7 +30,7 @@ built() { cargo "$1" --quiet --locked --profile prove --workspace "${@:2}"; }
 alone() { built test "$@" -- --nocapture --test-threads 1; }
 
 compile() {
-    built build --bins && built test --no-run --test schedule --test policies --test random --test storage --test model \
+    built build --bins && built test --no-run --test schedule --test policies --test random --test properties --test storage --test model \
         --test checker --test deploy --test failover --test browser --test measured --test security --test replay --test simulation
 }
 
@@ -62,6 +62,7 @@ REVOCATIONS=$(($(share 5) / 8 + 1)) prove security built test --test security --
 KILLS=$(($(share 10) / 7 + 1)) prove measured alone --test measured
 # Seven parsers, two at a time. The seed is fixed, as in the simulation, so a new failure is caused by a change of the code.
 SEED=${SEED:-1} FUZZ_SECONDS=$(($(share 8) * 2 / 7 + 1)) prove fuzz built test --test replay -- --nocapture --test-threads 2
+PROPERTY_SECONDS=$(share 8) prove properties alone --test properties
 SIM_SECONDS=$(share 15) prove simulation alone --test simulation
 prove faults faults
 

@@ -36,6 +36,25 @@ pub(crate) struct ScriptRunner {
     now: Timestamp,
     sessions: BTreeMap<String, SessionId>,
     releaser: needs::Releaser,
+    /// Outcomes of the last entry.
+    outcomes: Vec<sched_core::command::Outcome>,
+}
+
+#[allow(dead_code, reason = "only the generator of tests/properties looks behind the output")]
+impl ScriptRunner {
+    pub(crate) fn tables(&self) -> &MemTables {
+        &self.tables
+    }
+
+    pub(crate) fn take_outcomes(&mut self) -> Vec<sched_core::command::Outcome> {
+        std::mem::take(&mut self.outcomes)
+    }
+
+    /// Parses the words that follow `submit`.
+    pub(crate) fn parse_spec(words: &str) -> sched_core::task::TaskSpec {
+        let line = Line::parse(words);
+        spec(&line, line.verb)
+    }
 }
 
 /// A line has the form `verb plain… key=value…`.
@@ -49,6 +68,7 @@ impl ScriptRunner {
             now,
             sessions: BTreeMap::new(),
             releaser: needs::Releaser::default(),
+            outcomes: Vec::new(),
         }
     }
 
@@ -152,6 +172,7 @@ impl ScriptRunner {
             let effects: Vec<String> = outcome.effects.iter().filter_map(show_effect).collect();
             let _ = writeln!(out, "{reply} [{}]", effects.join(", "));
         }
+        self.outcomes = outcomes;
         let mut findings = sched_core::check::check(&self.tables).expect("readable");
         findings.extend(sched_core::check::check_audit(&self.tables).expect("readable"));
         assert!(findings.is_empty(), "after {entry:?}:\n{findings:#?}");
@@ -413,13 +434,13 @@ impl ScriptRunner {
                 next: parse_next_run(line.options.get("next")),
             },
             "set-calendar" => Command::SetCalendar {
-                namespace: "default".into(),
+                namespace: line.options.get("namespace").copied().unwrap_or("default").into(),
                 name: word(0).into(),
                 calendar: Box::new(calendar(line)),
                 generation: line.number("gen"),
             },
             "delete-calendar" => Command::DeleteCalendar {
-                namespace: "default".into(),
+                namespace: line.options.get("namespace").copied().unwrap_or("default").into(),
                 name: word(0).into(),
                 generation: line.number("gen"),
             },

@@ -75,10 +75,13 @@ pub(super) fn parse_next_run(text: Option<&&str>) -> NextRun {
 pub(super) fn task_ref(word: &str) -> TaskRef {
     match word.parse() {
         Ok(id) => TaskRef::Id(TaskId(id)),
-        Err(_) => TaskRef::Name {
-            namespace: "default".into(),
-            name: word.into(),
-        },
+        Err(_) => {
+            let (namespace, name) = word.split_once('/').unwrap_or(("default", word));
+            TaskRef::Name {
+                namespace: namespace.into(),
+                name: name.into(),
+            }
+        }
     }
 }
 
@@ -130,7 +133,22 @@ pub(super) fn schedule(line: &Line<'_>) -> Schedule {
     } else if let Some(every) = line.number("every") {
         Schedule::Every {
             every_ms: every,
-            anchor: Timestamp::EPOCH,
+            anchor: line.timestamp("anchor").unwrap_or(Timestamp::EPOCH),
+        }
+    } else if let Some(fields) = line.options.get("cron") {
+        Schedule::Cron {
+            expr: fields.replace('_', " "),
+            zone: "UTC".into(),
+            dst: Default::default(),
+        }
+    } else if let Some(rule) = line.options.get("rrule") {
+        Schedule::Rrule {
+            rules: vec![(*rule).to_owned()],
+            dtstart: line.timestamp("dtstart").unwrap_or(Timestamp::EPOCH),
+            rdates: Vec::new(),
+            exdates: Vec::new(),
+            zone: "UTC".into(),
+            dst: Default::default(),
         }
     } else if let Some((parents, each)) = [("after", false), ("after_each", true)]
         .into_iter()
@@ -169,6 +187,8 @@ pub(super) fn labels(line: &Line<'_>, key: &str) -> BTreeMap<String, String> {
 
 pub(super) fn bounds(line: &Line<'_>) -> Bounds {
     Bounds {
+        not_before: line.timestamp("not_before"),
+        until: line.timestamp("until"),
         expires: line.timestamp("expires"),
         count: line.number("count"),
         jitter: line.number("jitter").map(|ms| Jitter { ms, seed: 1 }),
@@ -223,7 +243,7 @@ fn default_resolved_policy(spec: &TaskSpec) -> Policy {
         .unwrap_or_else(|e| panic!("{e}"))
 }
 
-fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
+pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
     let action = EncodedAction {
         queue: line.options.get("queue").map(|queue| (*queue).to_owned()),
         site: match line.options.get("site") {

@@ -1,0 +1,467 @@
+//! The only module that knows `core`: it reads the tables into a [`State`], and writes the leader's plans as words of a script.
+//!
+//! The plans are those of `core::plan`. The calls around them follow the node: its API for clients' commands, and its ticker, spool release
+//! and janitor for the leader's own.
+
+use crate::script::ScriptRunner;
+use crate::state::{self, Kind, Origin, Outcome, OutcomeKind, Phase, RunKey, State};
+use sched_core::apply::{LogPosition, apply_entry};
+use sched_core::calendar::Calendar;
+use sched_core::codec::{self, Kind as Record};
+use sched_core::command::{FireItem, LeaderHint, MissedRange, SpoolAction, SpoolOp};
+use sched_core::explain::{NextOccurrenceFacts, explain_task};
+use sched_core::ids::TaskRef;
+use sched_core::notice::{Event, Notification};
+use sched_core::plan::{self, WorkerRequirements};
+use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
+use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
+use sched_core::session::{DrainedWorker, Session};
+use sched_core::tables::{self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry};
+use sched_core::task::{
+    NextRun, NotifyEvent, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec, TaskStatus, compile_schedule,
+};
+use sched_core::validate::validate_task_spec;
+use sched_core::{Command, CommandWithOrigin, Entry, RunId, TaskId, Timestamp};
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+
+struct Utc;
+
+impl Zones for Utc {
+    fn zone(&self, _: &str) -> Option<jiff::tz::TimeZone> {
+        Some(jiff::tz::TimeZone::UTC)
+    }
+}
+
+pub(crate) fn policy_names() -> impl Iterator<Item = &'static str> {
+    POLICIES.iter().map(|policy| policy.name)
+}
+
+/// Reads an instant as `explain` prints it.
+pub(crate) fn parse_instant(text: &str) -> i64 {
+    text.parse::<Timestamp>().expect("an instant").as_millis()
+}
+
+/// The stored definition of a task.
+#[derive(PartialEq, Debug)]
+pub(crate) struct Definition(TaskSpec);
+
+impl Definition {
+    /// Returns the occurrences from `first` to `last`. tests/schedule compares this computation with other programs.
+    pub(crate) fn occurrences(&self, first: i64, last: i64) -> Vec<i64> {
+        let recurrence = compile(&self.0);
+        let after = |at: &i64| Some(recurrence.next_after(time(*at)).at()?.as_millis());
+        let times = std::iter::successors(after(&(first - 1)), after);
+        times.take_while(|at| *at <= last).collect()
+    }
+
+    pub(crate) fn has_same_schedule(&self, other: &Self) -> bool {
+        (&self.0.schedule, &self.0.bounds) == (&other.0.schedule, &other.0.bounds)
+    }
+
+    pub(crate) fn states(&self, policy: &str) -> bool {
+        self.0.policy.get(policy).is_some()
+    }
+
+    /// Returns the tasks of `after` or `after_each`, as a script names them.
+    pub(crate) fn parents_word(&self) -> Option<String> {
+        let Schedule::After { parents, .. } = &self.0.schedule else {
+            return None;
+        };
+        let word = |parent: &TaskRef| match parent {
+            TaskRef::Id(id) => id.to_string(),
+            TaskRef::Name { namespace, name } => format!("{namespace}/{name}"),
+        };
+        Some(parents.iter().map(word).collect::<Vec<_>>().join(","))
+    }
+}
+
+/// The replies and effects of a line.
+#[derive(Default)]
+pub(crate) struct Effects {
+    pub(crate) is_refused: bool,
+    /// Runs that have ended, and whether each has finished. Their records may be gone already.
+    pub(crate) ended: Vec<(RunKey, bool)>,
+    /// Runs that are reported to the address of `--heartbeat-url`.
+    pub(crate) heartbeats: Vec<RunKey>,
+}
+
+pub(crate) fn take_effects(runner: &mut ScriptRunner) -> Effects {
+    let mut effects = Effects::default();
+    for outcome in runner.take_outcomes() {
+        effects.is_refused |= outcome.reply.is_err();
+        for effect in outcome.effects {
+            match effect {
+                LeaderHint::RunClosed { run, state } => effects.ended.push((key(run), state == RunState::Finished)),
+                LeaderHint::Heartbeat { run, .. } => effects.heartbeats.push(key(run)),
+                _ => {}
+            }
+        }
+    }
+    effects
+}
+
+/// All tables at one time.
+#[derive(Default)]
+pub(crate) struct Records(MemTables);
+
+pub(crate) fn read_state(runner: &ScriptRunner, now: i64) -> State {
+    Records(runner.tables().clone()).into_state(now)
+}
+
+impl Records {
+    fn get<T: DeserializeOwned>(&self, key: &Key<'_>, kind: Record) -> Option<T> {
+        tables::read_record(&self.0, key, kind).expect("readable")
+    }
+
+    fn keys(&self, table: Table, (from, to): (Vec<u8>, Vec<u8>)) -> Vec<Vec<u8>> {
+        let pairs = self.0.scan(table, &from, &to, usize::MAX).expect("readable");
+        pairs.into_iter().map(|(key, _)| key).collect()
+    }
+
+    fn all<T: DeserializeOwned>(&self, table: Table, range: (Vec<u8>, Vec<u8>), kind: Record) -> Vec<(Vec<u8>, T)> {
+        let pairs = self.0.scan(table, &range.0, &range.1, usize::MAX).expect("readable");
+        let decoded = |(key, value): (_, Vec<u8>)| (key, codec::decode(kind, &value).expect("a record"));
+        pairs.into_iter().map(decoded).collect()
+    }
+
+    fn meta(&self) -> SchedulerMetadata {
+        self.get(&Key::Meta, Record::Meta).unwrap_or_default()
+    }
+
+    fn task(&self, id: u64) -> Option<(TaskSpec, TaskStatus)> {
+        let task: Task = self.get(&Key::Task(TaskId(id)), Record::Task)?;
+        Some((task.spec, self.get(&Key::Status(TaskId(id)), Record::TaskStatus)?))
+    }
+
+    /// Returns a table that differs, apart from those that record the time or the request itself.
+    pub(crate) fn changed_table(&self, other: &Self) -> Option<&'static str> {
+        let mut tables = Table::ALL.into_iter();
+        let is_exempt = |table| matches!(table, Table::Meta | Table::Audit | Table::Lists);
+        let changed = tables.find(|table| !is_exempt(*table) && self.0.dump(*table) != other.0.dump(*table));
+        changed.map(Table::name)
+    }
+
+    fn into_state(self, now: i64) -> State {
+        let everything = || (Vec::new(), vec![0xff; 32]);
+        let sessions = self.all::<Session>(Table::Sessions, Key::sessions_range(), Record::Session);
+        let drained = self.all::<DrainedWorker>(Table::Sessions, Key::drained_workers_range(), Record::Drained);
+        let is_in_contact = |session: &Session| !session.closing && session.silence.is_none();
+        let is_drained = |session: &Session| drained.iter().any(|(_, drained)| drained.worker == session.worker);
+        let sessions = || sessions.iter().map(|(_, session)| session);
+        let usable: Vec<_> = sessions().filter(|s| is_in_contact(s) && !is_drained(s)).collect();
+        let ids = self.keys(Table::Status, everything());
+        let ids = ids.iter().map(|key| tables::decode_task(key).expect("a task").0);
+        let runs = self.all::<Run>(Table::Runs, everything(), Record::Run);
+        let notifications = self.all::<Notification>(Table::Notices, Key::notices_range_from(0), Record::Notice);
+        let event = |(_, notification): (_, Notification)| match notification.event {
+            Event::Run { on, run, .. } if on == NotifyEvent::Recovery => Some((run.task.0, "recovery")),
+            Event::Miss { task, .. } => Some((task.0, "miss")),
+            _ => None,
+        };
+        State {
+            now,
+            is_shut_down: self.meta().shutdown.is_some(),
+            tasks: ids.map(|id| (id, self.show_task(id))).collect(),
+            runs: runs
+                .iter()
+                .map(|(_, run)| (key(run.id), show_run(run, &usable)))
+                .collect(),
+            workers: sessions().map(|s| (s.worker.clone(), is_in_contact(s))).collect(),
+            notifications: notifications.into_iter().filter_map(event).collect(),
+            records: self,
+        }
+    }
+
+    fn show_task(&self, id: u64) -> state::Task {
+        let (spec, status) = self.task(id).expect("a task");
+        let lines = self.all::<LedgerLine>(Table::Ledger, Key::ledger_range(TaskId(id), 0), Record::LedgerLine);
+        let numbered = |(key, line): (Vec<u8>, LedgerLine)| {
+            Some((tables::decode_u64(&key[key.len() - 8..])?, show_line(line.fact)?))
+        };
+        state::Task {
+            namespace: spec.namespace.clone(),
+            name: spec.name.clone(),
+            state: status.state.as_str(),
+            kind: match status.kind {
+                ScheduleKind::OneShot => Kind::Once,
+                ScheduleKind::Periodic => Kind::Recurring,
+                ScheduleKind::Manual => Kind::Manual,
+                ScheduleKind::Chained => Kind::Follower,
+            },
+            generation: status.generation,
+            is_paused: status.pause.is_some(),
+            next: match status.next {
+                NextRun::At(at) => Some(at.as_millis()),
+                NextRun::Never | NextRun::GaveUp { .. } => None,
+            },
+            parents: status.waits_for.iter().map(|id| id.0).collect(),
+            failing_since: status.recent.failing_since.map(Timestamp::as_millis),
+            runs_created: status.runs_created,
+            newest_run: status.newest_run,
+            ledger: lines.into_iter().filter_map(numbered).collect(),
+            ledger_lines: status.ledger_lines,
+            count: spec.bounds.count,
+            tries: status.policy.tries.max,
+            may_overlap: status.policy.overlap == OverlapPolicy::Allow,
+            group: status.policy.run.group.map(|group| (group.name, group.limit)),
+            definition: Definition(spec),
+        }
+    }
+
+    fn calendars(&self, spec: &TaskSpec) -> Calendars {
+        let compiled = |name: &String| {
+            let calendar: Calendar = self.get(&Key::Calendar(&spec.namespace, name), Record::Calendar)?;
+            let times = ClosedTimes::compile(&calendar.spec, &Utc).expect("a valid calendar");
+            Some((name.clone(), Arc::new(times)))
+        };
+        let named = spec.bounds.calendars.iter().filter_map(compiled).collect();
+        Calendars::new(named, self.meta().calendar_generation)
+    }
+
+    /// Returns the first run time of the words that follow `submit`, or `None` if the API refuses them.
+    pub(crate) fn plan_first_run(&self, words: &str, now: i64) -> Option<String> {
+        let spec = ScriptRunner::parse_spec(words);
+        let policy = validate_task_spec(&spec, &Policy::default()).ok()?;
+        let (recurrence, calendars) = (compile_schedule(&spec, &Utc).ok()?, self.calendars(&spec));
+        let occurrences = Occurrences::new(&recurrence, &calendars);
+        let first = plan::first_run(&spec.schedule, &occurrences, &policy, false, time(now));
+        first.ok().map(next_word)
+    }
+
+    /// Returns the last words of an `update` to this definition, or `None` if the API refuses it.
+    pub(crate) fn plan_update(&self, id: u64, words: &str, now: i64) -> Option<String> {
+        let ((stored, status), spec) = (self.task(id)?, ScriptRunner::parse_spec(words));
+        validate_task_spec(&spec, &Policy::default()).ok()?;
+        let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
+        let mut planned = format!("gen={}", status.generation);
+        if is_renamed || !Definition(spec).has_same_schedule(&Definition(stored)) {
+            planned += &format!(" next={}", self.plan_first_run(words, now)?);
+        }
+        Some(planned)
+    }
+
+    pub(crate) fn plan_resume(&self, id: u64, now: i64) -> Option<String> {
+        let (spec, status) = self.task(id)?;
+        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let next = next_word(plan::run_time_on_resume(&spec.schedule, &recurrence, time(now)));
+        let missed = plan::missed_during_pause(&status, &mut Occurrences::new(&recurrence, &calendars), time(now));
+        let missed = missed.map(|range| format!(" paused={}", missed_word(&range)));
+        let (generation, missed) = (status.generation, missed.unwrap_or_default());
+        Some(format!("resume {id} gen={generation} next={next}{missed}"))
+    }
+
+    pub(crate) fn plan_backfill(&self, id: u64, from: i64, to: i64, now: i64) -> Option<String> {
+        let (spec, status) = self.task(id)?;
+        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let occurrences = Occurrences::new(&recurrence, &calendars);
+        let times = plan::plan_backfill(&occurrences, time(from), time(to), time(now)).ok()?;
+        let (generation, times) = (status.generation, times_word(&times));
+        Some(format!("backfill {id} gen={generation} times={times}"))
+    }
+
+    /// Returns the times and entries of the waiting queue.
+    fn waiting(&self) -> Vec<(Timestamp, WaitingEntry)> {
+        let (from, to) = Key::waiting_range_until(Timestamp::MAX);
+        let pairs = tables::scan_waiting_queue(&self.0, &from, &to, 100_000).expect("readable");
+        let entry = |(key, _): (Vec<u8>, _)| tables::decode_waiting_queue_key(&key).expect("an entry");
+        pairs.into_iter().map(entry).collect()
+    }
+
+    /// Returns when the ticker wakes up next.
+    pub(crate) fn next_due(&self) -> Option<i64> {
+        let first = self.waiting().into_iter().map(|(at, _)| at.as_millis()).min();
+        first.filter(|_| self.meta().shutdown.is_none())
+    }
+
+    /// Returns one round of the leader's duties: the oldest operation of the spool, or all that is due. Each line has its task.
+    pub(crate) fn plan_round(&self, leader_since: i64, now: i64) -> Vec<(Option<u64>, String)> {
+        let meta = self.meta();
+        if meta.shutdown.is_some() {
+            return Vec::new();
+        }
+        if let Some(op) = self.get::<SpoolOp>(&Key::Spool(meta.spool_head), Record::SpoolOp) {
+            let task = match op.action {
+                SpoolAction::Enqueue(id) => self.task(id.0),
+                _ => None,
+            };
+            let (next, generation) = task.map_or((NextRun::Never, 0), |(spec, status)| {
+                let next = plan::run_time_on_resume(&spec.schedule, &compile(&spec), time(now));
+                (next, status.generation)
+            });
+            let line = format!("drain {}>{} gen={generation}", meta.spool_head, next_word(next));
+            return vec![(None, line)];
+        }
+        let due = self.waiting().into_iter().filter(|(at, _)| *at <= time(now));
+        let line = |(_, entry)| match entry {
+            WaitingEntry::Run(run) => (Some(run.task.0), format!("due {run}")),
+            WaitingEntry::Task(id) => (Some(id.0), self.plan_due_task(id, leader_since, now)),
+        };
+        // As in an entry of the ticker, fires come first.
+        let mut lines: Vec<_> = due.map(line).collect();
+        lines.sort_by_key(|(_, line)| !line.starts_with("fire"));
+        lines
+    }
+
+    fn plan_due_task(&self, id: TaskId, leader_since: i64, now: i64) -> String {
+        let (spec, status) = self.task(id.0).expect("a waiting task has a record");
+        if status.pause.is_some() {
+            return self.plan_resume(id.0, now).expect("a task");
+        }
+        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let item = plan::plan_fire(id, &status, &mut Occurrences::new(&recurrence, &calendars), time(now));
+        fire_line(&item.expect("a due task can be fired"), leader_since)
+    }
+
+    /// Returns the janitor's line, if anything has expired.
+    pub(crate) fn plan_retention(&self, now: i64) -> Option<String> {
+        let keys = self.keys(Table::Ended, Key::task_expiries_range_until(time(now)));
+        let id = |key: &Vec<u8>| tables::decode_trailing_task_id(key).expect("a task").to_string();
+        (!keys.is_empty()).then(|| format!("retain {}", keys.iter().map(id).collect::<Vec<_>>().join(" ")))
+    }
+
+    pub(crate) fn explain(&self, id: u64) -> Option<String> {
+        let (spec, status) = self.task(id)?;
+        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        let ahead = NextOccurrenceFacts::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
+        Some(explain_task(&self.0, TaskId(id), &ahead).expect("readable")?.join("\n"))
+    }
+
+    /// Submits the stored definitions of tasks to an empty cluster, each as soon as it is accepted, and without calendars.
+    pub(crate) fn export_to_empty_cluster(&self, mut ids: Vec<u64>, now: i64) -> State {
+        let (mut empty, mut index) = (MemTables::new(), 0);
+        for _ in 0..ids.len() {
+            ids.retain(|id| {
+                let (mut spec, status) = self.task(*id).expect("a task");
+                spec.bounds.calendars.clear();
+                let (spec, policy, first) = (Box::new(spec), Box::new(status.policy), NextRun::At(time(now + 1)));
+                let items = vec![CommandWithOrigin::from_leader(Command::Submit { spec, policy, first })];
+                let (term, now) = (1, time(now));
+                index += 1;
+                let mut staged = StagedView::new(&empty);
+                let outcomes = apply_entry(&mut staged, LogPosition { index, term }, &Entry { term, now, items });
+                let changes = staged.into_changes();
+                empty.write(changes);
+                outcomes.expect("readable")[0].reply.is_err()
+            });
+        }
+        Self(empty).into_state(now)
+    }
+}
+
+fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
+    let origin = match run.occurrence {
+        RunOrigin::Manual(_) => Origin::Hand,
+        RunOrigin::Backfill(_) => Origin::Backfill,
+        RunOrigin::Scheduled | RunOrigin::CatchUp => Origin::Schedule,
+    };
+    let phase = match run.state {
+        RunState::Ready => Phase::Ready,
+        RunState::Delayed { until } => Phase::Delayed(until.as_millis()),
+        RunState::Blocked => Phase::Blocked,
+        RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded => Phase::Executing,
+        RunState::Lost { .. } => Phase::Lost,
+        RunState::Finished => Phase::Finished,
+        RunState::Failed | RunState::Terminated => Phase::Failed,
+        _ => Phase::Waiting,
+    };
+    let attempt = run
+        .attempts
+        .last()
+        .filter(|_| matches!(phase, Phase::Executing | Phase::Lost));
+    let requirements = WorkerRequirements::from_run(run);
+    let suitable = sessions
+        .iter()
+        .filter(|s| !run.state.is_terminal() && requirements.allows_session(s));
+    state::Run {
+        origin,
+        is_backfill: origin == Origin::Backfill,
+        scheduled_at: run.scheduled_at.as_millis(),
+        day: run.scheduled_at.as_millis(),
+        phase,
+        attempts: run.attempts_count,
+        attempt: attempt.map(|attempt| (attempt.token.to_string(), attempt.worker.clone())),
+        is_stopping: run.stopping.is_some(),
+        needs_grant: matches!(run.state, RunState::Assigned { .. }),
+        group: run.policy.group.clone().map(|group| (group.name, group.limit)),
+        parent: run.parent().map(|parent| parent.number),
+        is_parent: run.is_parent(),
+        workers: suitable.map(|session| session.worker.clone()).collect(),
+    }
+}
+
+fn show_line(line: LedgerLineContent) -> Option<Outcome> {
+    let (first, last, count, kind) = match line {
+        LedgerLineContent::Missed { first, last, count, .. } => (first, last, count, OutcomeKind::Missed),
+        LedgerLineContent::Closed { first, last, count, .. } => (first, last, count, OutcomeKind::Skipped),
+        LedgerLineContent::Skipped {
+            scheduled_at: at,
+            reason,
+        } if reason.contains("overlap") => (at, at, 1, OutcomeKind::Overlap),
+        LedgerLineContent::Skipped { scheduled_at: at, .. } => (at, at, 1, OutcomeKind::Skipped),
+        _ => return None,
+    };
+    let (first, last) = (first.as_millis(), last.as_millis());
+    Some(Outcome {
+        first,
+        last,
+        count,
+        kind,
+    })
+}
+
+fn fire_line(item: &FireItem, leader_since: i64) -> String {
+    let (cursor, next) = (item.cursor.as_millis(), next_word(item.next));
+    let mut line = format!("fire {} gen={} cursor={cursor} next={next}", item.task, item.generation);
+    if !item.runs.is_empty() {
+        line += &format!(" runs={}", times_word(&item.runs));
+    }
+    if let Some(range) = &item.missed {
+        line += &format!(" missed={}", missed_word(range));
+    }
+    if let Some(range) = &item.closed {
+        let (first, last) = (range.first.as_millis(), range.last.as_millis());
+        line += &format!(" closed={}:{first}..{last}/{}", range.calendar, range.count);
+    }
+    if item.calendars > 0 {
+        line += &format!(" calendars={}", item.calendars);
+    }
+    if leader_since > 0 {
+        line += &format!(" leader_since={leader_since}");
+    }
+    line
+}
+
+fn compile(spec: &TaskSpec) -> Recurrence {
+    compile_schedule(spec, &Utc).expect("a stored schedule compiles")
+}
+
+fn time(ms: i64) -> Timestamp {
+    Timestamp::from_millis(ms)
+}
+
+fn key(run: RunId) -> RunKey {
+    (run.task.0, run.number)
+}
+
+fn next_word(next: NextRun) -> String {
+    match next {
+        NextRun::At(at) => at.as_millis().to_string(),
+        NextRun::Never => "never".into(),
+        NextRun::GaveUp { .. } => panic!("the search gave up on a simple schedule"),
+    }
+}
+
+fn times_word(times: &[Timestamp]) -> String {
+    let words: Vec<_> = times.iter().map(|at| at.as_millis().to_string()).collect();
+    words.join(",")
+}
+
+fn missed_word(range: &MissedRange) -> String {
+    format!(
+        "{}..{}/{}",
+        range.first.as_millis(),
+        range.last.as_millis(),
+        range.count
+    )
+}

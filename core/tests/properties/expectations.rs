@@ -1,0 +1,796 @@
+//! What a user may expect. Each function is one property; it comes from docs/ and not from the code.
+//!
+//! When one fails, decide whether the product or the expectation is wrong. An exception needs a sentence in docs/.
+
+use crate::cluster::parse_instant;
+use crate::state::{Kind, Origin, OutcomeKind, Phase, Run, RunKey, State, Task, run_word};
+use crate::world::{DISPATCHED, ENDED, Event, Trace};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(crate) struct Violation {
+    /// Position of the event that shows it.
+    pub(crate) at: usize,
+    pub(crate) message: String,
+}
+
+type Verdict = Result<(), Violation>;
+pub(crate) type Property = (&'static str, fn(&Trace) -> Verdict);
+
+macro_rules! properties {
+    ($($name:ident,)*) => { &[$((stringify!($name), $name),)*] };
+}
+
+pub(crate) const PROPERTIES: &[Property] = properties![
+    invariants_hold,
+    paused_task_starts_nothing,
+    every_occurrence_has_one_outcome,
+    count_is_never_exceeded,
+    no_occurrence_runs_twice,
+    runs_overlap_only_if_allowed,
+    backfill_displaces_no_occurrence,
+    backfill_leaves_health_alone,
+    backfill_repeats_nothing_that_finished,
+    followed_run_has_one_outcome,
+    follower_knows_its_day,
+    follower_skips_nothing_by_default,
+    follower_does_not_end_in_silence,
+    export_gives_the_same_tasks,
+    same_definition_changes_nothing,
+    newest_run_is_kept,
+    group_keeps_its_limit,
+    group_with_capacity_blocks_nothing,
+    retry_starts_a_waiting_run,
+    tries_keep_the_present_limit,
+    rejection_changes_nothing,
+    repetition_changes_nothing,
+    namespaces_are_independent,
+    explain_tells_the_future,
+    everything_ends,
+];
+
+macro_rules! ensure {
+    ($holds:expr, $($message:tt)*) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err(format!($($message)*));
+        }
+    };
+}
+
+fn for_each_event<'a>(trace: &'a Trace, mut check: impl FnMut(&'a Event) -> Result<(), String>) -> Verdict {
+    let mut events = trace.events.iter().enumerate();
+    events.try_for_each(|(at, event)| check(event).map_err(|message| Violation { at, message }))
+}
+
+/// Whether the event gives a task its schedule, or another one.
+fn sets_schedule(event: &Event, id: u64) -> bool {
+    match (event.before.tasks.get(&id), event.after.tasks.get(&id)) {
+        (Some(old), Some(new)) if old.state != "SPOOLED" => {
+            let is_asked = ["update-schedule", "move"].iter().any(|verb| event.is_accepted(verb));
+            // `H` in a cron expression depends on the name.
+            let is_renamed = old.name != new.name && new.kind == Kind::Recurring;
+            is_renamed || is_asked && event.task == Some(id) && !old.definition.has_same_schedule(&new.definition)
+        }
+        (_, new) => new.is_some(),
+    }
+}
+
+/// The invariants of `core::check` hold, nothing panics, and the leader's duties come to rest.
+fn invariants_hold(trace: &Trace) -> Verdict {
+    let at = trace.events.len();
+    let violation = |(_, message): &(_, String)| Violation {
+        at,
+        message: message.clone(),
+    };
+    trace.panic.as_ref().map(violation).map_or(Ok(()), Err)
+}
+
+/// No attempt starts while its task is paused, and its schedule creates no run.
+fn paused_task_starts_nothing(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (id, ..) in event.tasks().filter(|(_, old, new)| old.is_paused && new.is_paused) {
+            ensure!(
+                event.started_runs().all(|(key, _)| key.0 != id),
+                "a run of paused task {id} starts"
+            );
+            let has_new_run = event.new_runs(id).any(|(_, run)| run.origin == Origin::Schedule);
+            ensure!(!has_new_run, "the schedule of paused task {id} creates a run");
+        }
+        Ok(())
+    })
+}
+
+/// The occurrences of one task.
+#[derive(Default)]
+struct Account {
+    /// Those that have come due and have no outcome.
+    open: BTreeSet<i64>,
+    /// Those of a new schedule from its plan to its acceptance. They may get an outcome.
+    optional: BTreeSet<i64>,
+    decided: BTreeSet<i64>,
+    count: u64,
+}
+
+/// Each occurrence of a recurring task gets one run or is counted in one ledger line, unless the task is dequeued first. Nothing else is.
+fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
+    let mut accounts: BTreeMap<u64, Account> = BTreeMap::new();
+    let recurs = |task: &Task| task.kind == Kind::Recurring && task.is_active();
+    for_each_event(trace, |event| {
+        let now = event.after.now;
+        for (id, new) in &event.after.tasks {
+            let (account, old) = (accounts.entry(*id).or_default(), event.before.tasks.get(id));
+            let old = old.filter(|old| recurs(old));
+            if let Some(old) = old.filter(|old| now > event.before.now && old.count.is_none_or(|n| account.count < n)) {
+                account
+                    .open
+                    .extend(old.definition.occurrences(event.before.now + 1, now));
+            }
+            if recurs(new) && sets_schedule(event, *id) {
+                account.optional.extend(new.definition.occurrences(now - 1, now));
+            }
+            for outcome in event.new_outcomes(*id) {
+                account.count += outcome.count;
+                // The run of a new schedule `now` is no occurrence of the old one.
+                if old.is_none() || new.kind != Kind::Recurring && outcome.kind == OutcomeKind::Run {
+                    continue;
+                }
+                let range = outcome.first..=outcome.last;
+                let times = account.open.range(range.clone()).chain(account.optional.range(range));
+                let times: BTreeSet<i64> = times.filter(|at| !account.decided.contains(at)).copied().collect();
+                let found = times.len() as u64;
+                ensure!(
+                    found == outcome.count,
+                    "task {id} records {outcome:?}, but {found} such occurrences are open"
+                );
+                account.open.retain(|at| !times.contains(at));
+                account.decided.extend(times);
+            }
+            for _ in 0..event.unseen_runs(*id) {
+                account.count += 1;
+                account.decided.extend(account.open.pop_first());
+            }
+            let is_counted_out = |task: &Task| task.count.is_some_and(|count| account.count >= count);
+            if new.state == "TERMINATED" || is_counted_out(new) || old.is_some_and(is_counted_out) {
+                account.open.clear();
+            }
+            let open = &account.open;
+            ensure!(
+                open.is_empty() || !new.is_up_to_date(now),
+                "task {id} has no outcome for {open:?}"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// `--count` limits the occurrences of a task, whether they run or not.
+fn count_is_never_exceeded(trace: &Trace) -> Verdict {
+    let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        for (id, old, new) in event.tasks() {
+            let added = event.new_outcomes(id).iter().map(|outcome| outcome.count).sum::<u64>() + event.unseen_runs(id);
+            let count = counts.entry(id).or_default();
+            // Only occurrences in time count: those of an earlier schedule `after_each` do not.
+            *count += if old.kind == Kind::Recurring { added } else { 0 };
+            let limit = old.count.zip(new.count).map_or(u64::MAX, |(old, new)| old.max(new));
+            ensure!(
+                added == 0 || *count <= limit,
+                "task {id} has had {count} of {limit} occurrences"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// A schedule creates one run for an occurrence, and one in all if the task runs once. A finished run stays finished.
+fn no_occurrence_runs_twice(trace: &Trace) -> Verdict {
+    let mut seen: BTreeSet<(u64, Option<i64>)> = BTreeSet::new();
+    for_each_event(trace, |event| {
+        for (id, task) in event.after.tasks.iter().filter(|(_, task)| task.kind != Kind::Follower) {
+            if sets_schedule(event, *id) {
+                seen.remove(&(*id, None));
+            }
+            for (key, run) in event.new_runs(*id).filter(|(_, run)| run.origin == Origin::Schedule) {
+                let occurrence = (task.kind == Kind::Recurring).then_some(run.scheduled_at);
+                ensure!(
+                    seen.insert((*id, occurrence)),
+                    "run {} repeats an occurrence",
+                    run_word(key)
+                );
+            }
+        }
+        for (key, _) in event.before.runs.iter().filter(|(_, run)| run.phase == Phase::Finished) {
+            let stays = event.after.runs.get(key).is_none_or(|run| run.phase == Phase::Finished);
+            ensure!(stays, "finished run {} begins again", run_word(*key));
+        }
+        Ok(())
+    })
+}
+
+/// A run starts beside another one of its task only with `--overlap allow` or `backfill --at-once`. With `--each-worker` the rule holds
+/// for each worker, which is not checked here.
+fn runs_overlap_only_if_allowed(trace: &Trace) -> Verdict {
+    let mut at_once: BTreeSet<RunKey> = BTreeSet::new();
+    for_each_event(trace, |event| {
+        if let Some(id) = event.task.filter(|_| event.line.contains(" at-once")) {
+            at_once.extend(event.new_runs(id).map(|(key, _)| key));
+        }
+        let is_bound = |key: &RunKey, run: &Run| run.parent.is_none() && !run.is_parent && !at_once.contains(key);
+        for (key, _) in event.started_runs().filter(|(key, run)| is_bound(key, run)) {
+            let task = &event.after.tasks[&key.0];
+            if task.may_overlap || task.definition.states("each_worker") {
+                continue;
+            }
+            for (other, beside) in event
+                .after
+                .runs_of(key.0)
+                .filter(|(other, run)| *other != key && is_bound(other, run))
+            {
+                ensure!(
+                    beside.phase != Phase::Executing,
+                    "run {} starts beside {}",
+                    run_word(key),
+                    run_word(other)
+                );
+            }
+        }
+        Ok(())
+    })
+}
+
+/// A regular occurrence is not skipped because of a backfill. It waits at most for a run of it that is under way.
+fn backfill_displaces_no_occurrence(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (id, _, task) in event
+            .tasks()
+            .filter(|(_, old, _)| old.kind == Kind::Recurring && event.command() == "fire")
+        {
+            let regular = |state: &State| {
+                state
+                    .runs_of(id)
+                    .filter(|(_, run)| !run.is_backfill && !run.has_ended())
+                    .count()
+            };
+            if regular(&event.before) > 0 || task.is_paused {
+                continue;
+            }
+            let first_run = event.new_runs(id).find(|(_, run)| !run.has_ended());
+            let is_skipped = event
+                .new_outcomes(id)
+                .iter()
+                .any(|outcome| outcome.kind == OutcomeKind::Overlap);
+            ensure!(
+                !is_skipped || first_run.is_some(),
+                "task {id} skips an occurrence, and has no regular run"
+            );
+            let is_deferred = first_run.is_some_and(|(_, run)| run.phase == Phase::Waiting);
+            let is_under_way = |run: &Run| matches!(run.phase, Phase::Ready | Phase::Blocked | Phase::Executing);
+            let is_busy = event.after.runs_of(id).any(|(_, run)| is_under_way(run));
+            ensure!(
+                !is_deferred || is_busy,
+                "task {id} defers an occurrence, and no run is under way"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// The runs of a backfill neither make a task fail nor recover, and send no heartbeat.
+fn backfill_leaves_health_alone(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let is_backfill = |key: &RunKey| event.before.runs.get(key).is_some_and(|run| run.is_backfill);
+        for (id, old, new) in event.tasks() {
+            let has_changed =
+                |key: &RunKey, run: &Run| event.after.runs.get(key).is_none_or(|new| new.phase != run.phase);
+            let mut runs = event.before.runs.iter();
+            let has_regular_change = runs.any(|(key, run)| key.0 == id && !run.is_backfill && has_changed(key, run));
+            if has_regular_change
+                || !event
+                    .effects
+                    .ended
+                    .iter()
+                    .any(|(key, _)| key.0 == id && is_backfill(key))
+            {
+                continue;
+            }
+            let sent = &event.after.notifications[event.before.notifications.len()..];
+            ensure!(
+                !sent.contains(&(id, "recovery")),
+                "a backfill of task {id} sends `recovery`"
+            );
+            ensure!(
+                old.failing_since == new.failing_since,
+                "a backfill changes whether task {id} is failing"
+            );
+        }
+        ensure!(
+            !event.effects.heartbeats.iter().any(is_backfill),
+            "a backfill sends a heartbeat"
+        );
+        Ok(())
+    })
+}
+
+/// A backfill leaves out the occurrences that have finished within the last 400 days, even if their runs are deleted.
+fn backfill_repeats_nothing_that_finished(trace: &Trace) -> Verdict {
+    const REMEMBERED_MS: i64 = 400 * 86_400_000;
+    let mut finished: BTreeSet<(u64, i64)> = BTreeSet::new();
+    for_each_event(trace, |event| {
+        for (key, is_finished) in &event.effects.ended {
+            let recurs = event
+                .before
+                .tasks
+                .get(&key.0)
+                .is_some_and(|task| task.kind == Kind::Recurring);
+            let run = event
+                .before
+                .runs
+                .get(key)
+                .filter(|run| *is_finished && recurs && run.origin != Origin::Hand);
+            finished.extend(run.map(|run| (key.0, run.scheduled_at)));
+        }
+        let Some(id) = event.task else { return Ok(()) };
+        if event.is_accepted("delete-history") {
+            finished.retain(|(task, _)| *task != id);
+        }
+        for (key, run) in event.new_runs(id).filter(|(_, run)| run.origin == Origin::Backfill) {
+            let is_repeated =
+                finished.contains(&(id, run.scheduled_at)) && event.after.now - run.scheduled_at < REMEMBERED_MS;
+            ensure!(
+                !is_repeated,
+                "run {} repeats {}, which has finished",
+                run_word(key),
+                run.scheduled_at
+            );
+        }
+        Ok(())
+    })
+}
+
+/// Returns the runs that end in an event and that a task follows.
+fn followed_runs<'a>(event: &'a Event, follower: &'a Task) -> impl Iterator<Item = RunKey> + 'a {
+    let ended = event.effects.ended.iter().map(|(key, _)| *key);
+    let is_child = |key: &RunKey| match event.before.runs.get(key) {
+        Some(run) => run.parent.is_some(),
+        None => event.command() == "expand",
+    };
+    // A dequeued task is no longer followed.
+    let is_dequeued = |id| event.after.tasks.get(&id).is_none_or(|task| task.state == "TERMINATED");
+    ended.filter(move |key| {
+        follower.is_active() && follower.parents.contains(&key.0) && !is_child(key) && !is_dequeued(key.0)
+    })
+}
+
+/// Each end of a run gives each task with `--after-each` one run or one ledger line.
+fn followed_run_has_one_outcome(trace: &Trace) -> Verdict {
+    let mut open: BTreeMap<u64, i64> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        for (id, old, new) in event.tasks() {
+            if old.kind != Kind::Follower || new.kind != Kind::Follower || new.state == "TERMINATED" {
+                open.remove(&id);
+                continue;
+            }
+            let open = open.entry(id).or_default();
+            let outcomes =
+                event.new_outcomes(id).iter().map(|outcome| outcome.count).sum::<u64>() + event.unseen_runs(id);
+            *open += followed_runs(event, old).count() as i64 - outcomes as i64;
+            // One more line may say that nothing is left to follow.
+            if *open == -1 && new.parents.len() < old.parents.len().max(1) {
+                *open = 0;
+            }
+            ensure!(*open >= 0, "task {id} has more outcomes than runs to follow");
+            let is_idle = new.next.is_none() && !new.is_paused;
+            ensure!(
+                *open == 0 || !is_idle,
+                "task {id} has no outcome for {open} runs that it follows"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// The run of a follower learns the scheduled time of a run that it follows, and no two learn that of the same run.
+fn follower_knows_its_day(trace: &Trace) -> Verdict {
+    let mut days: BTreeMap<u64, Vec<Option<i64>>> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        for (id, old, new) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Follower) {
+            let days = days.entry(id).or_default();
+            let run_of = |key: RunKey| event.before.runs.get(&key).or_else(|| event.after.runs.get(&key));
+            days.extend(followed_runs(event, old).map(|key| run_of(key).map(|run| run.day)));
+            for (key, run) in event
+                .new_runs(id)
+                .filter(|(_, run)| run.origin == Origin::Schedule && new.kind == old.kind)
+            {
+                let position = |day| days.iter().position(|other| *other == day);
+                let Some(found) = position(Some(run.day)).or_else(|| position(None)) else {
+                    return Err(format!(
+                        "run {} learns {}, but follows one of {days:?}",
+                        run_word(key),
+                        run.day
+                    ));
+                };
+                days.remove(found);
+            }
+        }
+        Ok(())
+    })
+}
+
+/// A follower that states no `--overlap` loses no run because it is busy.
+fn follower_skips_nothing_by_default(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (id, old, _) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Follower) {
+            let is_skipped = event
+                .new_outcomes(id)
+                .iter()
+                .any(|outcome| outcome.kind == OutcomeKind::Overlap);
+            ensure!(
+                !is_skipped || old.definition.states("overlap"),
+                "task {id} skips a run that it follows"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// A follower that ends because the last task that it follows is dequeued says so in its ledger, which `--notify miss` reports.
+fn follower_does_not_end_in_silence(trace: &Trace) -> Verdict {
+    let mut lines_before: BTreeMap<u64, u64> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        for (id, old, new) in event
+            .tasks()
+            .filter(|(_, old, _)| old.kind == Kind::Follower && old.is_active())
+        {
+            let is_dequeued = |id| event.after.tasks.get(id).is_some_and(|task| task.state == "TERMINATED");
+            if sets_schedule(event, id) {
+                lines_before.remove(&id);
+            } else if new.parents.is_empty() && old.parents.iter().any(is_dequeued) {
+                lines_before.insert(id, old.ledger_lines);
+            }
+            let is_silent = new.state == "FINISHED" && lines_before.get(&id) == Some(&new.ledger_lines);
+            ensure!(
+                !is_silent,
+                "task {id} ends with the task that it follows, without a word"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// The stored definitions give an empty cluster the same named tasks, which wait for tasks with the same names.
+fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let state = &event.after;
+        let changes_names = matches!(
+            event.command(),
+            "submit" | "update" | "move" | "dequeue" | "retain" | "drain"
+        );
+        if !changes_names || state.tasks.values().all(|task| task.parents.is_empty()) {
+            return Ok(());
+        }
+        let exported = || state.tasks.iter().filter(|(_, task)| task.state != "TERMINATED");
+        // An id means nothing in another cluster.
+        let has_id = |word: String| word.split(',').any(|parent| !parent.contains('/'));
+        if exported().any(|(_, task)| task.name.is_none() || task.definition.parents_word().is_some_and(has_id)) {
+            return Ok(());
+        }
+        let copy = state
+            .records
+            .export_to_empty_cluster(exported().map(|(id, _)| *id).collect(), state.now);
+        let names = |state: &State, task: &Task| -> BTreeSet<_> {
+            let parents = task.parents.iter().filter_map(|id| state.tasks.get(id));
+            parents
+                .filter(|task| task.state != "TERMINATED")
+                .map(|task| task.name.clone())
+                .collect()
+        };
+        for (id, task) in exported().filter(|(_, task)| task.is_active() && !task.parents.is_empty()) {
+            let twin = copy
+                .tasks
+                .values()
+                .find(|twin| (&twin.namespace, &twin.name) == (&task.namespace, &task.name));
+            let Some(twin) = twin else {
+                return Err(format!("an empty cluster refuses the definition of task {id}"));
+            };
+            ensure!(
+                names(state, task).is_subset(&names(&copy, twin)),
+                "the copy of task {id} waits for other tasks"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// The definition of a named task that was not dequeued can be submitted again at any time, and changes nothing.
+fn same_definition_changes_nothing(trace: &Trace) -> Verdict {
+    let mut cleared: BTreeSet<String> = BTreeSet::new();
+    for_each_event(trace, |event| {
+        if event.is_accepted("clear-spool") {
+            let gone = event
+                .before
+                .tasks
+                .iter()
+                .filter(|(id, _)| !event.after.tasks.contains_key(id));
+            cleared.extend(gone.filter_map(|(_, task)| task.name.clone()));
+        }
+        let is_cleared = event.line.split(' ').nth(1).is_some_and(|name| cleared.contains(name));
+        let is_same = event.before.tasks == event.after.tasks && event.before.runs == event.after.runs;
+        ensure!(
+            event.verb != "submit-again" || is_cleared || is_same,
+            "the same definition changes or creates a task"
+        );
+        Ok(())
+    })
+}
+
+/// Retention deletes neither the newest run of a task that can still run, nor a run at the end of its `retry`.
+fn newest_run_is_kept(trace: &Trace) -> Verdict {
+    let mut retried: BTreeSet<RunKey> = BTreeSet::new();
+    for_each_event(trace, |event| {
+        retried.extend(event.run().filter(|_| event.is_accepted("retry")));
+        for (id, _, task) in event
+            .tasks()
+            .filter(|(.., task)| !task.has_ended() && event.verb != "delete-history")
+        {
+            let newest = (id, task.newest_run);
+            let is_deleted = event.before.runs.contains_key(&newest) && !event.after.runs.contains_key(&newest);
+            ensure!(
+                !is_deleted,
+                "run {} is deleted, and there is no newer one",
+                run_word(newest)
+            );
+        }
+        if let [(key, _)] = event.effects.ended[..] {
+            let is_deleted = retried.contains(&key) && !event.after.runs.contains_key(&key);
+            ensure!(!is_deleted, "run {} is deleted when its retry ends", run_word(key));
+        }
+        Ok(())
+    })
+}
+
+/// Returns the runs in a phase that share the group of a run.
+fn group_members(state: &State, of: RunKey, phase: Phase) -> impl Iterator<Item = (RunKey, u32)> {
+    let group = |key: &RunKey| Some((&state.tasks[&key.0].namespace, &state.runs[key].group.as_ref()?.0));
+    let members = state
+        .runs
+        .iter()
+        .filter(move |(key, run)| run.phase == phase && group(key) == group(&of));
+    members.filter_map(|(key, run)| Some((*key, run.group.as_ref()?.1)))
+}
+
+/// An attempt starts in the group that its task states now, and no more runs of a group execute than the highest of their limits.
+fn group_keeps_its_limit(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, run) in event.started_runs() {
+            let (word, stated) = (run_word(key), &event.after.tasks[&key.0].group);
+            ensure!(
+                run.parent.is_some() || run.group == *stated,
+                "run {word} starts in {:?}, not {stated:?}",
+                run.group
+            );
+            let limits: Vec<u32> = group_members(&event.after, key, Phase::Executing)
+                .map(|(_, limit)| limit)
+                .collect();
+            let limit = limits.iter().max().copied().unwrap_or(0) as usize;
+            ensure!(
+                limits.len() <= limit,
+                "run {word} is one of {} in a group of {limit}",
+                limits.len()
+            );
+        }
+        Ok(())
+    })
+}
+
+/// A run that has a worker is not blocked while fewer runs of its group execute than all the blocked ones allow.
+fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let state = &event.after;
+        let blocked = state
+            .runs
+            .iter()
+            .filter(|(_, run)| run.phase == Phase::Blocked && !run.workers.is_empty());
+        for (key, _) in blocked.filter(|_| event.line == DISPATCHED) {
+            let executing = group_members(state, *key, Phase::Executing).count();
+            let limit = group_members(state, *key, Phase::Blocked)
+                .map(|(_, limit)| limit)
+                .min()
+                .unwrap_or(0);
+            ensure!(
+                executing >= limit as usize,
+                "run {} is blocked, and {executing} of {limit} execute",
+                run_word(*key)
+            );
+        }
+        Ok(())
+    })
+}
+
+/// `retry` of a run that waits for its next try ends the wait.
+fn retry_starts_a_waiting_run(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let Some(key) = event.run().filter(|_| event.verb == "retry" && !event.is_repetition) else {
+            return Ok(());
+        };
+        let waits = |state: &State| {
+            let run = state
+                .runs
+                .get(&key)
+                .filter(|run| run.attempts > 0 && run.parent.is_none());
+            run.is_some_and(|run| matches!(run.phase, Phase::Delayed(until) if until > state.now))
+        };
+        ensure!(
+            !waits(&event.before) || !waits(&event.after),
+            "run {} still waits",
+            run_word(key)
+        );
+        Ok(())
+    })
+}
+
+/// A run that has failed as often as `--tries` now allows gets no other attempt, unless an operator asks for it.
+fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
+    let mut failures: BTreeMap<RunKey, u32> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        if let Some(key) = event.run() {
+            let was_executing = event
+                .before
+                .runs
+                .get(&key)
+                .is_some_and(|run| run.phase == Phase::Executing);
+            if event.is_accepted("fail") && was_executing {
+                *failures.entry(key).or_default() += 1;
+            } else if event.is_accepted("retry") || event.is_accepted("resolve") {
+                let is_child = |other: &RunKey| {
+                    event
+                        .before
+                        .runs
+                        .get(other)
+                        .is_some_and(|run| run.parent == Some(key.1))
+                };
+                failures.retain(|other, _| *other != key && !(other.0 == key.0 && is_child(other)));
+            }
+        }
+        for (key, _) in event.started_runs() {
+            let (failed, tries) = (
+                failures.get(&key).copied().unwrap_or(0),
+                event.after.tasks[&key.0].tries,
+            );
+            ensure!(
+                failed < tries,
+                "run {} starts after {failed} of {tries} tries",
+                run_word(key)
+            );
+        }
+        Ok(())
+    })
+}
+
+/// A refused command changes nothing.
+fn rejection_changes_nothing(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        if event.effects.is_refused {
+            changes_nothing(event)
+        } else {
+            Ok(())
+        }
+    })
+}
+
+/// A command that arrives again changes nothing.
+fn repetition_changes_nothing(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        if event.is_repetition {
+            changes_nothing(event)
+        } else {
+            Ok(())
+        }
+    })
+}
+
+fn changes_nothing(event: &Event) -> Result<(), String> {
+    let table = event.before.records.changed_table(&event.after.records);
+    table.map_or(Ok(()), |table| Err(format!("the table {table} changes")))
+}
+
+/// A command about a task changes no task or run of another namespace, although names and groups are the same there.
+fn namespaces_are_independent(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let Some(own) = event.task.and_then(|id| event.after.tasks.get(&id)) else {
+            return Ok(());
+        };
+        for (id, old) in event
+            .before
+            .tasks
+            .iter()
+            .filter(|(_, task)| task.namespace != own.namespace)
+        {
+            let is_same =
+                event.after.tasks.get(id) == Some(old) && event.before.runs_of(*id).eq(event.after.runs_of(*id));
+            ensure!(is_same, "task {id} in namespace {} changes", old.namespace);
+        }
+        Ok(())
+    })
+}
+
+/// While nobody changes a recurring task, its next occurrence is the one that `explain` announces, and there is none if it says so.
+fn explain_tells_the_future(trace: &Trace) -> Verdict {
+    let mut announced: BTreeMap<u64, Option<i64>> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        for (id, old, new) in event.tasks().filter(|(.., new)| new.kind == Kind::Recurring) {
+            // The leader's own end of a pause is part of the announcement, unless it comes late.
+            let is_late =
+                event.command() == "resume" && announced.get(&id).is_some_and(|at| *at < Some(event.after.now));
+            let is_early = event.command() == "resume" && event.before.records.next_due() > Some(event.after.now);
+            let is_changed = old.generation != new.generation && (!event.verb.is_empty() || is_late || is_early);
+            if is_changed
+                || !old.is_active()
+                || event.command() == "resume" && event.before.records.next_due().is_none()
+            {
+                announced.remove(&id);
+            } else if event.verb == "explain" && event.task == Some(id) {
+                let text = event.after.records.explain(id).unwrap_or_default();
+                let due = text
+                    .lines()
+                    .find_map(|line| line.strip_prefix("It is next due at ")?.strip_suffix('.'));
+                if due.is_some() || text.contains("no more occurrences") {
+                    announced.insert(id, due.map(parse_instant));
+                }
+            } else if let Some(at) = announced.get(&id).copied().filter(|_| event.command() == "fire") {
+                let outcomes = event.new_outcomes(id);
+                let Some(first) = outcomes.iter().min_by_key(|outcome| outcome.first) else {
+                    continue;
+                };
+                // A line about closed times may continue an older one.
+                let continues =
+                    first.kind == OutcomeKind::Skipped && at.is_some_and(|at| (first.first..=first.last).contains(&at));
+                let fits = at == Some(first.first) || continues || event.unseen_runs(id) > 0;
+                ensure!(
+                    fits,
+                    "task {id} was announced for {at:?}, and comes due at {}",
+                    first.first
+                );
+                announced.remove(&id);
+            } else if let Some(Some(at)) = announced.get(&id) {
+                ensure!(!new.has_ended(), "task {id} was announced for {at}, and ends before");
+            }
+        }
+        Ok(())
+    })
+}
+
+/// With workers and time every run ends, and no task waits for tasks that have all ended.
+fn everything_ends(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let (Some(open), state) = (event.line.strip_prefix(ENDED), &event.after) else {
+            return Ok(());
+        };
+        for (key, run) in state
+            .runs
+            .iter()
+            .filter(|(key, _)| open.split(' ').any(|word| word == run_word(**key)))
+        {
+            ensure!(run.has_ended(), "run {} stays {:?}", run_word(*key), run.phase);
+        }
+        for (id, task) in state
+            .tasks
+            .iter()
+            .filter(|(_, task)| !task.has_ended() && task.kind != Kind::Manual)
+        {
+            let is_busy = |id: u64| state.runs_of(id).any(|(_, run)| !run.has_ended());
+            let can_end = |id: &u64| {
+                state
+                    .tasks
+                    .get(id)
+                    .is_some_and(|parent| !parent.has_ended() || is_busy(*id))
+            };
+            let has_future = task.next.is_some() || is_busy(*id) || task.parents.iter().any(can_end);
+            ensure!(
+                has_future,
+                "task {id} stays {} and waits for nothing that can happen",
+                task.state
+            );
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,93 @@
+//! Checks what a user may expect ([`expectations`]) on random histories of all verbs and policies ([`history`]), against `apply` and the
+//! leader's plans. A failure is shrunk, and printed as a script for `testscripts/`.
+//!
+//! | variable | effect |
+//! |---|---|
+//! | `PROPERTY_SECONDS=1800` | goes on with further seeds for this long; with `SEED`, from that seed |
+//! | `SEED=n` | plays one history |
+//! | `PROPERTY=name` | checks one property |
+//! | `KEEP_GOING=1` | goes on after failures, and prints the first one of each property at each command |
+//!
+//! Left out: cluster settings, tokens, queues, slots of workers, time zones and `--on-closed`. tests/random and tests/schedule have those.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "these bans apply to the state machine, not to its tests"
+)]
+
+mod cluster;
+mod coverage;
+mod expectations;
+mod history;
+#[allow(dead_code, reason = "shared with tests/random")]
+#[path = "../random/rng.rs"]
+mod rng;
+#[path = "../script/mod.rs"]
+mod script;
+mod shrink;
+mod state;
+mod world;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// Histories of a default run. It goes on while pairs are missing.
+const HISTORIES: u64 = 300;
+/// Histories after which a missing pair is a failure.
+const HISTORIES_MAX: u64 = 3000;
+
+fn number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok().filter(|text| !text.is_empty())?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+}
+
+#[test]
+fn every_policy_has_values_to_generate() {
+    let generated: BTreeSet<_> = history::POLICY_VALUES.iter().map(|(name, _)| *name).collect();
+    assert_eq!(generated, cluster::policy_names().collect(), "see POLICY_VALUES");
+}
+
+#[test]
+fn properties_hold_for_all_pairs_of_features() {
+    let only = std::env::var("PROPERTY").ok().filter(|name| !name.is_empty());
+    let mut properties = expectations::PROPERTIES.to_vec();
+    properties.retain(|(name, _)| only.as_ref().is_none_or(|only| only == name));
+    assert!(!properties.is_empty(), "{only:?} is not a property");
+    let (first, duration) = (number("SEED"), number("PROPERTY_SECONDS").map(Duration::from_secs));
+    let is_replay = first.is_some() && duration.is_none();
+    let keeps_going = number("KEEP_GOING").is_some();
+    let (began, mut coverage) = (Instant::now(), coverage::Coverage::new());
+    let (mut failures, mut histories, mut lines) = (BTreeSet::new(), 0, 0);
+    for seed in first.unwrap_or(1).. {
+        let history = history::generate(seed);
+        let trace = world::play(&history);
+        coverage.add(&trace);
+        (histories, lines) = (histories + 1, lines + trace.events.len());
+        for property @ (name, check) in &properties {
+            let Err(violation) = check(&trace) else { continue };
+            let command = shrink::failing_command(&trace, &violation);
+            if failures.insert((*name, command.clone())) {
+                let script = shrink::script(&shrink::shrink(history.clone(), *property, &command), *property);
+                println!("\nSEED={seed} PROPERTY={name} fails:\n{script}");
+                assert!(keeps_going, "SEED={seed} PROPERTY={name}: {}", violation.message);
+            }
+        }
+        let is_covered = coverage.missing.is_empty() || histories >= HISTORIES_MAX;
+        let has_had_time = duration.map_or(histories >= HISTORIES, |duration| began.elapsed() >= duration);
+        if is_replay || has_had_time && (is_covered || !failures.is_empty()) {
+            break;
+        }
+    }
+    let (possible, missing) = (coverage.possible, coverage.missing);
+    println!(
+        "properties: {} on {histories} histories with {lines} lines; {} of {possible} pairs of features; {} s",
+        properties.len(),
+        possible - missing.len(),
+        began.elapsed().as_secs()
+    );
+    let missing: Vec<_> = missing.into_iter().filter(|_| !is_replay).collect();
+    assert!(
+        failures.is_empty() && missing.is_empty(),
+        "failed: {failures:?}\npairs that never met: {missing:?}"
+    );
+}

@@ -1,0 +1,156 @@
+//! What a user can see of the cluster, in plain values. Properties read nothing else.
+
+use crate::cluster::{Definition, Records};
+use std::collections::BTreeMap;
+
+/// Task id and run number.
+pub(crate) type RunKey = (u64, u64);
+
+pub(crate) fn run_word((task, number): RunKey) -> String {
+    format!("{task}:{number}")
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) now: i64,
+    pub(crate) is_shut_down: bool,
+    pub(crate) tasks: BTreeMap<u64, Task>,
+    pub(crate) runs: BTreeMap<RunKey, Run>,
+    /// Workers with a session, and whether the leader is in contact with each.
+    pub(crate) workers: BTreeMap<String, bool>,
+    /// Task and event of each notification, oldest first.
+    pub(crate) notifications: Vec<(u64, &'static str)>,
+    pub(crate) records: Records,
+}
+
+impl State {
+    /// Returns the runs of a task, without children.
+    pub(crate) fn runs_of(&self, task: u64) -> impl DoubleEndedIterator<Item = (RunKey, &Run)> {
+        let runs = self.runs.range((task, 0)..=(task, u64::MAX));
+        runs.filter(|(_, run)| run.parent.is_none())
+            .map(|(key, run)| (*key, run))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    Once,
+    Recurring,
+    Manual,
+    /// `--after-each`.
+    Follower,
+}
+
+#[derive(PartialEq, Debug)]
+pub(crate) struct Task {
+    pub(crate) namespace: String,
+    pub(crate) name: Option<String>,
+    /// As in docs/semantics.md.
+    pub(crate) state: &'static str,
+    pub(crate) kind: Kind,
+    pub(crate) generation: u64,
+    pub(crate) is_paused: bool,
+    pub(crate) next: Option<i64>,
+    /// Tasks that it still waits for or follows.
+    pub(crate) parents: Vec<u64>,
+    pub(crate) failing_since: Option<i64>,
+    pub(crate) runs_created: u64,
+    pub(crate) newest_run: u64,
+    /// Lines about occurrences without a run, by their numbers.
+    pub(crate) ledger: BTreeMap<u64, Outcome>,
+    /// Number of all lines ever written.
+    pub(crate) ledger_lines: u64,
+    pub(crate) count: Option<u64>,
+    pub(crate) tries: u32,
+    pub(crate) may_overlap: bool,
+    pub(crate) group: Option<(String, u32)>,
+    pub(crate) definition: Definition,
+}
+
+impl Task {
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(self.state, "FINISHED" | "FAILED" | "TERMINATED")
+    }
+
+    /// Whether it has left the spool and has not ended.
+    pub(crate) fn is_active(&self) -> bool {
+        matches!(self.state, "QUEUED" | "RUNNING")
+    }
+
+    /// Whether it announces that nothing is left to decide up to `now`.
+    pub(crate) fn is_up_to_date(&self, now: i64) -> bool {
+        !self.is_paused && self.next.is_none_or(|next| next > now)
+    }
+}
+
+/// The outcome of one or several occurrences.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct Outcome {
+    pub(crate) first: i64,
+    pub(crate) last: i64,
+    pub(crate) count: u64,
+    pub(crate) kind: OutcomeKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OutcomeKind {
+    Run,
+    Missed,
+    /// Skipped because of the overlap policy.
+    Overlap,
+    /// Skipped for another reason.
+    Skipped,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Origin {
+    /// The task's own schedule, or a run that it follows.
+    Schedule,
+    Hand,
+    Backfill,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Phase {
+    Ready,
+    /// Waits until this time.
+    Delayed(i64),
+    Blocked,
+    /// Waits for something else.
+    Waiting,
+    /// A worker has it, or its children run.
+    Executing,
+    Lost,
+    Finished,
+    /// Failed or cancelled.
+    Failed,
+}
+
+#[derive(PartialEq, Debug)]
+pub(crate) struct Run {
+    pub(crate) origin: Origin,
+    /// Whether a backfill asked for it, or for the run that it follows.
+    pub(crate) is_backfill: bool,
+    pub(crate) scheduled_at: i64,
+    /// The scheduled time that its action learns: for a follower, that of the run that it follows.
+    pub(crate) day: i64,
+    pub(crate) phase: Phase,
+    pub(crate) attempts: u32,
+    /// Token and worker of the attempt that a worker may still report.
+    pub(crate) attempt: Option<(String, String)>,
+    pub(crate) is_stopping: bool,
+    pub(crate) needs_grant: bool,
+    pub(crate) group: Option<(String, u32)>,
+    /// Number of its parent, if it is a child.
+    pub(crate) parent: Option<u64>,
+    /// Whether children do its work.
+    pub(crate) is_parent: bool,
+    /// Workers that could take it now.
+    pub(crate) workers: Vec<String>,
+}
+
+impl Run {
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(self.phase, Phase::Finished | Phase::Failed)
+    }
+}
