@@ -92,7 +92,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 27] = [
+const INVARIANTS: [Invariant; 28] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
@@ -115,6 +115,7 @@ const INVARIANTS: [Invariant; 27] = [
     group_counters_match_runs,
     parents_list_waiting_tasks,
     needs_are_indexed_and_hold_runs_back,
+    tasks_list_the_runs_to_follow,
     calendars_list_their_tasks,
     sources_have_a_status,
     task_list_indexes_match_tasks,
@@ -640,6 +641,26 @@ fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String
     let (from, to) = Key::need_indexes_range();
     if !state.index(Table::Groups).range(from..to).eq(&expected) {
         findings.push("the indexes of needs differ from tasks and runs".to_owned());
+    }
+}
+
+/// The copies of followed runs are those that the tasks list, and a task that has ended lists none.
+fn tasks_list_the_runs_to_follow(state: &State, findings: &mut Vec<String>) {
+    let mut expected = BTreeSet::new();
+    for (id, status) in &state.statuses {
+        expected.extend(
+            status
+                .to_follow
+                .clone()
+                .map(|number| Key::Followed(*id, number).encode()),
+        );
+        if status.state.is_ended() && !status.to_follow.is_empty() {
+            findings.push(format!("task {id} has ended, but still has runs to follow"));
+        }
+    }
+    let (from, to) = Key::all_followed_range();
+    if !state.index(Table::Groups).range(from..to).eq(&expected) {
+        findings.push("the runs to follow differ from the lists of the tasks".to_owned());
     }
 }
 

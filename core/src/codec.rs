@@ -96,6 +96,8 @@ pub enum Kind {
     Formation = 39,
     /// Backup: the head of a backup file.
     Backup = 40,
+    /// [`crate::follow::FollowedRun`].
+    FollowedRun = 44,
     /// Worker: a block of journal records.
     JournalBlock = 48,
 }

@@ -8,7 +8,7 @@ mod spool;
 
 pub use access::AccessChange;
 pub use effect::{LeaderHint, Outcome};
-pub use items::{AssignItem, CalendarSkippedRange, DueOccurrences, FireItem, MissedRange};
+pub use items::{AssignItem, CalendarSkippedRange, DueOccurrences, FireItem, MissedRange, NeededOccurrence};
 pub use resolution::LostRunOutcome;
 pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
@@ -19,7 +19,6 @@ use crate::codec::EncodedItem;
 use crate::config::Config;
 use crate::error::Rejection;
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
-use crate::needs::NeededOccurrence;
 use crate::notice::Alarm;
 use crate::run::RunResult;
 use crate::schedule::Schedule;
@@ -558,6 +557,8 @@ pub enum Reply {
         generation: u64,
         /// Whether an `Update` has found the definition that it would have written.
         unchanged: bool,
+        /// After `Dequeue`: the tasks that depend on it, by name, or by id if they have none.
+        dependents: Vec<String>,
     },
     /// Run after `Trigger`, `Retry`, `Cancel`, `Resolve`.
     Run {

@@ -378,7 +378,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         RunOrigin::Manual(_) => "requested at",
         RunOrigin::Backfill(_) => "a backfill for",
         RunOrigin::CatchUp => "a catch-up run due at",
-        RunOrigin::After { .. } => "following another run at",
+        RunOrigin::After { run, .. } => &format!("which follows run {run}, due at"),
     };
     let state = run.state.as_str();
     let mut lines = vec![format!("Run {id}, {origin} {}, is {state}.", run.scheduled_at)];

@@ -16,6 +16,7 @@ pub mod egress;
 mod error;
 pub mod explain;
 pub mod fleet;
+pub mod follow;
 pub mod hash;
 pub mod ids;
 pub mod lease;

@@ -10,9 +10,11 @@ pub const TEXT_BYTES_MAX: usize = 4 * 1024;
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 /// Output tail that is stored with a run's result, in bytes.
 pub const OUTPUT_TAIL_BYTES_MAX: usize = 16 * 1024;
-/// Largest result of a remote worker in bytes: it is replicated to every node.
+/// Largest result of a run in bytes: it is replicated to every node.
 pub const RESULT_BYTES_MAX: usize = 16 * 1024;
 /// Largest sum of the inputs of a run in bytes: they are copied into its record.
+pub const INPUTS_BYTES_MAX: usize = 64 * 1024;
+/// Results that one run gets as inputs, in bytes: they are stored with it, and sent with each attempt.
 pub const INPUTS_BYTES_MAX: usize = 64 * 1024;
 /// Queues that one worker serves.
 pub const WORKER_QUEUES_MAX: usize = 32;
@@ -91,6 +93,8 @@ pub const PARENTS_MAX: usize = 100;
 pub const NEEDS_MAX: usize = 16;
 /// Tasks that may wait for one task: all are released in one step.
 pub const DEPENDENTS_MAX: u32 = 1000;
+/// Ended runs that one task still has to follow: a whole backfill. Further ones get a ledger line.
+pub const RUNS_TO_FOLLOW_MAX: u64 = BACKFILL_MAX as u64;
 /// Occurrences that one backfill creates.
 pub const BACKFILL_MAX: usize = 1000;
 /// Ledger lines kept per task, in addition to its runs.

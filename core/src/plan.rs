@@ -420,7 +420,9 @@ pub fn plan_single_occurrence(
 
 /// Returns why a due occurrence does not run, as far as this does not depend on other occurrences.
 fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Option<String> {
-    if let Some(reason) = &status.fail_reason {
+    // A follower ends after the runs that it still has to follow.
+    let has_runs_to_follow = status.kind == ScheduleKind::Chained && !status.to_follow.is_empty();
+    if let Some(reason) = status.fail_reason.as_ref().filter(|_| !has_runs_to_follow) {
         return Some(reason.clone());
     }
     if let Some(expires) = status.bounds.expires.filter(|expires| *expires < now) {

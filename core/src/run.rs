@@ -48,6 +48,14 @@ impl RunOrigin {
             RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. }
         )
     }
+
+    /// Whether a backfill created the run, or the run that it follows.
+    pub fn is_backfill(&self) -> bool {
+        matches!(
+            self,
+            RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. }
+        )
+    }
 }
 
 /// State of a run.
@@ -222,7 +230,7 @@ pub struct RunResult {
     /// End of the output, at most [`crate::limits::OUTPUT_TAIL_BYTES_MAX`] bytes.
     #[serde(with = "serde_bytes")]
     pub output_tail: Vec<u8>,
-    /// With success, the result that a remote worker returns. Otherwise data that the next attempt needs. At most
+    /// With success, the result of the run. Otherwise data that the next attempt needs. At most
     /// [`crate::limits::RESULT_BYTES_MAX`] bytes.
     #[serde(with = "serde_bytes")]
     pub result: Vec<u8>,
@@ -244,9 +252,15 @@ impl RunResult {
         }
     }
 
-    /// Truncates fields to their limits: the reason and the result at the end, the output at the beginning.
+    /// Truncates fields to their limits: the reason at the end, the output at the beginning. A success with too large a result becomes a
+    /// failure, because a follower cannot tell a part of a result from all of it.
     #[must_use]
     pub fn truncate_to_limits(mut self) -> Self {
+        let most = limits::RESULT_BYTES_MAX;
+        if self.verdict == Verdict::Success && self.result.len() > most {
+            let reason = format!("its result has more than {most} bytes; keep it elsewhere, and pass on where it is");
+            (self.verdict, self.result) = (Verdict::Failure { reason }, Vec::new());
+        }
         if let Verdict::Failure { reason } | Verdict::Snooze { reason, .. } = &mut self.verdict {
             reason.truncate(truncate_reason(reason).len());
         }
@@ -318,7 +332,7 @@ pub struct Run {
     pub policy: RunPolicy,
     /// Namespace of the task, to which the group belongs.
     pub namespace: String,
-    /// Parameters of a manual trigger, passed to the process as `SCHED_PARAM_*`.
+    /// Parameters of a manual trigger or of the run that it follows, passed to the process as `SCHED_PARAM_*`.
     pub params: Vec<(String, String)>,
     /// Results of the runs that it follows or needs, by task name.
     pub inputs: Vec<(String, Vec<u8>)>,
@@ -442,6 +456,22 @@ impl Run {
     pub fn is_selective_in_group(&self) -> bool {
         let is_selective = self.queue.is_some() || !self.policy.placement.require.is_empty();
         is_selective && self.policy.group.is_some() && self.child.is_none() && !self.is_parent()
+    }
+
+    /// Returns the run that it follows.
+    pub fn followed_run(&self) -> Option<RunId> {
+        match self.occurrence {
+            RunOrigin::After { run, .. } => Some(run),
+            _ => None,
+        }
+    }
+
+    /// Returns the time for which it does its work, which its executor gets. All runs of a chain have that of the first one.
+    pub fn occurrence_time(&self) -> Timestamp {
+        match self.occurrence {
+            RunOrigin::After { scheduled_at, .. } => scheduled_at,
+            _ => self.scheduled_at,
+        }
     }
 
     /// Returns how much of its output the record keeps, in bytes.

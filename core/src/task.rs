@@ -23,6 +23,7 @@ use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// A task's definition: the part of a task that only `update` and `move` change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -334,8 +335,10 @@ pub struct TaskStatus {
     pub waits_on: RequiredOutcome,
     /// Why it fails without a run when it is due: a task that it waited for ended in the wrong way.
     pub fail_reason: Option<String>,
-    /// Number of parents' runs that it still has to follow, besides the one that it is due for.
-    pub to_follow: u32,
+    /// Numbers of the ended runs that it still has to follow, oldest first ([`crate::follow::FollowedRun`]).
+    pub to_follow: Range<u64>,
+    /// Whether it ends because it has lost the tasks that it followed, not because their schedules are over.
+    pub is_orphan: bool,
     /// Tasks that wait for the end of this one, or of its runs.
     pub dependents: u32,
     /// The next occurrence.

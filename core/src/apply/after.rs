@@ -5,12 +5,14 @@
 //! steps.
 
 use super::ctx::{ApplyContext, HandlerError};
+use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
-use crate::ids::{TaskId, TaskRef};
+use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
-use crate::schedule::RequiredOutcome;
+use crate::run::{Run, RunState};
+use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, Table, View, decode_trailing_task_id};
-use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
+use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 impl<V: View> ApplyContext<'_, V> {
     /// Finds the parents of a new task. The caller writes `status`.
@@ -84,12 +86,27 @@ impl<V: View> ApplyContext<'_, V> {
                 let mut new = old.clone();
                 new.dependents += 1;
                 self.set_status(parent, Some(&old), Some(&new))?;
+            } else if status.kind != ScheduleKind::Chained {
+                let input = self.input_from_ended_task(parent, &old)?;
+                self.add_input(id, status, &input)?;
             }
         }
-        if status.kind == ScheduleKind::Chained && status.waits_for.is_empty() && status.fail_reason.is_none() {
+        if status.kind != ScheduleKind::Chained {
+            return self.make_due_if_done_waiting(id, status);
+        }
+        if let Some(reason) = status.fail_reason.clone() {
+            status.is_orphan = true;
+            self.record_not_followed(id, status, (self.now(), self.now()), 1, reason);
+        } else if status.waits_for.is_empty() {
             status.fail_reason = Some("all tasks that it follows have ended".to_owned());
         }
-        self.make_due_if_done_waiting(id, status)
+        self.make_due_if_done_waiting(id, status)?;
+        self.make_due_for_run_to_follow(id, status)
+    }
+
+    fn input_from_ended_task(&self, id: TaskId, status: &TaskStatus) -> Result<(String, Vec<u8>), StorageFault> {
+        let newest = self.find_run(RunId::new(id, status.newest_run))?;
+        self.input_from(id, newest.as_ref().filter(|run| !run.occurrence.is_backfill()))
     }
 
     /// Makes a task due if it waits for nothing more, or its wait can no longer succeed.
@@ -118,83 +135,175 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(())
     }
 
-    /// Returns the waiting task that a key in its parent's list names.
-    fn read_dependent(&self, key: &[u8]) -> Result<(TaskId, TaskStatus), StorageFault> {
-        let child = decode_trailing_task_id(key)
-            .ok_or_else(|| StorageFault::Inconsistent("invalid key of a waiting task".into()))?;
+    /// Returns the tasks that are listed under a parent.
+    fn dependents(&self, parent: TaskId) -> Result<Vec<TaskId>, StorageFault> {
+        let (from, to) = Key::dependents_range(parent);
+        let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
+        let keys = self.staged.scan(Table::Groups, &from, &to, most)?;
+        let ids: Option<Vec<TaskId>> = keys.iter().map(|(key, _)| decode_trailing_task_id(key)).collect();
+        ids.ok_or_else(|| StorageFault::Inconsistent("invalid key of a waiting task".into()))
+    }
+
+    /// Returns the names of the tasks that depend on a task.
+    pub(super) fn dependent_names(&self, parent: TaskId) -> Result<Vec<String>, StorageFault> {
+        self.dependents(parent)?
+            .into_iter()
+            .map(|id| self.name_or_id(id))
+            .collect()
+    }
+
+    fn dependent_status(&self, child: TaskId) -> Result<TaskStatus, StorageFault> {
         let missing = || StorageFault::Inconsistent(format!("waiting task {child} has no record"));
-        Ok((child, self.find_status(child)?.ok_or_else(missing)?))
+        self.find_status(child)?.ok_or_else(missing)
     }
 
     /// Updates the tasks that wait for a task that has ended. The caller sets its `dependents` to 0.
-    pub(super) fn release_dependents(&mut self, parent: TaskId, ended: TaskState) -> Result<(), StorageFault> {
-        let (from, to) = Key::dependents_range(parent);
-        let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
-        for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
-            let (child, old) = self.read_dependent(&key)?;
-            self.delete(&Key::Dependent(parent, child));
+    pub(super) fn release_dependents(&mut self, parent: TaskId, ended: &TaskStatus) -> Result<(), StorageFault> {
+        let input = self.input_from_ended_task(parent, ended)?;
+        let is_dequeued = ended.state == TaskState::Terminated;
+        let (name, state) = (&input.0, ended.state.as_str());
+        // A follower is meant to end with the schedule of its parent. Any other end is a surprise for its owner.
+        let is_lost = is_dequeued || ended.is_orphan || ended.kind == ScheduleKind::OneShot;
+        let reason = format!("task {name}, which it follows, is {state}");
+        for child in self.dependents(parent)? {
+            let old = self.dependent_status(child)?;
             let mut new = old.clone();
-            new.waits_for.retain(|id| *id != parent);
             if old.kind != ScheduleKind::Chained {
-                new.fail_reason = outcome_fail_reason(parent, ended, old.waits_on);
-                self.make_due_if_done_waiting(child, &mut new)?;
-            } else if new.waits_for.is_empty() && new.next == NextRun::Never {
+                self.end_wait_for_parent(child, &mut new, (parent, ended.state), &input)?;
+                self.set_status(child, Some(&old), Some(&new))?;
+                continue;
+            }
+            self.delete(&Key::Dependent(parent, child));
+            new.waits_for.retain(|id| *id != parent);
+            if is_lost {
+                self.record_not_followed(child, &mut new, (self.now(), self.now()), 1, reason.clone());
+            }
+            if new.waits_for.is_empty() {
                 // Runs that it still has to follow come first; it ends after the last of them.
-                new.fail_reason = Some(format!("task {parent}, which it follows, is {}", ended.as_str()));
-                new.next = NextRun::At(self.now());
+                (new.fail_reason, new.is_orphan) = (Some(reason.clone()), is_lost);
+                if new.next == NextRun::Never {
+                    new.next = NextRun::At(self.now());
+                }
+            } else if is_dequeued {
+                // Its definition must not seem to name a later task with the same name.
+                let references = [TaskRef::Id(parent), TaskRef::parse(name, &ended.namespace)];
+                self.edit_parents(child, |parents| parents.retain(|other| !references.contains(other)))?;
+                new.generation += 1;
             }
             self.set_status(child, Some(&old), Some(&new))?;
         }
         Ok(())
     }
 
-    /// Updates the tasks that wait for a recurring task, after one of its runs has ended. That run is all they wait for, or one of the runs
-    /// they follow. Returns the number of tasks that keep waiting.
-    pub(super) fn update_dependents_after_run(
+    /// Removes a parent from those that a task waits for before its only run. The caller writes `status`.
+    fn end_wait_for_parent(
         &mut self,
-        parent: TaskId,
-        ended: TaskState,
-        is_current: bool,
-    ) -> Result<u32, StorageFault> {
-        let (from, to) = Key::dependents_range(parent);
-        let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
+        id: TaskId,
+        status: &mut TaskStatus,
+        (parent, ended): (TaskId, TaskState),
+        input: &(String, Vec<u8>),
+    ) -> Result<(), StorageFault> {
+        self.delete(&Key::Dependent(parent, id));
+        status.waits_for.retain(|other| *other != parent);
+        status.fail_reason = outcome_fail_reason(parent, ended, status.waits_on);
+        self.add_input(id, status, input)?;
+        self.make_due_if_done_waiting(id, status)
+    }
+
+    /// Updates the tasks that wait for a task of this kind, after one of its runs has ended. Returns the number of tasks that keep waiting.
+    pub(super) fn update_dependents_after_run(&mut self, kind: ScheduleKind, run: &Run) -> Result<u32, StorageFault> {
+        let (parent, is_success) = (run.id.task, run.state == RunState::Finished);
+        let ended = if is_success {
+            TaskState::Finished
+        } else {
+            TaskState::Failed
+        };
+        let input = self.input_from(parent, Some(run))?;
+        // A recurring task does not end, so its next run counts. A backfill repeats an earlier one.
+        let ends_wait = kind != ScheduleKind::OneShot && !run.occurrence.is_backfill();
         let mut left = 0;
-        for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
-            let (child, old) = self.read_dependent(&key)?;
+        for child in self.dependents(parent)? {
+            let old = self.dependent_status(child)?;
             let mut new = old.clone();
-            if old.kind == ScheduleKind::Chained {
-                left += 1;
-                self.make_due_after_parent_run(child, &mut new, parent, ended);
-            } else if !is_current {
-                // It waits for the next run, not for a past one.
-                left += 1;
-            } else {
-                self.delete(&Key::Dependent(parent, child));
-                new.waits_for.retain(|id| *id != parent);
-                new.fail_reason = outcome_fail_reason(parent, ended, old.waits_on);
-                self.make_due_if_done_waiting(child, &mut new)?;
+            match old.kind {
+                ScheduleKind::Chained if old.waits_on.is_met_by(is_success) => {
+                    self.add_run_to_follow(child, &mut new, run, &input);
+                }
+                ScheduleKind::Chained => {
+                    let (ended_as, wanted) = (ended.as_str(), old.waits_on.as_str());
+                    let reason = format!("run {} ended {ended_as}, expected {wanted}", run.id);
+                    self.record_skipped(child, &mut new, self.now(), reason);
+                }
+                _ if ends_wait => self.end_wait_for_parent(child, &mut new, (parent, ended), &input)?,
+                _ => {}
             }
-            self.set_status(child, Some(&old), Some(&new))?;
+            left += u32::from(new.waits_for.contains(&parent));
+            if new != old {
+                self.set_status(child, Some(&old), Some(&new))?;
+            }
         }
         Ok(left)
     }
 
-    /// Makes a task due after a run of a parent, unless the run ended in the wrong way or the task is paused. The caller writes `status`.
-    fn make_due_after_parent_run(&mut self, id: TaskId, status: &mut TaskStatus, parent: TaskId, ended: TaskState) {
-        let now = self.now();
-        let success = ended == TaskState::Finished;
-        if !status.waits_on.is_met_by(success) {
-            let (ended_as, wanted) = (ended.as_str(), status.waits_on.as_str());
-            let reason = format!("the run of task {parent} ended {ended_as}, expected {wanted}");
-            self.record_skipped(id, status, now, reason);
-        } else if status.pause.is_some() {
-            self.record_skipped(id, status, now, "paused".to_owned());
-        } else if status.next == NextRun::Never {
-            status.next = NextRun::At(now);
-        } else {
-            status.to_follow = status.to_follow.saturating_add(1);
+    /// Writes the new name of a task into the definitions of the tasks that wait for it.
+    pub(super) fn rename_parent(&mut self, id: TaskId, old: &TaskSpec, new: &TaskSpec) -> Result<(), StorageFault> {
+        if old.name.is_none() || old.name == new.name {
+            return Ok(());
         }
+        let (before, after) = (reference_to(id, old), reference_to(id, new));
+        for child in self.dependents(id)? {
+            self.edit_parents(child, |parents| {
+                let named = parents.iter_mut().filter(|parent| **parent == before);
+                named.for_each(|parent| parent.clone_from(&after));
+            })?;
+            // An update that was derived from the old definition must not bring the old name back.
+            let old = self.dependent_status(child)?;
+            let mut new = old.clone();
+            new.generation += 1;
+            self.set_status(child, Some(&old), Some(&new))?;
+        }
+        Ok(())
     }
+
+    /// Writes the present names of its parents into the definition of a task that leaves the spool, where no parent has listed it.
+    pub(super) fn refresh_parent_names(&mut self, id: TaskId, parents: &[TaskId]) -> Result<(), StorageFault> {
+        let mut present = Vec::new();
+        for parent in parents {
+            let task: Option<Task> = self.get(&Key::Task(*parent), Kind::Task)?;
+            present.extend(task.map(|task| reference_to(*parent, &task.spec)));
+        }
+        if present.is_empty() {
+            return Ok(());
+        }
+        self.edit_parents(id, |written| {
+            // Otherwise a parent is gone or named twice, and the positions differ.
+            if written.len() == present.len() {
+                let named = written
+                    .iter_mut()
+                    .zip(present)
+                    .filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
+                named.for_each(|(old, new)| *old = new);
+            }
+        })
+    }
+
+    fn edit_parents(&mut self, id: TaskId, edit: impl FnOnce(&mut Vec<TaskRef>)) -> Result<(), StorageFault> {
+        if let Some(mut task) = self.get::<Task>(&Key::Task(id), Kind::Task)?
+            && let Schedule::After { parents, .. } = &mut task.spec.schedule
+        {
+            edit(parents);
+            self.put(&Key::Task(id), Kind::Task, &task);
+        }
+        Ok(())
+    }
+}
+
+/// Returns how a definition names a task.
+fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
+    let namespace = spec.namespace.clone();
+    spec.name
+        .clone()
+        .map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })
 }
 
 fn too_many_dependents_message(parent: impl std::fmt::Display) -> String {

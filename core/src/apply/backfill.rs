@@ -55,6 +55,7 @@ pub(super) fn backfill<V: View>(
             occurrence: RunOrigin::Backfill(item.request.clone()),
             scheduled_at: *at,
             params: Vec::new(),
+            inputs: Vec::new(),
         };
         created.push((ctx.create_run(id, &mut status, new, place)?, *at));
     }

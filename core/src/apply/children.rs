@@ -72,7 +72,7 @@ pub(super) fn end_of_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
 fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Run {
     let id = RunId::new(parent.id.task, number);
     let mut run = Run::new(id, status, parent.occurrence.clone(), parent.scheduled_at);
-    // The parent has the place in the task's group, the deadline, and the parameters.
+    // The parent has the place in the task's group, the deadline, the parameters and the inputs.
     run.policy.group = status.policy.parallel.map(|limit| ConcurrencyGroup {
         name: parallel_group_name(id.task),
         limit,
@@ -142,6 +142,8 @@ impl<V: View> ApplyContext<'_, V> {
     /// Writes a new or revived child, under the overlap policy for its worker.
     fn start_child(&mut self, status: &mut TaskStatus, old: Option<&Run>, mut run: Run) -> Result<(), StorageFault> {
         let is_occurrence = old.is_none() && !run.occurrence.is_sequential();
+        // With `queue-all`, it waits behind the earlier children and leaves them alone.
+        let is_occurrence = is_occurrence && status.policy.overlap != OverlapPolicy::QueueAll;
         let (overlap, mut obstacle) = (status.policy.overlap, None);
         for id in self.children_on_same_worker(&run)? {
             // The end of another one may have ended its parent.

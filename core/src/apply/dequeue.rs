@@ -1,7 +1,6 @@
 //! `Dequeue`: removes a task from the schedule and frees its name. Its history is kept according to its retention rules.
 
 use super::ctx::{ApplyContext, HandlerError, wrong_task_state};
-use super::submit::task_reply;
 use crate::command::{Reply, SpoolAction};
 use crate::error::Rejection;
 use crate::ids::{TaskId, TaskRef};
@@ -20,7 +19,12 @@ pub(super) fn dequeue<V: View>(
     reject_if_task_terminated(id, &status)?;
     if ctx.is_spooling() {
         ctx.spool(principal, SpoolAction::Dequeue { task: id, kill });
-        return Ok(task_reply(id, ctx.task(id)?.spec.name, &status));
+        return Ok(dequeue_reply(
+            id,
+            ctx.task(id)?.spec.name,
+            &status,
+            ctx.dependent_names(id)?,
+        ));
     }
     dequeue_now(ctx, id, kill)
 }
@@ -66,8 +70,22 @@ pub(super) fn dequeue_now<V: View>(
         let run = ctx.run(crate::ids::RunId { task: id, number })?;
         ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
     }
+    ctx.drop_runs_to_follow(id, &mut status, "task was dequeued")?;
+    let dependents = ctx.dependent_names(id)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(task_reply(id, task.spec.name, &status))
+    Ok(dequeue_reply(id, task.spec.name, &status, dependents))
+}
+
+fn dequeue_reply(id: TaskId, name: Option<String>, status: &TaskStatus, dependents: Vec<String>) -> Reply {
+    Reply::Task {
+        id,
+        name,
+        state: status.state,
+        next: status.next,
+        generation: status.generation,
+        unchanged: false,
+        dependents,
+    }
 }
 
 fn reject_if_task_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {

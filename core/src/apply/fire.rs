@@ -94,7 +94,15 @@ fn fire_task<V: View>(
     let id = item.task;
     let mut status = old.clone();
     status.next = item.next;
-    let is_end = status.kind == ScheduleKind::Chained && status.fail_reason.is_some();
+    let mut followed = ctx.take_run_to_follow(id, &mut status)?;
+    // The plan does not know which run is followed.
+    let in_time = followed.as_ref().filter(|run| run.is_backfill()).map(|_| FireItem {
+        runs: vec![item.cursor],
+        missed: None,
+        ..item.clone()
+    });
+    let item = in_time.as_ref().unwrap_or(item);
+    let is_end = status.kind == ScheduleKind::Chained && status.fail_reason.is_some() && followed.is_none();
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
         ctx.record_missed_occurrences(id, &mut status, missed)?;
     }
@@ -117,29 +125,30 @@ fn fire_task<V: View>(
         } else {
             RunOrigin::Scheduled
         };
-        let is_spared = is_held_up || occurrence.yields();
-        status.held_up_at = status.held_up_at.filter(|_| is_spared);
-        if let Some(reason) = reason_to_skip(&status, &occurrence, busy_before && !outage && !is_spared) {
-            ctx.record_skipped(id, &mut status, *at, reason);
-            ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
-            continue;
-        }
-        let place = ctx.place_run(id, &status, &occurrence)?;
-        let new = NewRun {
+        let mut new = NewRun {
             occurrence,
             scheduled_at: *at,
             params: Vec::new(),
+            inputs: Vec::new(),
         };
+        if let Some(followed) = followed.take() {
+            new.follow(followed);
+        }
+        let is_spared = is_held_up || new.occurrence.yields();
+        status.held_up_at = status.held_up_at.filter(|_| is_spared);
+        if let Some(reason) = reason_to_skip(&status, &new.occurrence, busy_before && !outage && !is_spared) {
+            ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
+            ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
+            continue;
+        }
+        let place = ctx.place_run(id, &status, &new.occurrence)?;
         let run = ctx.create_run(id, &mut status, new, place)?;
         if !is_spared {
             ctx.replace_runs(&mut status, run, "replaced by a later run")?;
         }
         created.push(run);
     }
-    if let Some(left) = status.to_follow.checked_sub(1) {
-        status.to_follow = left;
-        status.next = NextRun::At(ctx.now());
-    }
+    ctx.make_due_for_run_to_follow(id, &mut status)?;
     ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(old), Some(&status))?;
     Ok(())

@@ -154,7 +154,7 @@ impl<V: View> ApplyContext<'_, V> {
         let over = new.filter(|status| status.has_final_outcome() && status.dependents > 0);
         match (new, over) {
             (_, Some(status)) => {
-                self.release_dependents(id, status.state)?;
+                self.release_dependents(id, status)?;
                 let mut status = status.clone();
                 status.dependents = 0;
                 self.put(&Key::Status(id), Kind::TaskStatus, &status);

@@ -19,6 +19,7 @@ mod ctx;
 mod dequeue;
 mod due;
 mod fire;
+mod follow;
 mod group;
 mod history;
 mod index;

@@ -22,6 +22,7 @@ pub(super) struct NewRun {
     pub(super) occurrence: RunOrigin,
     pub(super) scheduled_at: Timestamp,
     pub(super) params: Vec<(String, String)>,
+    pub(super) inputs: Vec<(String, Vec<u8>)>,
 }
 
 /// Initial state of a new run.
@@ -50,6 +51,7 @@ impl<V: View> ApplyContext<'_, V> {
         }
         let mut run = Run {
             params: new.params,
+            inputs: new.inputs,
             state: RunState::Deferred,
             by: self.by.clone(),
             trace: self.trace,
@@ -188,15 +190,8 @@ impl<V: View> ApplyContext<'_, V> {
         }
         self.release_next_deferred_run(status, new.id.task)?;
         self.update_task_state(status, Some(state));
-        let recurs = status.kind != ScheduleKind::OneShot && status.state != TaskState::Terminated;
-        if recurs && status.dependents > 0 {
-            // A recurring task does not end: tasks that wait for it wait for its next run.
-            let ended = if state == RunState::Finished {
-                TaskState::Finished
-            } else {
-                TaskState::Failed
-            };
-            status.dependents = self.update_dependents_after_run(new.id.task, ended, new.occurrence.is_current())?;
+        if status.dependents > 0 && status.state != TaskState::Terminated {
+            status.dependents = self.update_dependents_after_run(status.kind, &new)?;
         }
         self.prune_ended_runs(status, new.id)
     }

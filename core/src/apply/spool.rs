@@ -81,6 +81,7 @@ fn enqueue<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, next: NextRun) ->
     let task = ctx.task(id)?;
     let old = ctx.status(id)?;
     let mut status = old.clone();
+    ctx.refresh_parent_names(id, &status.waits_for)?;
     submit::queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
     if status.pause.is_none() {
         ctx.update_task_state(&mut status, None);
@@ -140,7 +141,8 @@ impl<V: View> ApplyContext<'_, V> {
         }
         if status.dependents > 0 {
             // An update can make others wait for a task in the spool.
-            self.release_dependents(id, TaskState::Terminated)?;
+            waiting.state = TaskState::Terminated;
+            self.release_dependents(id, &waiting)?;
         }
         self.delete_revisions(id, &task, Timestamp::MAX)?;
         self.delete(&Key::Task(id));

@@ -91,7 +91,8 @@ pub(super) fn queue_task<V: View>(
 ) -> Result<(), StorageFault> {
     status.state = TaskState::Queued;
     status.next = next;
-    status.to_follow = 0;
+    status.is_orphan = false;
+    ctx.drop_runs_to_follow_of_old_schedule(id, status)?;
     if matches!(schedule, Schedule::After { .. }) {
         return ctx.wait_for_parents(id, status);
     }
@@ -119,6 +120,7 @@ pub(super) fn queue_task<V: View>(
             occurrence: RunOrigin::Scheduled,
             scheduled_at: now,
             params: Vec::new(),
+            inputs: Vec::new(),
         };
         // The task's only occurrence waits for earlier runs, instead of being skipped.
         let place = ctx.place_run(id, status, &new.occurrence)?;
@@ -138,6 +140,7 @@ pub(super) fn task_reply(id: TaskId, name: Option<String>, status: &TaskStatus) 
         next: status.next,
         generation: status.generation,
         unchanged: false,
+        dependents: Vec::new(),
     }
 }
 

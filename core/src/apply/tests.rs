@@ -371,7 +371,7 @@ fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
 #[test]
 fn overdue_runs_with_many_dependents_are_stopped_in_several_entries() {
     let mut state = State::new();
-    let runs = state.add_task_with_dependents(Some(1000), 100);
+    let runs = state.add_task_with_dependents(Some(1000), 50);
     state.now += 10_000;
     let due = Command::Due { runs: runs.clone() };
     let (reply, changes) = state.apply_one(due.clone());
@@ -482,7 +482,7 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
 #[test]
 fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
     let mut state = State::new();
-    let runs = state.add_task_with_dependents(None, 400);
+    let runs = state.add_task_with_dependents(None, 200);
     let (session, ..) = state.open_session(&[]);
     let report = |(run, token)| report_success(run, token, session, at_ms(1000));
     let mut reports: Vec<CommandWithOrigin> = state.assign(&runs, session).into_iter().map(report).collect();

@@ -38,13 +38,14 @@ pub(super) fn trigger_now<V: View>(
 ) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
     reject_if_task_terminated(id, &old)?;
-    let occurrence = RunOrigin::Manual(request);
-    let place = ctx.manual_run_state(id, &old, &occurrence)?;
+    let origin = RunOrigin::Manual(request);
+    let place = ctx.manual_run_state(id, &old, &origin)?;
     let mut status = old.clone();
     let new = NewRun {
-        occurrence,
+        origin,
         scheduled_at: ctx.now(),
         params: params.to_vec(),
+        inputs: Vec::new(),
     };
     let run = ctx.create_run(id, &mut status, new, place)?;
     ctx.replace_runs(&mut status, run, "replaced by a manual run")?;

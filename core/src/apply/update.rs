@@ -39,6 +39,7 @@ pub(super) fn update<V: View>(
             next: old.next,
             generation: old.generation,
             unchanged: true,
+            dependents: Vec::new(),
         });
     }
     check_update(ctx, id, &old, &stored, spec, next.is_some())?;
@@ -47,6 +48,7 @@ pub(super) fn update<V: View>(
     let waits_for = resolve_new_parents(ctx, id, &old, spec, next.is_some())?;
     let mut status = old.clone();
     update_name_and_label_indexes(ctx, id, &stored.spec, spec);
+    ctx.rename_parent(id, &stored.spec, spec)?;
     let task = ctx.replace_definition(id, stored, spec.clone())?;
     status.generation += 1;
     status.policy = policy.clone();

@@ -114,6 +114,8 @@ pub enum Key<'a> {
     NeededBy(&'a str, &'a str, TaskId),
     /// An unmet need of a run, by needed task and occurrence. The time is [`Timestamp::MIN`] until the run is paired.
     Need(TaskId, Timestamp, RunId),
+    /// A run that a task still has to follow: that task, then the number in its list.
+    Followed(TaskId, u64),
     /// A session.
     Session(SessionId),
     /// The newest session of a worker.
@@ -258,6 +260,7 @@ const TAG_BLOCKED: u8 = 2;
 const TAG_DEPENDENT: u8 = 3;
 const TAG_NEEDED_BY: u8 = 16;
 const TAG_NEED: u8 = 17;
+const TAG_FOLLOWED: u8 = 12;
 const TAG_SESSION: u8 = 1;
 const TAG_WORKER: u8 = 2;
 const TAG_DRAINED: u8 = 3;
@@ -304,6 +307,7 @@ impl Key<'_> {
             Key::Label(..) => Table::Labels,
             Key::Group(..) | Key::Blocked(..) | Key::Dependent(..) => Table::Groups,
             Key::NeededBy(..) | Key::Need(..) => Table::Groups,
+            Key::Followed(..) => Table::Groups,
             Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) => Table::Sessions,
             Key::Absent(_) | Key::AbsentOfToken(..) => Table::Sessions,
             Key::Request(..) | Key::CallerKeyExpiry(..) | Key::KeyCount(_) => Table::Requests,
@@ -434,6 +438,11 @@ impl Key<'_> {
             Key::Need(task, at, run) => {
                 out = Key::needs_range(Some(task), Some(at)).0;
                 push_run_id(&mut out, run);
+            }
+            Key::Followed(task, number) => {
+                out.push(TAG_FOLLOWED);
+                out.extend_from_slice(&task.0.to_be_bytes());
+                out.extend_from_slice(&number.to_be_bytes());
             }
             Key::Session(id) => {
                 out.push(TAG_SESSION);
@@ -746,6 +755,11 @@ impl Key<'_> {
         let ended = |outcome| (Key::Ended(outcome, at, first, at), Key::Ended(outcome, at, last, at));
         let unfinished = (Key::Unfinished(at, first), Key::Unfinished(at, last));
         [unfinished, ended(RunOutcome::Finished), ended(RunOutcome::Failed)]
+    }
+
+    /// Returns the range of the runs that tasks still have to follow.
+    pub fn all_followed_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_FOLLOWED], vec![TAG_FOLLOWED + 1])
     }
 
     /// Returns the range of the capacity records of all groups.

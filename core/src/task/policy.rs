@@ -9,7 +9,7 @@
 use super::value::PolicyValue;
 use super::{
     ConcurrencyGroup, DeliveryGuarantee, ExecutionLocation, MissedRunPolicy, NotifyRule, OverlapPolicy, Placement,
-    Retention, RetryPolicy, TaskSpec,
+    Retention, RetryPolicy, ScheduleKind, TaskSpec,
 };
 use crate::error::Rejection;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
@@ -388,7 +388,15 @@ impl TaskSpec {
         {
             return Err(invalid(name, "needs `policy.each_worker`"));
         }
-        if policy.run.each_worker && matches!(policy.overlap, OverlapPolicy::QueueOne | OverlapPolicy::QueueAll) {
+        // Each run of a follower has inputs of its own, so no other run makes up for it.
+        if self.is_follower() && !asks_for("overlap") {
+            policy.overlap = OverlapPolicy::QueueAll;
+        }
+        let cannot_queue = match policy.overlap {
+            OverlapPolicy::QueueAll => !self.is_follower(),
+            overlap => overlap == OverlapPolicy::QueueOne,
+        };
+        if policy.run.each_worker && cannot_queue {
             if asks_for("overlap") {
                 return Err(invalid(
                     "overlap",
@@ -410,7 +418,15 @@ impl TaskSpec {
                 debug_assert!(read.is_ok(), "{read:?}");
             }
         }
+        if self.is_follower() {
+            // Its default came from its schedule, which may change.
+            kept.overlap = defaults.overlap;
+        }
         kept
+    }
+
+    fn is_follower(&self) -> bool {
+        ScheduleKind::from_schedule(&self.schedule) == ScheduleKind::Chained
     }
 }
 
@@ -514,6 +530,20 @@ mod tests {
             .unwrap();
         assert_eq!((second.tries.max, second.run.priority), (5, 9));
         assert_eq!(second.retention, Retention::default());
+    }
+
+    #[test]
+    fn follower_queues_all_runs_only_while_it_is_one() {
+        let (mut follower, defaults) = (task(&[("each_worker", "true")]), Policy::default());
+        follower.schedule = Schedule::After {
+            parents: Vec::new(),
+            on: Default::default(),
+            each: true,
+        };
+        let settled = follower.resolve_policy(&defaults).unwrap();
+        assert_eq!(settled.overlap, OverlapPolicy::QueueAll);
+        let updated = task(&[]).resolve_policy(&follower.defaults_for_update(&settled, &defaults));
+        assert_eq!(updated.unwrap().overlap, OverlapPolicy::Skip);
     }
 
     #[test]

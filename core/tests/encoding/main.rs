@@ -137,7 +137,8 @@ fn status() -> TaskStatus {
         waits_for: vec![TaskId(3)],
         waits_on: RequiredOutcome::Any,
         fail_reason: Some("d".into()),
-        to_follow: 1,
+        to_follow: 1..3,
+        is_orphan: true,
         dependents: 2,
         next: NextRun::At(t(2000)),
         pause: Some(Pause {
@@ -212,7 +213,7 @@ fn run() -> Run {
         policy: policy().run,
         namespace: "default".into(),
         params: vec![("K".into(), "v".into())],
-        inputs: vec![("a".into(), b"in".to_vec())],
+        inputs: vec![("a".into(), b"r".to_vec())],
         state: RunState::Running {
             token: TOKEN,
             session: SESSION,
@@ -424,6 +425,17 @@ fn encodings_match_the_golden_files() {
     assert_golden(Kind::Task, &task);
     assert_golden(Kind::TaskStatus, &status());
     assert_golden(Kind::Run, &run());
+    let followed = sched_core::follow::FollowedRun {
+        origin: Some(RunOrigin::After {
+            run: RUN,
+            scheduled_at: t(1),
+            is_backfill: true,
+        }),
+        ended_at: t(2),
+        params: run().params,
+        inputs: run().inputs,
+    };
+    assert_golden(Kind::FollowedRun, &followed);
     let action = SpoolAction::Trigger {
         task: TaskId(1),
         params: vec![],

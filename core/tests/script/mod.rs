@@ -94,6 +94,7 @@ impl ScriptRunner {
                 "old-leader" => stale_term = true,
                 "show" => self.show(&mut out),
                 "ready" => self.show_ready_list(&mut out),
+                "inputs" => self.show_inputs(&mut out, line.plain[0]),
                 "settings" => self.show_settings(&mut out),
                 "sources" => self.show_sources(&mut out),
                 "ledger" => self.show_ledger(&mut out, line.plain[0]),
@@ -136,6 +137,19 @@ impl ScriptRunner {
             let out = self.run(&numbers.clone().map(command).collect::<Vec<_>>().join(" &\n"));
             assert!(!out.contains("refused"), "{out}");
         }
+    }
+
+    /// Shows what the executor of a run gets.
+    fn show_inputs(&self, out: &mut String, run: &str) {
+        let run: Run = self.read(&Key::Run(run_id(run)), Kind::Run).expect("run exists");
+        let text = |(task, result): &(String, Vec<u8>)| format!("{task}={}", String::from_utf8_lossy(result));
+        let inputs: Vec<String> = run.inputs.iter().map(text).collect();
+        let follows = run.followed_run().map_or("-".to_owned(), |run| run.to_string());
+        let (time, params) = (run.occurrence_time().as_millis(), &run.params);
+        let _ = writeln!(
+            out,
+            "  follows={follows} time={time} params={params:?} inputs={inputs:?}"
+        );
     }
 
     /// Shows the workers that would get a child of a run.
@@ -292,7 +306,7 @@ impl ScriptRunner {
             },
             "run" => Command::Trigger {
                 task: nth_task(),
-                params: Vec::new(),
+                params: Vec::from_iter(line.options.get("param").map(|value| ("P".into(), (*value).into()))),
             },
             "retry" => Command::Retry { run: run_id(word(0)) },
             "cancel" => Command::Cancel { run: run_id(word(0)) },

@@ -89,6 +89,8 @@ fn keys_round_trip() {
         decode_trailing_task_id(&Key::NeededBy("n", "a", TaskId(4)).encode()),
         Some(TaskId(4))
     );
+    let (from, to) = Key::all_followed_range();
+    assert!((from..to).contains(&Key::Followed(TaskId(3), 4).encode()));
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
     assert_eq!(decode_trailing_task_id(&key), Some(TaskId(4)));
     let key = Key::Waiting(0, t, WaitingEntry::Run(run_id(3, 4))).encode();

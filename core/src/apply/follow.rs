@@ -1,0 +1,189 @@
+//! The list of ended runs that a task still has to follow ([`crate::follow`]). Methods that take `status` leave it to the caller to write it.
+
+use super::ctx::ApplyContext;
+use super::runs::NewRun;
+use crate::codec::Kind;
+use crate::error::StorageFault;
+use crate::follow::FollowedRun;
+use crate::ids::TaskId;
+use crate::limits;
+use crate::run::{LedgerLineContent, Run, RunOrigin, RunState};
+use crate::tables::{Key, View};
+use crate::task::{NextRun, ScheduleKind, Task, TaskStatus};
+use crate::time::Timestamp;
+
+impl NewRun {
+    /// Gives the run what it gets from the one that it follows.
+    pub(super) fn follow(&mut self, followed: FollowedRun) {
+        let scheduled_at = followed.follower_scheduled_at();
+        if let Some(origin) = followed.origin {
+            (self.occurrence, self.scheduled_at) = (origin, scheduled_at);
+        }
+        (self.params, self.inputs) = (followed.params, followed.inputs);
+    }
+}
+
+impl<V: View> ApplyContext<'_, V> {
+    /// Returns the name of a task, or its id if it has none.
+    pub(super) fn name_or_id(&self, id: TaskId) -> Result<String, StorageFault> {
+        let task: Option<Task> = self.get(&Key::Task(id), Kind::Task)?;
+        Ok(task.and_then(|task| task.spec.name).unwrap_or_else(|| id.to_string()))
+    }
+
+    /// Returns the input that a task gives to others. Only a finished run has a result: that of any other is meant for its next attempt.
+    pub(super) fn input_from(&self, task: TaskId, run: Option<&Run>) -> Result<(String, Vec<u8>), StorageFault> {
+        let result = run
+            .filter(|run| run.state == RunState::Finished)
+            .map(|run| run.result.clone());
+        Ok((self.name_or_id(task)?, result.unwrap_or_default()))
+    }
+
+    /// Appends an ended run to a follower's list, and makes the follower due.
+    pub(super) fn add_run_to_follow(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        run: &Run,
+        input: &(String, Vec<u8>),
+    ) {
+        let followed = FollowedRun {
+            origin: Some(RunOrigin::After {
+                run: run.id,
+                scheduled_at: run.occurrence_time(),
+                is_backfill: run.occurrence.is_backfill(),
+            }),
+            ended_at: self.now(),
+            params: run.params.clone(),
+            inputs: vec![input.clone()],
+        };
+        let (at, most) = (followed.follower_scheduled_at(), limits::RUNS_TO_FOLLOW_MAX);
+        if status.pause.is_some() && !followed.is_backfill() {
+            self.record_skipped(id, status, at, "paused".to_owned());
+        } else if status.to_follow.end - status.to_follow.start >= most {
+            let reason = format!(
+                "run {} is not followed: {most} others still wait, which is the maximum",
+                run.id
+            );
+            self.record_not_followed(id, status, (at, at), 1, reason);
+        } else {
+            self.push_run_to_follow(id, status, &followed);
+            if status.next == NextRun::Never {
+                status.next = NextRun::At(followed.ended_at);
+            }
+        }
+    }
+
+    /// Keeps the result of a parent for the only run of a task. The task fails if its inputs become too large.
+    pub(super) fn add_input(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        input: &(String, Vec<u8>),
+    ) -> Result<(), StorageFault> {
+        let mut inputs = self
+            .take_run_to_follow(id, status)?
+            .map_or_else(Vec::new, |kept| kept.inputs);
+        inputs.push(input.clone());
+        let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
+        let most = limits::INPUTS_BYTES_MAX;
+        if bytes > most {
+            let reason = format!("the results of the tasks that it waits for have {bytes} bytes, at most {most}");
+            status.fail_reason.get_or_insert(reason);
+            return Ok(());
+        }
+        let collected = FollowedRun {
+            origin: None,
+            ended_at: self.now(),
+            params: Vec::new(),
+            inputs,
+        };
+        self.push_run_to_follow(id, status, &collected);
+        Ok(())
+    }
+
+    fn push_run_to_follow(&mut self, id: TaskId, status: &mut TaskStatus, followed: &FollowedRun) {
+        self.put(&Key::Followed(id, status.to_follow.end), Kind::FollowedRun, followed);
+        status.to_follow.end += 1;
+    }
+
+    fn oldest_run_to_follow(&self, id: TaskId, status: &TaskStatus) -> Result<Option<FollowedRun>, StorageFault> {
+        if status.to_follow.is_empty() {
+            return Ok(None);
+        }
+        let found = self.get(&Key::Followed(id, status.to_follow.start), Kind::FollowedRun)?;
+        let missing = || StorageFault::Inconsistent(format!("a run that task {id} has to follow has no record"));
+        found.map(Some).ok_or_else(missing)
+    }
+
+    /// Removes the oldest entry of a task's list, and returns it.
+    pub(super) fn take_run_to_follow(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<Option<FollowedRun>, StorageFault> {
+        let oldest = self.oldest_run_to_follow(id, status)?;
+        if oldest.is_some() {
+            self.delete(&Key::Followed(id, status.to_follow.start));
+            status.to_follow.start += 1;
+        }
+        Ok(oldest)
+    }
+
+    /// Makes a task due for the oldest entry of its list, if there is one.
+    pub(super) fn make_due_for_run_to_follow(&self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+        if let Some(oldest) = self.oldest_run_to_follow(id, status)? {
+            // The time may have been set back since.
+            status.next = NextRun::At(oldest.ended_at.min(self.now()));
+        }
+        Ok(())
+    }
+
+    /// Empties the list of a task with a new schedule, unless the task was a follower and stays one.
+    pub(super) fn drop_runs_to_follow_of_old_schedule(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<(), StorageFault> {
+        let oldest = self.oldest_run_to_follow(id, status)?;
+        if status.kind == ScheduleKind::Chained && oldest.is_some_and(|oldest| oldest.origin.is_some()) {
+            return Ok(());
+        }
+        self.drop_runs_to_follow(id, status, "the schedule was changed")
+    }
+
+    /// Empties a task's list, with one ledger line for all runs in it.
+    pub(super) fn drop_runs_to_follow(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        reason: &str,
+    ) -> Result<(), StorageFault> {
+        let mut times = Vec::new();
+        while let Some(followed) = self.take_run_to_follow(id, status)? {
+            times.extend(followed.origin.is_some().then(|| followed.follower_scheduled_at()));
+        }
+        if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
+            self.record_not_followed(id, status, (*first, *last), times.len() as u64, reason.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Records a miss of a follower, which its `miss` notifications report.
+    pub(super) fn record_not_followed(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        (first, last): (Timestamp, Timestamp),
+        count: u64,
+        reason: String,
+    ) {
+        status.recent.missed_at = Some(self.now());
+        let fact = LedgerLineContent::Missed {
+            first,
+            last,
+            count,
+            reason,
+        };
+        self.append_ledger_line(id, status, fact);
+    }
+}
