@@ -12,8 +12,6 @@ pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 pub const OUTPUT_TAIL_BYTES_MAX: usize = 16 * 1024;
 /// Largest result of a run in bytes: it is replicated to every node.
 pub const RESULT_BYTES_MAX: usize = 16 * 1024;
-/// Largest sum of the inputs of a run in bytes: they are copied into its record.
-pub const INPUTS_BYTES_MAX: usize = 64 * 1024;
 /// Results that one run gets as inputs, in bytes: they are stored with it, and sent with each attempt.
 pub const INPUTS_BYTES_MAX: usize = 64 * 1024;
 /// Queues that one worker serves.

@@ -48,14 +48,6 @@ impl RunOrigin {
             RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. }
         )
     }
-
-    /// Whether a backfill created the run, or the run that it follows.
-    pub fn is_backfill(&self) -> bool {
-        matches!(
-            self,
-            RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. }
-        )
-    }
 }
 
 /// State of a run.

@@ -287,6 +287,8 @@ rows! {
         "A regular expression that the body of a successful answer must match somewhere: ok|done";
     ACTION_EXPECT_HEADER "action.expect_header" "H" Texts of HTTP => Headers(Http.expect_headers),
         "A header that a successful answer must have, and a regular expression for its value: \"Content-Type: json\"; may be repeated";
+    ACTION_KEEP_RESULT "action.keep_result" "" Flag of HTTP => Flag(Http.keep_result),
+        "Keep the body of a successful answer as the result of the run, for the tasks that follow it; at most 16 KiB";
     ACTION_QUEUE "action.queue" "Q" Text => Text(Worker.queue), "Run on a remote worker that serves this queue";
     ACTION_PAYLOAD "action.payload" "JSON" Json of QUEUE,
         "Input for the remote worker: JSON, or @FILE for the bytes of a local file";

@@ -28,8 +28,8 @@ const RESTORE_MARKER_FILE: &str = "RESTORING";
 const TMP: &str = "tmp";
 const WORKER_FOLDER: &str = "worker";
 const RAFT_GROUPS_FOLDER: &str = "groups";
-/// Subfolders of the worker's folder: working directories and captured output of tasks.
-const WORKER_SUBFOLDERS: [&str; 3] = ["work", "namespaces", "output"];
+/// Subfolders of the worker's folder: working directories, captured output and results of tasks.
+const WORKER_SUBFOLDERS: [&str; 4] = ["work", "namespaces", "output", "results"];
 /// Keys of the node and the cluster. They can be there before the folder is used: a node that was removed keeps the cluster key.
 const KEYS_FOLDER: &str = "keys";
 /// Files that may exist in a folder that becomes a data folder: our own after an interrupted start, and those of a new file system.

@@ -10,6 +10,7 @@ use super::traces::{KeyValue, Span, SpanKind, Tracer};
 use super::wire::Job;
 use futures::FutureExt;
 use sched_core::AttemptToken;
+use sched_core::limits::RESULT_BYTES_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::trace::TraceContext;
 use sched_proto::action::{Action, secret_names, with_action_summary};
@@ -120,6 +121,9 @@ impl AttemptRunner {
             output.detach();
             return None;
         }
+        if outcome.verdict == Some(Verdict::Success) {
+            self.collect_result(job, &mut outcome, &mut output).await;
+        }
         // Reasons can quote what others have answered.
         if has_secrets && let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict
         {
@@ -144,6 +148,23 @@ impl AttemptRunner {
         };
         // An executor's reason may quote others at any length.
         Some(result.truncate_to_limits())
+    }
+
+    /// Reads the result of a command or container that has succeeded, and masks the secrets in that of any action.
+    async fn collect_result(&self, job: &Job, outcome: &mut Outcome, output: &mut OutputWriter) {
+        if matches!(job.action, Action::Command(_) | Action::Container(_)) {
+            match self.outside.results.read(job.token).await {
+                Ok(result) => outcome.result = result,
+                Err(e) => {
+                    let reason = format!("its result cannot be read from $SCHED_RESULT: {e}");
+                    outcome.verdict = Some(Verdict::Failure { reason });
+                }
+            }
+        }
+        // A larger one may be incomplete, and must not shrink to the limit.
+        if outcome.result.len() <= RESULT_BYTES_MAX {
+            outcome.result = output.redact(std::mem::take(&mut outcome.result));
+        }
     }
 
     /// Checks an action again at its start, because the rules may be newer than the task.

@@ -6,6 +6,7 @@
 //! next one without a change of the folder.
 
 use crate::WorkerClock;
+use crate::results::ResultFolders;
 use crate::wire::{Job, job_from_wire, job_to_wire};
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
@@ -87,6 +88,8 @@ pub(crate) struct DetachedAttempts {
     dir: PathBuf,
     boot: String,
     files: Mutex<Files>,
+    /// Their results and inputs, which live as long as their files.
+    pub(crate) results: ResultFolders,
 }
 
 impl DetachedAttempts {
@@ -116,6 +119,7 @@ impl DetachedAttempts {
         Ok(Self {
             dir,
             boot: boot.to_owned(),
+            results: ResultFolders::open(worker_dir, used.keys().copied().collect())?,
             files: Mutex::new(Files {
                 used,
                 spare: Vec::new(),
@@ -153,6 +157,8 @@ impl DetachedAttempts {
     pub(crate) fn encode(&self, job: &Job, cluster: &str, started: StartTime) -> Vec<u8> {
         let run = pb::Run {
             secrets: Default::default(),
+            // They are in files of their own.
+            inputs: Default::default(),
             ..job_to_wire(job)
         };
         let (wall_ms, boot_ms) = (started.wall.as_millis(), started.boot.as_millis());

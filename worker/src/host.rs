@@ -111,6 +111,7 @@ impl LocalAttemptHost {
 
     /// Removes what is left outside of an attempt whose end is recorded.
     pub(crate) fn clean_up_attempt(&self, token: AttemptToken) {
+        self.runner.outside.results.delete(token);
         if !self.runner.outside.try_recycle(token) {
             let runner = self.runner.clone();
             tokio::spawn(async move { runner.clean_up_attempt(token).await });

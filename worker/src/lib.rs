@@ -31,6 +31,7 @@ mod host;
 pub mod journal;
 mod orphans;
 pub mod output;
+mod results;
 pub mod service;
 pub mod signals;
 pub mod standalone;

@@ -89,7 +89,7 @@ impl Folder {
         };
         fs::create_dir_all(dir).map_err(failed(dir))?;
         // Runs put links and files of other users into their folders.
-        let files_of_runs = ["worker/work", "worker/namespaces", "worker/output"].map(|folder| dir.join(folder));
+        let files_of_runs = ["work", "namespaces", "output", "results"].map(|folder| dir.join("worker").join(folder));
         sched_ownership::restrict_to_owner(dir, &files_of_runs)?;
         if dir.join(NODE_FILE).exists() {
             return Err(StandaloneError::OfANode(dir.to_owned()));

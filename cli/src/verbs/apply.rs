@@ -80,7 +80,8 @@ pub(super) async fn apply_text(
     }
     if !args.dry_run {
         for handle in &pruned {
-            cluster.client.dequeue(&TaskRef::Id(TaskId(handle.id)), false).await?;
+            let reply = cluster.client.dequeue(&TaskRef::Id(TaskId(handle.id)), false).await?;
+            tasks::warn_about_dependents(&reply);
         }
     }
     let ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();

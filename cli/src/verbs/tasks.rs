@@ -72,11 +72,23 @@ pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<
     let requests = tasks.map(|task| (task.as_str(), args.request.to_message(task, &scope)));
     let (replies, outcome) = call_for_each(requests, |request| cluster.client.call(request)).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
+    replies.iter().for_each(warn_about_dependents);
     print_replies(cluster, replies)?;
     if !args.request.kill {
         warn_about_live_runs(cluster, &ids).await;
     }
     outcome
+}
+
+/// Names the tasks that depended on a dequeued one.
+pub(super) fn warn_about_dependents(reply: &v1::TaskReply) {
+    if !reply.dependents.is_empty() {
+        let task = reply.name.clone().unwrap_or_else(|| reply.id.to_string());
+        output::print_message(&format!(
+            "schedcli: these tasks depend on {task}, and cannot run without it: {}",
+            reply.dependents.join(", ")
+        ));
+    }
 }
 
 /// Names the runs that continue although their task is gone: a new task of the same name would run beside them.

@@ -51,6 +51,7 @@ fn task_reply(task: &v1::Task) -> v1::TaskReply {
         state: task.state,
         next_run: task.next_run,
         warnings: Vec::new(),
+        dependents: Vec::new(),
     }
 }
 

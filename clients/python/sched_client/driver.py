@@ -303,6 +303,8 @@ class Driver:
             time_limit=run.time_limit_ms / 1000 if run.HasField("time_limit_ms") else None,
             progress_timeout=action.progress_timeout_ms / 1000 if action.HasField("progress_timeout_ms") else None,
             params={param.key: param.value for param in run.params},
+            inputs=dict(run.inputs),
+            follows=f"{run.follows.task}:{run.follows.number}" if run.HasField("follows") else None,
             namespace=run.namespace,
             task_name=run.task_name or None,
             traceparent=run.traceparent or None,

@@ -84,6 +84,8 @@ class Job:
         time_limit: Optional[float],
         progress_timeout: Optional[float],
         params: Dict[str, str],
+        inputs: Dict[str, bytes],
+        follows: Optional[str],
         namespace: str,
         task_name: Optional[str],
         traceparent: Optional[str],
@@ -103,7 +105,11 @@ class Job:
         self.progress_timeout = progress_timeout
         """Seconds that it may go without :meth:`progress`, if its task says so; then it is told to stop. What is logged does not count."""
         self.params = params
-        """Parameters of a manual trigger."""
+        """Parameters of a manual trigger, or of the run that it follows."""
+        self.inputs = inputs
+        """Results of the runs that it follows or needs, by task name."""
+        self.follows = follows
+        """The run that it follows, ``TASK:NUMBER``, if its task runs after each run of others."""
         self.namespace = namespace
         self.task_name = task_name
         self.traceparent = traceparent

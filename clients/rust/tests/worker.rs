@@ -49,6 +49,8 @@ fn job(number: u64, payload: &str) -> wire::Job {
         }),
         time_limit: None,
         params: vec![("k".into(), "v".into())],
+        inputs: [("extract".to_owned(), "rows".into())].into(),
+        follows: Some(run_id(9)),
         delivery: DeliveryGuarantee::AtLeastOnce,
         lease: Duration::from_secs(10),
         only_follows: false,
@@ -102,6 +104,8 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
                 (job.params()[0].0.as_str(), job.task_name(), job.deadline()),
                 ("k", Some("t"), None)
             );
+            assert_eq!(job.inputs()["extract"], "rows");
+            assert_eq!(job.follows(), Some(run_id(9)));
             let numbers: Vec<u32> = job.payload_as_json()?;
             HandlerResult::json(&numbers.iter().sum::<u32>())
         });

@@ -9,6 +9,7 @@ use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
+use crate::needs::needing_tasks;
 use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, Table, View, decode_trailing_task_id};
@@ -145,11 +146,12 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     /// Returns the names of the tasks that depend on a task.
-    pub(super) fn dependent_names(&self, parent: TaskId) -> Result<Vec<String>, StorageFault> {
-        self.dependents(parent)?
-            .into_iter()
-            .map(|id| self.name_or_id(id))
-            .collect()
+    pub(super) fn dependent_names(&self, parent: TaskId) -> Result<Vec<String>, HandlerError> {
+        let (spec, mut ids) = (self.task(parent)?.spec, self.dependents(parent)?);
+        if let Some(name) = &spec.name {
+            ids.extend(needing_tasks(&*self.staged, &spec.namespace, name)?);
+        }
+        ids.into_iter().map(|id| Ok(self.name_or_id(id)?)).collect()
     }
 
     fn dependent_status(&self, child: TaskId) -> Result<TaskStatus, StorageFault> {

@@ -57,7 +57,7 @@ impl<V: View> ApplyContext<'_, V> {
             inputs: vec![input.clone()],
         };
         let (at, most) = (followed.follower_scheduled_at(), limits::RUNS_TO_FOLLOW_MAX);
-        if status.pause.is_some() && !followed.is_backfill() {
+        if status.pause.is_some() && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume) {
             self.record_skipped(id, status, at, "paused".to_owned());
         } else if status.to_follow.end - status.to_follow.start >= most {
             let reason = format!(

@@ -274,7 +274,7 @@ pub struct RunDetails {
     pub attempt_list: Vec<AttemptView>,
     /// The end of the output; bytes that are no text are replaced.
     pub output_tail: String,
-    /// Result of a remote worker: the value if it is JSON, otherwise a text.
+    /// Its result: the value if it is JSON, otherwise a text.
     pub result: Option<serde_json::Value>,
 }
 

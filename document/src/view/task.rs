@@ -26,6 +26,10 @@ pub struct ChangedTaskView {
     /// After a change of its definition: reasons why its runs or notifications would fail, such as a missing secret.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// After a dequeue: the tasks that depend on it. They end or fail, unless they also follow others.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(default)]
+    pub dependents: Vec<String>,
     /// For tables: the zone of its times. Empty means UTC.
     #[serde(skip)]
     pub time_zone: String,
@@ -59,6 +63,7 @@ impl From<TaskView> for ChangedTaskView {
             time_zone: task.time_zone,
             closed_by: task.closed_by,
             next_open_run: task.next_open_run,
+            dependents: Vec::new(),
         }
     }
 }
@@ -84,6 +89,7 @@ impl From<v1::TaskReply> for ChangedTaskView {
             next_run: format_next_run(reply.next_run),
             name: reply.name,
             warnings: reply.warnings,
+            dependents: reply.dependents,
             ..Self::default()
         }
     }

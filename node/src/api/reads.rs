@@ -188,7 +188,7 @@ pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunReque
             ..run_to_wire(&view, &access, &run)
         }),
         output_tail: run.output_tail.into(),
-        result: run.result.into(),
+        result: redact::redact_result(&access, run.result).into(),
     })
 }
 

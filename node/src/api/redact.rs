@@ -1,7 +1,7 @@
 //! Hides from viewers the secret values of tasks, runs and calendars.
 
 use sched_core::access::Access;
-use sched_proto::redact::{redact, redact_text};
+use sched_proto::redact::{REDACTED_VALUE, redact, redact_text};
 use sched_proto::v1;
 
 /// Returns a task as the caller may see it.
@@ -26,6 +26,15 @@ pub(super) fn redact_run(access: &Access, mut run: v1::Run) -> v1::Run {
     run
 }
 
+/// Returns the result of a run as the caller may see it. It is the input of other runs.
+pub(super) fn redact_result(access: &Access, result: Vec<u8>) -> Vec<u8> {
+    if result.is_empty() || access.rights.role.can_read_sensitive_values() {
+        result
+    } else {
+        REDACTED_VALUE.into()
+    }
+}
+
 /// Returns the source of a calendar as the caller may see it. The address of a private calendar is enough to read it.
 pub(super) fn redact_source(access: &Access, mut source: v1::CalendarSource) -> v1::CalendarSource {
     if !access.rights.role.can_read_sensitive_values() {
@@ -42,7 +51,6 @@ mod tests {
     use sched_proto::action::{
         Action, CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction, WorkerAction,
     };
-    use sched_proto::redact::REDACTED_VALUE;
 
     fn task_with_spec(spec: v1::TaskSpec) -> v1::Task {
         v1::Task {

@@ -19,7 +19,7 @@ use sched_core::tables::{Key, View, read_record};
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::action::{Action, secret_names, with_action_summary};
 use sched_proto::convert::access::rules_to_wire;
-use sched_proto::convert::to_wire::trigger_params;
+use sched_proto::convert::to_wire::{run_id, trigger_params};
 use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, traceparent};
 use sched_proto::worker::Run;
 use std::collections::HashMap;
@@ -76,17 +76,25 @@ impl AssignedAttempt {
             .map(|parent| state::read_run(view, parent))
             .transpose()?
             .flatten();
+        // A child has neither parameters nor inputs of its own.
+        let whole = parent.as_ref().unwrap_or(&run);
+        let inputs = whole
+            .inputs
+            .iter()
+            .map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
         let trace = traces::attempt_trace_context(shared, &run, &task);
         Ok(Some(Run {
             attempt: Some(attempt_to_wire(id, token)),
             namespace: task.spec.namespace,
             task_name: task.spec.name.unwrap_or_default(),
-            scheduled_at_ms: run.scheduled_at.as_millis(),
+            scheduled_at_ms: run.occurrence_time().as_millis(),
             attempt_number: run.attempts_count,
             action: task.spec.action.bytes.into(),
             // The policies at the time of the assignment: the task may have changed since.
             time_limit_ms: attempt.time_limit_ms,
-            params: trigger_params(&parent.as_ref().unwrap_or(&run).params),
+            params: trigger_params(&whole.params),
+            inputs: inputs.collect(),
+            follows: run.followed_run().map(run_id),
             worker: run.required_worker().unwrap_or_default().to_owned(),
             delivery: delivery_to_wire(delivery).into(),
             lease_ms: attempt.lease_ms,

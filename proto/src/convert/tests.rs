@@ -136,6 +136,7 @@ fn actions() -> Vec<Action> {
             expect_headers: vec![header("content-type", "json")],
             secret_headers: BTreeMap::from([("authorization".into(), secret("api", "Bearer "))]),
             secret_input: None,
+            keep_result: true,
         }),
         Action::Sample(SampleAction {
             succeed: true,

@@ -75,6 +75,10 @@ pub struct Job {
     pub time_limit: Option<Duration>,
     /// Parameters of a manual trigger.
     pub params: Vec<(String, String)>,
+    /// Results of the runs that it follows or needs, by task name.
+    pub inputs: BTreeMap<String, Bytes>,
+    /// The run that it follows.
+    pub follows: Option<RunId>,
     /// Whether it may start again. An at-most-once attempt is never stopped for lack of contact.
     pub delivery: DeliveryGuarantee,
     /// How long the cluster waits for it without contact.
@@ -175,6 +179,8 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         action: job.action.clone().check_and_encode().unwrap_or_default().bytes.into(),
         time_limit_ms: job.time_limit.map(millis),
         params: trigger_params(&job.params),
+        inputs: job.inputs.clone().into_iter().collect(),
+        follows: job.follows.map(run_id),
         delivery: delivery_to_wire(job.delivery).into(),
         lease_ms: millis(job.lease),
         can_be_followed: matches!(job.action, Action::Kubernetes(_)),
@@ -228,6 +234,8 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         action: Action::decode(&run.action).map_err(|_| WireError::Action)?,
         time_limit: run.time_limit_ms.map(Duration::from_millis),
         params: run.params.into_iter().map(|p| (p.key, p.value)).collect(),
+        inputs: run.inputs.into_iter().collect(),
+        follows: run.follows.map(|id| RunId::new(TaskId(id.task), id.number)),
         delivery: match decode_enum::<pb::Delivery>("delivery", run.delivery)? {
             pb::Delivery::Unspecified | pb::Delivery::AtLeastOnce => DeliveryGuarantee::AtLeastOnce,
             pb::Delivery::AtMostOnce => DeliveryGuarantee::AtMostOnce,
@@ -272,7 +280,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
     }
 }
 
-/// Reads a result; fields that are too long are cut, so that no report is too large to be proposed.
+/// Reads a result within [its limits](RunResult::truncate_to_limits), so that no report is too large to be proposed.
 ///
 /// # Errors
 /// The verdict is missing or not known.

@@ -9,6 +9,7 @@ mod dashboard;
 mod definitions;
 mod docs;
 mod files;
+mod followers;
 mod formation;
 mod front_ends;
 mod history;

@@ -120,8 +120,8 @@ async fn check_task_umask(cluster: &Cluster) -> Result<()> {
 fn check_files_private(folder: &Path, of_tasks: &Path) -> Result<usize> {
     let mode = |path: &Path| Ok::<_, std::io::Error>(std::fs::symlink_metadata(path)?.permissions().mode() & 0o777);
     // Commands of root's worker pass through on the way to their work folders.
-    let is_passable =
-        rustix::process::geteuid().is_root() && (of_tasks.starts_with(folder) || folder.ends_with("namespaces"));
+    let is_of_runs = folder.ends_with("namespaces") || folder.ends_with("results");
+    let is_passable = rustix::process::geteuid().is_root() && (of_tasks.starts_with(folder) || is_of_runs);
     ensure!(
         mode(folder)? == if is_passable { 0o711 } else { 0o700 },
         "{}: {:o}",
@@ -131,7 +131,8 @@ fn check_files_private(folder: &Path, of_tasks: &Path) -> Result<usize> {
     let mut files = 0;
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
-        if path == of_tasks {
+        // The files of an attempt are deleted in the background.
+        if path == of_tasks || folder.ends_with("results") {
             continue;
         }
         if path.is_dir() {

@@ -345,7 +345,12 @@ impl Action {
                     task: task(),
                     kill: false,
                 };
-                scheduler.dequeue(call).await?.into_inner().name
+                let reply = scheduler.dequeue(call).await?.into_inner();
+                if !reply.dependents.is_empty() {
+                    let (name, others) = (reply.name.as_deref().unwrap_or(item), reply.dependents.join(", "));
+                    return Ok(format!("{name}: {done}. These tasks depended on it: {others}."));
+                }
+                reply.name
             }
             ActionKind::Move => {
                 let start = at("at")?.ok_or_else(|| Problem::malformed("at", "Choose the new start first."))?;

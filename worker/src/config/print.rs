@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 /// Environment variables with our prefix that belong to others: the command line, credentials, and the processes of tasks.
-const NON_SETTING_VARIABLES: [&str; 16] = [
+const NON_SETTING_VARIABLES: [&str; 20] = [
     "SCHED_CONFIG",
     "SCHED_ENDPOINT",
     "SCHED_OUTPUT",
@@ -18,6 +18,10 @@ const NON_SETTING_VARIABLES: [&str; 16] = [
     "SCHED_TOKEN_FILE",
     "SCHED_TRUST",
     "SCHED_SCHEDULED_AT",
+    "SCHED_AFTER_RUN",
+    "SCHED_AFTER_SCHEDULED_AT",
+    "SCHED_RESULT",
+    "SCHED_INPUTS",
     "SCHED_NODE",
     "SCHED_WORKER",
     "SCHED_IMAGE",

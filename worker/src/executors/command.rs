@@ -5,6 +5,7 @@ use super::{Executor, Outcome, not_started, secrets};
 use crate::WorkerClock;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::output::OutputWriter;
+use crate::results::{FileUser, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor::{
     NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager,
@@ -114,6 +115,15 @@ impl CommandExecutor {
             Err(reason) => return Outcome::failure(reason),
         };
         let dir = place.dirs.last().or(place.entry.as_ref()).cloned().unwrap_or_default();
+        let user = place.credentials.as_ref();
+        let user = user.map_or(FileUser::Worker, |user| FileUser::Other(user.uid, user.gid));
+        if let Err(e) = self.outside.results.create(job, user).await {
+            if !job.inputs.is_empty() {
+                return Outcome::snooze(SNOOZE_MS, format!("its inputs cannot be written: {e}"));
+            }
+            // Few commands write a result, and this one may be meant to free the disk.
+            tracing::warn!(run = %job.run, error = %e, "result file not created");
+        }
         let birth = || self.build_launch(job, action, place.clone(), &input);
         let ended = match &self.supervision {
             Some(supervision) => self.run_supervised(supervision, job, birth, stop, output).await,
@@ -308,6 +318,8 @@ impl CommandExecutor {
             all.push((name.into(), OsString::from_vec(value)));
         }
         all.extend(run_identity_env_vars(job).into_iter().map(owned));
+        let paths = path_variables(job, &self.outside.results.path(job.token));
+        all.extend(paths.into_iter().map(|(name, path)| (name.into(), path.into())));
         Ok(all)
     }
 }
@@ -395,6 +407,10 @@ pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
         ("SCHED_ATTEMPT_TOKEN".to_owned(), job.token.to_string()),
         ("SCHED_SCHEDULED_AT".to_owned(), job.scheduled_at.to_string()),
     ];
+    if let Some(run) = job.follows {
+        identity.push(("SCHED_AFTER_RUN".to_owned(), run.to_string()));
+        identity.push(("SCHED_AFTER_SCHEDULED_AT".to_owned(), job.scheduled_at.to_string()));
+    }
     identity.extend(job.worker.clone().map(|name| ("SCHED_WORKER".to_owned(), name)));
     identity.extend(
         job.params

@@ -15,6 +15,7 @@ use crate::WorkerClock;
 use crate::config::EngineChoice;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime, format_token};
 use crate::output::{OutputWriter, SecretRedactor};
+use crate::results::{FileUser, INPUTS_FOLDER, RESULT_FILE, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor::{NextAction, SupervisorManager, cause_from_stop_reason, order_from_stop_signal};
 use crate::wire::Job;
@@ -55,6 +56,8 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for an engine to kill a container.
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Where a container sees its result file and its inputs.
+const RESULTS_MOUNT: &str = "/run/sched";
 /// Sockets where an engine usually listens, for root.
 const ROOT_ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
 
@@ -228,7 +231,12 @@ impl ContainerExecutor {
     ) -> Result<(AttemptRecord, ContainerCreateBody), Outcome> {
         ensure_image(engine, action).await?;
         let cluster = wait_for_cluster_id(&self.cluster).await?;
-        let body = build_create_body(job, action, &cluster).map_err(Outcome::failure)?;
+        let mut body = build_create_body(job, action, &cluster).map_err(Outcome::failure)?;
+        if let Err(e) = self.outside.results.create(job, FileUser::Container).await {
+            let reason = format!("the files for its result and inputs cannot be written: {e}");
+            return Err(Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, reason));
+        }
+        mount_result_and_inputs(&mut body, job, &self.outside.results.path(job.token));
         let (outside, job, started) = (self.outside.clone(), job.clone(), StartTime::now(&self.clock));
         let note = move || {
             outside.write_record(&job, &cluster, started)?;
@@ -517,6 +525,22 @@ fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Resu
         host_config: Some(host_config),
         ..ContainerCreateBody::default()
     })
+}
+
+/// Gives a container the files in its attempt's folder. The result is mounted by itself, so the container cannot replace it.
+fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &Path) {
+    // `z` lets the container use them under SELinux.
+    let bind = |name: &str, mode: &str| format!("{}:{RESULTS_MOUNT}/{name}:{mode},z", folder.join(name).display());
+    let binds = body.host_config.get_or_insert_default().binds.get_or_insert_default();
+    binds.push(bind(RESULT_FILE, "rw"));
+    if !job.inputs.is_empty() {
+        binds.push(bind(INPUTS_FOLDER, "ro"));
+    }
+    for (name, path) in path_variables(job, Path::new(RESULTS_MOUNT)) {
+        body.env
+            .get_or_insert_default()
+            .push(format!("{name}={}", path.display()));
+    }
 }
 
 /// Writes a volume as the engines read it. They would create a missing folder.

@@ -103,12 +103,14 @@ impl HttpExecutor {
         output.keep_head_for_report();
         // The verdict stands by the status; only a success needs its whole answer to be one.
         let succeeded = outcome.verdict == Outcome::success().verdict;
-        match (read_body(&mut response, output, expect.is_some()).await, expect) {
+        let keeps_body = expect.is_some() || action.keep_result;
+        match (read_body(&mut response, output, keeps_body).await, expect) {
             (Err(problem), _) if succeeded => Outcome::failure(problem),
             (Ok(body), Some(expect)) if succeeded && !expect.is_match(&body) => Outcome::failure(format!(
                 "answered {status}, but the body does not match {:?}",
                 expect.as_str()
             )),
+            (Ok(result), _) if succeeded && action.keep_result => Outcome { result, ..outcome },
             _ => outcome,
         }
         .with_code(i32::from(status.as_u16()))

@@ -48,7 +48,7 @@ pub struct Outcome {
     pub usage: Option<ResourceUsage>,
     /// Why it was ended, if not by the worker.
     pub cause: Option<StopCause>,
-    /// What the next attempt of the run gets as `last_result`, should there be one.
+    /// With success, the result of the run. Otherwise what its next attempt gets as `last_result`.
     pub result: Vec<u8>,
     /// When it ended, if that was before this worker started.
     pub ended_at: Option<Timestamp>,

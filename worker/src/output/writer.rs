@@ -69,6 +69,14 @@ impl OutputWriter {
         self.mask = Some(secrets);
     }
 
+    /// Returns other bytes of the attempt without the secrets that are replaced in its output.
+    pub(crate) fn redact(&self, bytes: Vec<u8>) -> Vec<u8> {
+        match &self.mask {
+            Some(mask) => mask.redact_other(&bytes),
+            None => bytes,
+        }
+    }
+
     /// Deletes what an earlier life of the worker has written of this attempt, because all of it comes again.
     pub(crate) async fn delete_previous_output(&self) {
         let (store, id) = (self.store.clone(), self.id);

@@ -207,6 +207,7 @@ async fn environment_has_only_base_task_and_run_variables() {
     let mut lines: Vec<String> = tail(&finished).lines().map(str::to_owned).collect();
     lines.sort();
     let trace = format!("TRACEPARENT={TRACE}");
+    let result = format!("SCHED_RESULT={}/results/1-0/result", bench.dir.path().display());
     let expected = [
         "HOME=/nowhere/x",
         "LANG=de_DE.UTF-8",
@@ -216,6 +217,7 @@ async fn environment_has_only_base_task_and_run_variables() {
         "SCHED_ATTEMPT=1",
         "SCHED_ATTEMPT_TOKEN=1.0",
         "SCHED_PARAM_color=red",
+        &result,
         "SCHED_RUN=7:1",
         "SCHED_SCHEDULED_AT=2023-11-14T22:13:19.123Z",
         "SCHED_TASK=7",
@@ -224,6 +226,36 @@ async fn environment_has_only_base_task_and_run_variables() {
         "USER=me",
     ];
     assert_eq!(lines, expected);
+}
+
+#[tokio::test]
+async fn command_reads_its_inputs_and_its_result_is_masked() {
+    let script = r#"cd "$SCHED_INPUTS"; { cat plain ..%2Fup %2E%2E; printf %s "$KEY"; } > "$SCHED_RESULT""#;
+    let mut job = shell_job_with(script, |action| {
+        action.secret_env.insert("KEY".to_owned(), secret("db", ""));
+    });
+    job.secrets = secrets(&[("db", "correct horse")]);
+    let inputs = [("plain", "a"), ("../up", "b"), ("..", "c")];
+    job.inputs = inputs.map(|(task, result)| (task.to_owned(), result.into())).into();
+    let finished = RunnerHarness::new().run(&job).await;
+    assert_eq!(
+        (finished.verdict, finished.result),
+        (Verdict::Success, b"abc***".to_vec())
+    );
+}
+
+#[tokio::test]
+async fn result_that_is_too_large_or_no_file_fails_the_attempt() {
+    for (script, expected) in [
+        ("head -c 16385 /dev/zero > $SCHED_RESULT", "more than 16384 bytes"),
+        ("ln -sf /etc/passwd $SCHED_RESULT", "cannot be read"),
+        ("rm $SCHED_RESULT; mkfifo $SCHED_RESULT", "not a regular file"),
+    ] {
+        let finished = RunnerHarness::new().shell(script).await;
+        assert!(finished.result.is_empty(), "{script}");
+        let reason = expect_failure(finished.verdict, script);
+        assert!(reason.contains(expected), "{script}: {reason}");
+    }
 }
 
 #[tokio::test]

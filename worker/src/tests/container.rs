@@ -43,6 +43,23 @@ fn create_request_has_labels_environment_and_limits_of_task() {
 }
 
 #[test]
+fn container_gets_its_result_file_and_reads_its_inputs() {
+    let mut attempt = job(3, Action::Container(action()));
+    attempt.inputs.insert("extract".to_owned(), "rows".into());
+    let mut body = ContainerCreateBody::default();
+    mount_result_and_inputs(&mut body, &attempt, Path::new("/w/3-0"));
+    let binds = [
+        "/w/3-0/result:/run/sched/result:rw,z",
+        "/w/3-0/inputs:/run/sched/inputs:ro,z",
+    ];
+    assert_eq!(body.host_config.unwrap().binds.unwrap(), binds);
+    assert_eq!(
+        body.env.unwrap(),
+        ["SCHED_RESULT=/run/sched/result", "SCHED_INPUTS=/run/sched/inputs"]
+    );
+}
+
+#[test]
 fn missing_volume_path_or_secret_is_named_in_error() {
     let dir = tempfile::tempdir().unwrap();
     let with = |source: String| ContainerAction {

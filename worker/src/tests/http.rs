@@ -153,6 +153,27 @@ fn retry_after_reads_seconds_and_dates() {
 }
 
 #[tokio::test]
+async fn body_is_the_result_only_if_it_is_kept_and_fits() {
+    for (keep_result, bytes, expected) in [
+        (false, 3, ("success", 0)),
+        (true, 3, ("success", 3)),
+        (true, 20_000, ("failure", 0)),
+    ] {
+        let answer = format!(
+            "HTTP/1.1 200 OK\r\nContent-Length: {bytes}\r\n\r\n{}",
+            "x".repeat(bytes)
+        );
+        let (url, _served) = server(answer).await;
+        let ended = run(HttpAction {
+            keep_result,
+            ..get(&url)
+        })
+        .await;
+        assert_eq!((ended.verdict.as_str(), ended.result.len()), expected);
+    }
+}
+
+#[tokio::test]
 async fn request_matches_action_and_has_idempotency_key() {
     let (url, served) = server(EMPTY_RESPONSE).await;
     let headers = [("X-A", "1"), ("X-A", "2"), ("Content-Type", "text/plain")];

@@ -67,6 +67,8 @@ pub(crate) fn job(n: u64, action: Action) -> Job {
         action,
         time_limit: None,
         params: Vec::new(),
+        inputs: Default::default(),
+        follows: None,
         delivery: DeliveryGuarantee::AtLeastOnce,
         lease: Duration::from_secs(10),
         only_follows: false,

@@ -39,6 +39,7 @@ mod pam;
 pub mod pre_exec;
 mod procs;
 mod request;
+mod result;
 mod run;
 mod server;
 mod spawn;
@@ -56,6 +57,7 @@ pub use order::{StopReason, SupervisorCommand};
 pub use pam::{ACCOUNT_REFUSED_ERRNO, Login, SESSION_FAILED_ERRNO};
 pub use procs::{ProcessStat, processes};
 pub use request::{Files, send_request};
+pub use result::{RESULT_VARIABLE, read_result};
 pub use server::{ForkServer, main};
 pub use spec::ProcessSpec;
 

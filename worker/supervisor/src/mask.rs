@@ -67,6 +67,21 @@ impl SecretRedactor {
         String::from_utf8_lossy(&shown).into_owned()
     }
 
+    /// Returns other bytes without secrets. The text so far is not affected.
+    pub fn redact_other(&self, bytes: &[u8]) -> Vec<u8> {
+        let restart = |scanner: &Scanner| {
+            Scanner::for_texts(
+                scanner.spelling,
+                scanner.patterns.iter().map(|pattern| pattern.text.clone()),
+            )
+        };
+        let mut fresh = Self {
+            scanners: self.scanners.iter().map(restart).collect(),
+            ..Self::default()
+        };
+        [fresh.redact_chunk(bytes), fresh.finish()].concat()
+    }
+
     /// Returns the first `count` bytes, with each secret replaced.
     fn drain_redacted(&mut self, count: usize) -> Vec<u8> {
         self.offset += count;
@@ -119,7 +134,10 @@ impl Scanner {
             Spelling::Base64 => (0..3).map(|before| base64_fragment(value, before)).collect(),
             Spelling::Hex => vec![HEXLOWER.encode(value).into_bytes()],
         });
-        let texts = texts.filter(|text| text.len() >= SECRET_BYTES_MIN);
+        Self::for_texts(spelling, texts.filter(|text| text.len() >= SECRET_BYTES_MIN))
+    }
+
+    fn for_texts(spelling: Spelling, texts: impl Iterator<Item = Vec<u8>>) -> Self {
         Self {
             spelling,
             patterns: texts.map(Pattern::new).collect(),

@@ -78,6 +78,7 @@ pub(crate) fn supervise(
         &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()),
     );
     let watch = TreeMonitor {
+        spec,
         tree,
         file: &file,
         output,
@@ -182,6 +183,7 @@ impl Deadlines {
 /// Watches over a process tree.
 struct TreeMonitor<'a> {
     tree: ProcessTree,
+    spec: &'a ProcessSpec,
     file: &'a AttemptFile,
     output: Output<'a>,
     worker: &'a UnixStream,
@@ -266,6 +268,8 @@ impl TreeMonitor<'_> {
                 self.left.join(", ")
             ),
         });
+        // If it cannot be read, the worker fails the attempt.
+        let _ = crate::result::mask_result(self.spec);
         let (cpu_ms, memory_bytes) = self.reaper.usage();
         let _ = self.file.set_usage(cpu_ms, memory_bytes);
         // If these fail, a later worker reports an unknown outcome.

@@ -493,6 +493,16 @@ fn remaining_processes_may_stay_if_the_task_allows_it() {
 }
 
 #[test]
+fn secrets_in_the_result_are_masked_at_the_end() {
+    let (lines, out) = run("echo 'key: correct horse' > $SCHED_RESULT", |spec| {
+        let result = spec.dirs[0].join("out");
+        spec.env.push(("SCHED_RESULT".into(), result.into()));
+        spec.secrets = vec![b"correct horse".to_vec()];
+    });
+    assert_eq!(out, "key: ***\n", "{lines:?}");
+}
+
+#[test]
 fn no_process_stays_when_the_run_is_ended() {
     let (lines, out) = run("sleep 60 & echo $! > out; wait", |spec| {
         (spec.keep_processes, spec.time_limit) = (true, Some(Duration::from_secs(2)));

@@ -127,6 +127,8 @@ impl HandlerHost {
             deadline: job.time_limit.and_then(|limit| Instant::now().checked_add(limit)),
             progress_timeout: limits.progress,
             params: job.params,
+            inputs: job.inputs,
+            follows: job.follows,
             trace: job.trace,
         };
         let handed = Job {

@@ -10,7 +10,7 @@ use sched_core::{AttemptToken, RunId, Timestamp};
 use sched_proto::worker as pb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
@@ -45,6 +45,8 @@ pub(super) struct JobInfo {
     pub(super) deadline: Option<Instant>,
     pub(super) progress_timeout: Option<Duration>,
     pub(super) params: Vec<(String, String)>,
+    pub(super) inputs: BTreeMap<String, Bytes>,
+    pub(super) follows: Option<RunId>,
     pub(super) trace: Option<TraceContext>,
 }
 
@@ -113,9 +115,19 @@ impl Job {
         self.facts.progress_timeout
     }
 
-    /// Returns the parameters of a manual trigger.
+    /// Returns the parameters of a manual trigger, or of the run that it follows.
     pub fn params(&self) -> &[(String, String)] {
         &self.facts.params
+    }
+
+    /// Returns the results of the runs that it follows or needs, by task name.
+    pub fn inputs(&self) -> &BTreeMap<String, Bytes> {
+        &self.facts.inputs
+    }
+
+    /// Returns the run that it follows, if its task runs after each run of others.
+    pub fn follows(&self) -> Option<RunId> {
+        self.facts.follows
     }
 
     /// Returns the trace to which the attempt belongs. Its text is the value of the header `traceparent`, for the handler's own spans and calls.

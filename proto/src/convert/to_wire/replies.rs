@@ -21,13 +21,19 @@ pub fn submit_reply(reply: &Reply) -> Option<v1::SubmitReply> {
 pub fn task_reply(reply: &Reply) -> Option<v1::TaskReply> {
     match reply {
         Reply::Task {
-            id, name, state, next, ..
+            id,
+            name,
+            state,
+            next,
+            dependents,
+            ..
         } => Some(v1::TaskReply {
             id: id.0,
             name: name.clone(),
             state: task_state(*state).into(),
             next_run: Some(next_run(*next)),
             warnings: Vec::new(),
+            dependents: dependents.clone(),
         }),
         _ => None,
     }

@@ -31,6 +31,8 @@ fn jobs() -> Vec<Job> {
             action,
             time_limit: (i != 1).then(|| Duration::from_millis(1500)),
             params: vec![("K".into(), "V".into())],
+            inputs: [("extract".to_owned(), Bytes::from("rows"))].into(),
+            follows: (i == 0).then(|| RunId::new(TaskId(41), 2)),
             delivery: if i == 0 {
                 DeliveryGuarantee::AtMostOnce
             } else {
@@ -217,4 +219,18 @@ fn oversized_result_fields_are_truncated() {
         assert_eq!(read.output_tail.len(), OUTPUT_TAIL_BYTES_MAX);
         assert_eq!(read.result.len(), RESULT_BYTES_MAX);
     }
+}
+
+#[test]
+fn oversized_result_of_a_success_fails_the_attempt() {
+    let read = |bytes| {
+        let result = RunResult {
+            result: vec![7; bytes],
+            ..RunResult::new(Verdict::Success, Timestamp::EPOCH, Timestamp::EPOCH)
+        };
+        let read = result_from_wire(result_to_wire(&result)).unwrap();
+        (read.verdict.as_str(), read.result.len())
+    };
+    assert_eq!(read(RESULT_BYTES_MAX), ("success", RESULT_BYTES_MAX));
+    assert_eq!(read(RESULT_BYTES_MAX + 1), ("failure", 0));
 }

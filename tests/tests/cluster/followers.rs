@@ -1,0 +1,89 @@
+//! Tasks that follow others: what they get from them, and what becomes of them when those change.
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
+use anyhow::{Result, ensure};
+use sched_tests::hook::Hook;
+use sched_tests::{Cluster, Plan, eventually, scenario};
+use sched_trust::Token;
+
+/// Enqueues a shell script. Flags are separated by spaces.
+async fn enqueue_script(cluster: &Cluster, flags: &str, script: &str) -> Result<u64> {
+    let flags: Vec<&str> = flags.split(' ').collect();
+    let argv = ["/bin/sh", "-c", script].map(str::to_owned);
+    cluster.enqueue_command(&flags, &argv).await
+}
+
+#[test]
+fn follower_of_a_backfill_gets_each_day_with_its_result() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let script = r#"printf %.10s "$SCHED_SCHEDULED_AT" > "${SCHED_RESULT:-/dev/null}""#;
+        let flags = ["--name", "extract", "--cron", "0 0 1 1 *", "--tz", "UTC"];
+        let argv = ["/bin/sh", "-c", script].map(str::to_owned);
+        let extract = cluster.enqueue_command(&flags, &argv).await?;
+        let script = r#"echo "$SCHED_SCHEDULED_AT"; echo "after $SCHED_AFTER_RUN got $(cat "$SCHED_INPUTS/extract")""#;
+        let load = enqueue_script(cluster, "--name load --after-each extract", script).await?;
+        let (from, to) = ("2020-12-31T00:00:00Z", "2023-01-02T00:00:00Z");
+        cluster
+            .cli_ok(&["backfill", "extract", "--from", from, "--to", to])
+            .await?;
+        for number in 1..=3 {
+            let run = format!("{load}:{number}");
+            let run = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
+            let (said, day) = (text(&run, "output_tail")?, format!("202{number}-01-01"));
+            ensure!(said.starts_with(&day), "{run}");
+            ensure!(said.contains(&format!("after {extract}:{number} got {day}")), "{run}");
+        }
+
+        let create = ["token", "create", "wall", "--program", "--role=viewer"];
+        let viewer: Token = text(&cluster.json(&create).await?, "token")?.parse()?;
+        let get = ["--output", "json", "get", &format!("{extract}:1")];
+        ensure!(cluster.cli(&get).await?.json()?["result"] == "2021-01-01");
+        ensure!(cluster.cli_as(&viewer, &get).await?.json()?["result"] == "(hidden)");
+        eventually("the result files are deleted", EVENT_TIMEOUT, async || {
+            ensure!(std::fs::read_dir(cluster.nodes[0].data.join("worker/results"))?.count() == 0);
+            Ok(())
+        })
+        .await
+    });
+}
+
+#[test]
+fn end_of_a_follower_is_announced_when_its_parent_is_dequeued() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let hook = Hook::start().await?;
+        enqueue_script(cluster, "--name dump --manual", "true").await?;
+        let flags = format!("--name upload --after-each dump --notify miss={}", hook.url);
+        enqueue_script(cluster, &flags, "true").await?;
+        let dequeued = cluster.cli(&["dequeue", "dump"]).await?;
+        ensure!(dequeued.stderr.contains("upload"), "{dequeued}");
+        eventually("the miss is notified", EVENT_TIMEOUT, async || {
+            let received = hook.received();
+            ensure!(
+                received
+                    .iter()
+                    .any(|sent| sent.body.to_string().contains("which it follows"))
+            );
+            Ok(())
+        })
+        .await?;
+        let check = cluster.cli(&["check"]).await?;
+        ensure!(check.stdout.contains("runs no more"), "{check}");
+        Ok(())
+    });
+}
+
+#[test]
+fn export_has_the_present_name_of_a_parent() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        enqueue_script(cluster, "--name dump --manual", "true").await?;
+        enqueue_script(cluster, "--name upload --after-each dump", "true").await?;
+        cluster.cli_ok(&["update", "dump", "--name", "dump-shop"]).await?;
+        let exported = cluster.json(&["export", "upload"]).await?;
+        ensure!(exported[0]["schedule"]["after_each"][0] == "dump-shop", "{exported}");
+        let file = cluster.file("upload.json");
+        std::fs::write(&file, exported.to_string())?;
+        let applied = cluster.json(&["enqueue", "-f", &file.display().to_string()]).await?;
+        ensure!(rows(&applied)?[0]["result"] == "unchanged", "{applied}");
+        Ok(())
+    });
+}

@@ -1,0 +1,150 @@
+//! The files through which a command or container gives its result and gets its inputs.
+//!
+//! Each attempt has a folder `results/TOKEN` until the cluster has recorded its end, so a worker that adopts it finds its result. The folder
+//! belongs to the worker. A command of another user owns only the files in it, and can neither replace them nor add any.
+
+use crate::detached::format_token;
+use crate::wire::Job;
+use parking_lot::Mutex;
+use sched_core::AttemptToken;
+use sched_core::limits::RESULT_BYTES_MAX;
+use sched_supervisor::{RESULT_VARIABLE, read_result};
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{PermissionsExt, chown, fchown};
+use std::path::{Path, PathBuf};
+use tokio::task::spawn_blocking;
+
+/// In the worker's folder.
+const FOLDER: &str = "results";
+/// In the folder of an attempt.
+pub(crate) const RESULT_FILE: &str = "result";
+/// In the folder of an attempt that has inputs.
+pub(crate) const INPUTS_FOLDER: &str = "inputs";
+/// Longest file name on Linux.
+const FILE_NAME_BYTES_MAX: usize = 255;
+
+/// The user of an attempt's files.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum FileUser {
+    /// The worker's own.
+    Worker,
+    /// The one with this user and group id.
+    Other(u32, u32),
+    /// Any user of a container. Only its mounts lead to the files.
+    Container,
+}
+
+/// The folders of all attempts.
+#[derive(Debug)]
+pub(crate) struct ResultFolders {
+    dir: PathBuf,
+    /// Attempts that may have a folder.
+    used: Mutex<BTreeSet<AttemptToken>>,
+}
+
+impl ResultFolders {
+    /// Opens the folders of a worker, and deletes all but those of these attempts.
+    pub(crate) fn open(worker_dir: &Path, used: BTreeSet<AttemptToken>) -> io::Result<Self> {
+        let dir = worker_dir.join(FOLDER);
+        let is_root = rustix::process::geteuid().is_root();
+        create_folder(&dir, if is_root { 0o711 } else { 0o700 })?;
+        let kept: BTreeSet<PathBuf> = used.iter().map(|token| dir.join(format_token(*token))).collect();
+        for found in fs::read_dir(&dir)? {
+            let path = found?.path();
+            if !kept.contains(&path) {
+                delete_folder(&path);
+            }
+        }
+        let used = Mutex::new(used);
+        Ok(Self { dir, used })
+    }
+
+    /// Returns the folder of an attempt.
+    pub(crate) fn path(&self, token: AttemptToken) -> PathBuf {
+        self.dir.join(format_token(token))
+    }
+
+    /// Creates the files of an attempt.
+    pub(crate) async fn create(&self, job: &Job, user: FileUser) -> io::Result<()> {
+        self.used.lock().insert(job.token);
+        let (folder, inputs) = (self.path(job.token), job.inputs.clone());
+        let create = move || -> io::Result<()> {
+            let (owner, folder_mode, inputs_mode, file_mode) = match user {
+                FileUser::Worker => (None, 0o700, 0o700, 0o600),
+                FileUser::Other(uid, gid) => (Some((uid, gid)), 0o711, 0o750, 0o600),
+                FileUser::Container => (None, 0o700, 0o755, 0o666),
+            };
+            let (uid, gid) = owner.unzip();
+            let write = |path: PathBuf, bytes: &[u8]| -> io::Result<()> {
+                let mut file = File::create(path)?;
+                file.set_permissions(Permissions::from_mode(file_mode))?;
+                fchown(&file, uid, gid)?;
+                file.write_all(bytes)
+            };
+            create_folder(&folder, folder_mode)?;
+            write(folder.join(RESULT_FILE), &[])?;
+            let folder = folder.join(INPUTS_FOLDER);
+            if !inputs.is_empty() {
+                create_folder(&folder, inputs_mode)?;
+                chown(&folder, None, gid)?;
+            }
+            inputs
+                .iter()
+                .try_for_each(|(task, result)| write(folder.join(file_name(task)), result))
+        };
+        spawn_blocking(create).await?
+    }
+
+    /// Returns the result of an attempt. Of one that is too large, it returns one byte more than the limit.
+    pub(crate) async fn read(&self, token: AttemptToken) -> io::Result<Vec<u8>> {
+        let path = self.path(token).join(RESULT_FILE);
+        match spawn_blocking(move || read_result(&path, false, RESULT_BYTES_MAX)).await? {
+            Ok((_, bytes)) => Ok(bytes),
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Deletes the folder of an attempt whose end is recorded, in the background.
+    pub(crate) fn delete(&self, token: AttemptToken) {
+        if self.used.lock().remove(&token) {
+            let path = self.path(token);
+            drop(spawn_blocking(move || delete_folder(&path)));
+        }
+    }
+}
+
+/// Returns the environment variables that name the files of an attempt, which sees its folder under this path.
+pub(crate) fn path_variables(job: &Job, folder: &Path) -> Vec<(&'static str, PathBuf)> {
+    let mut variables = vec![(RESULT_VARIABLE, folder.join(RESULT_FILE))];
+    if !job.inputs.is_empty() {
+        variables.push(("SCHED_INPUTS", folder.join(INPUTS_FOLDER)));
+    }
+    variables
+}
+
+/// Returns the name of the file for a task's result. Names of tasks can contain what no file name can.
+fn file_name(task: &str) -> OsString {
+    let name = match task {
+        "." | ".." => task.replace('.', "%2E"),
+        _ => task.replace('%', "%25").replace('/', "%2F"),
+    };
+    OsString::from_vec(name.bytes().take(FILE_NAME_BYTES_MAX).collect())
+}
+
+fn create_folder(path: &Path, mode: u32) -> io::Result<()> {
+    fs::create_dir_all(path)?;
+    fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
+fn delete_folder(path: &Path) {
+    if let Err(e) = fs::remove_dir_all(path)
+        && e.kind() != ErrorKind::NotFound
+    {
+        tracing::warn!(path = %path.display(), error = %e, "result folder not deleted; the next start tries again");
+    }
+}

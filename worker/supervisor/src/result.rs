@@ -1,0 +1,44 @@
+//! The file to which a command writes its result. The supervisor masks secrets in it, because a worker that adopts the command has none.
+
+use crate::{ProcessSpec, SecretRedactor};
+use rustix::fs::{Mode, OFlags};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// Environment variable with the path of the file.
+pub const RESULT_VARIABLE: &str = "SCHED_RESULT";
+/// More than a result may have. The worker refuses a larger file.
+const MASKED_BYTES_MAX: usize = 64 * 1024;
+
+/// Opens a result, and reads at most one byte more than `bytes_max`.
+///
+/// # Errors
+/// It cannot be opened, or the command has put something else in its place: a link to a file of others, or a pipe that would block.
+pub fn read_result(path: &Path, is_writable: bool, bytes_max: usize) -> io::Result<(File, Vec<u8>)> {
+    let access = if is_writable { OFlags::RDWR } else { OFlags::RDONLY };
+    let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    (&file).take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;
+    Ok((file, bytes))
+}
+
+/// Replaces the secrets of a process in its result.
+pub(crate) fn mask_result(spec: &ProcessSpec) -> io::Result<()> {
+    let variable = spec.env.iter().rfind(|(name, _)| name == RESULT_VARIABLE);
+    let Some((_, path)) = variable.filter(|_| !spec.secrets.is_empty()) else {
+        return Ok(());
+    };
+    let (file, bytes) = read_result(Path::new(path), true, MASKED_BYTES_MAX)?;
+    let masked = SecretRedactor::new(spec.secrets.iter().map(Vec::as_slice)).redact_other(&bytes);
+    if bytes.len() <= MASKED_BYTES_MAX && masked != bytes {
+        file.write_all_at(&masked, 0)?;
+        file.set_len(masked.len() as u64)?;
+    }
+    Ok(())
+}
