@@ -333,7 +333,7 @@ fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
 fn tasks_list_their_yielding_runs(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let runs = state.runs.range(RunId::new(*id, 0)..=RunId::new(*id, u64::MAX));
-        let runs = runs.filter(|(_, run)| run.occurrence.yields() && run.child.is_none() && !run.state.is_terminal());
+        let runs = runs.filter(|(_, run)| run.origin.yields() && run.child.is_none() && !run.state.is_terminal());
         let (listed, turn) = (&status.yielding, status.turn);
         if !runs.map(|(id, _)| &id.number).eq(listed) || turn.is_some_and(|turn| !status.live.contains(&turn)) {
             findings.push(format!("task {id} has wrong yielding runs {listed:?} or turn {turn:?}"));

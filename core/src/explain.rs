@@ -373,7 +373,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     let Some(run) = read_record::<Run>(view, &Key::Run(id), Kind::Run)? else {
         return Ok(None);
     };
-    let origin = match run.occurrence {
+    let origin = match run.origin {
         RunOrigin::Scheduled => "due at",
         RunOrigin::Manual(_) => "requested at",
         RunOrigin::Backfill(_) => "a backfill for",
@@ -417,7 +417,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             lines.push(format!("It waits until its task is resumed{reason}."));
             explain_failure(&run, &mut lines);
         }
-        RunState::Deferred if run.occurrence.yields() => {
+        RunState::Deferred if run.origin.yields() => {
             lines.push("It waits for its turn in the backfill. Regular runs go first.".to_owned());
         }
         RunState::Deferred => lines.push("It waits for another run of its task.".to_owned()),

@@ -8,41 +8,18 @@
 //! name is needed again.
 
 use crate::codec::Kind;
-use crate::command::Command;
+use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
 use crate::limits;
-use crate::run::{Run, RunOrigin, RunState};
+use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::schedule::{Calendars, Occurrences, Zones};
 use crate::tables::{Key, View, decode_ended_run_key, decode_run, decode_trailing_task_id, read_record};
 use crate::task::{NextRun, ScheduleKind, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
 use crate::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
 /// Runs of one task and instant that are read of each index. Only manual runs of that very millisecond are passed over.
 const RUNS_PER_INSTANT_MAX: usize = 16;
-
-/// One need of a run. The needs of a run that waits are in the order of its task's policy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Need {
-    /// Needed task; 0 if no task had the name.
-    pub task: TaskId,
-    /// Scheduled time of the needed occurrence; absent until the leader has found it.
-    pub at: Option<Timestamp>,
-    /// Number of the run that has met the need. The release sets it for all needs at once.
-    pub met_by: Option<u64>,
-}
-
-/// One needed task of [`Command::Release`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NeededOccurrence {
-    /// Needed task.
-    pub task: TaskId,
-    /// Generation that the leader saw; 0 if the task does not exist.
-    pub generation: u64,
-    /// Scheduled time of the occurrence; absent if none was found.
-    pub at: Option<Timestamp>,
-}
 
 impl Run {
     /// Whether the run has needs and was not released.
@@ -52,7 +29,7 @@ impl Run {
 
     /// Whether the next occurrence of its task ends the wait for its needs.
     pub(crate) fn waits_until_next_occurrence(&self) -> bool {
-        self.occurrence.is_scheduled() && (self.policy.finish_within_ms.is_none() || self.tries_before.is_some())
+        self.origin.is_scheduled() && (self.policy.finish_within_ms.is_none() || self.tries_before.is_some())
     }
 }
 
@@ -203,7 +180,7 @@ fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> 
     ids.sort_unstable();
     for id in ids.into_iter().rev() {
         let run = read_record::<Run>(view, &Key::Run(id), Kind::Run)?;
-        if let Some(run) = run.filter(|run| !matches!(run.occurrence, RunOrigin::Manual(_))) {
+        if let Some(run) = run.filter(|run| !matches!(run.origin, RunOrigin::Manual(_))) {
             return Ok(Some(run));
         }
     }

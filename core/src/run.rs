@@ -317,7 +317,7 @@ pub struct Run {
     /// Generation of the task that created the run.
     pub generation: u64,
     /// Origin of the run.
-    pub occurrence: RunOrigin,
+    pub origin: RunOrigin,
     /// Due time.
     pub scheduled_at: Timestamp,
     /// Policies, copied from the task.
@@ -386,11 +386,11 @@ pub struct Run {
 
 impl Run {
     /// Returns a ready run of a task that has had no attempt.
-    pub(crate) fn new(id: RunId, status: &TaskStatus, occurrence: RunOrigin, scheduled_at: Timestamp) -> Self {
+    pub(crate) fn new(id: RunId, status: &TaskStatus, origin: RunOrigin, scheduled_at: Timestamp) -> Self {
         Self {
             id,
             generation: status.generation,
-            occurrence,
+            origin,
             scheduled_at,
             policy: status.policy.run.clone(),
             namespace: status.namespace.clone(),
@@ -427,7 +427,7 @@ impl Run {
 
     /// Whether the run stands for an occurrence of its task. A manual run does not.
     pub fn has_occurrence(&self) -> bool {
-        !matches!(self.occurrence, RunOrigin::Manual(_))
+        !matches!(self.origin, RunOrigin::Manual(_))
     }
 
     /// Gives a run that waits the present policies and queue of its task.
@@ -452,7 +452,7 @@ impl Run {
 
     /// Returns the run that it follows.
     pub fn followed_run(&self) -> Option<RunId> {
-        match self.occurrence {
+        match self.origin {
             RunOrigin::After { run, .. } => Some(run),
             _ => None,
         }
@@ -460,7 +460,7 @@ impl Run {
 
     /// Returns the time for which it does its work, which its executor gets. All runs of a chain have that of the first one.
     pub fn occurrence_time(&self) -> Timestamp {
-        match self.occurrence {
+        match self.origin {
             RunOrigin::After { scheduled_at, .. } => scheduled_at,
             _ => self.scheduled_at,
         }
@@ -521,7 +521,7 @@ impl Run {
             && self.queue.is_none()
             && is_default
             && self.child.is_none()
-            && !self.occurrence.is_backfill()
+            && !self.origin.is_backfill()
         {
             return 0;
         }
@@ -550,7 +550,7 @@ impl Run {
             hash.add(worker.as_bytes());
             hash.add(&[0]);
         }
-        if self.occurrence.is_backfill() {
+        if self.origin.is_backfill() {
             hash.add(&[7]);
         }
         if !is_default {

@@ -107,7 +107,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     fn input_from_ended_task(&self, id: TaskId, status: &TaskStatus) -> Result<(String, Vec<u8>), StorageFault> {
         let newest = self.find_run(RunId::new(id, status.newest_run))?;
-        self.input_from(id, newest.as_ref().filter(|run| !run.occurrence.is_backfill()))
+        self.input_from(id, newest.as_ref().filter(|run| !run.origin.is_backfill()))
     }
 
     /// Makes a task due if it waits for nothing more, or its wait can no longer succeed.
@@ -222,7 +222,7 @@ impl<V: View> ApplyContext<'_, V> {
         };
         let input = self.input_from(parent, Some(run))?;
         // A recurring task does not end, so its next run counts. A backfill repeats an earlier one.
-        let ends_wait = kind != ScheduleKind::OneShot && !run.occurrence.is_backfill();
+        let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
         let mut left = 0;
         for child in self.dependents(parent)? {
             let old = self.dependent_status(child)?;

@@ -89,7 +89,7 @@ fn assign_one<V: View>(
         return Ok(None);
     }
     if let Some(expires) = status.bounds.expires.filter(|at| *at < ctx.now())
-        && old.occurrence.is_scheduled()
+        && old.origin.is_scheduled()
         && old.attempts_count == 0
     {
         let mut new_status = status.clone();

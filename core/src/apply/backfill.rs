@@ -52,7 +52,7 @@ pub(super) fn backfill<V: View>(
             InitialRunState::Deferred
         };
         let new = NewRun {
-            occurrence: RunOrigin::Backfill(item.request.clone()),
+            origin: RunOrigin::Backfill(item.request.clone()),
             scheduled_at: *at,
             params: Vec::new(),
             inputs: Vec::new(),

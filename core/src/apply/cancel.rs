@@ -34,7 +34,7 @@ pub(super) fn cancel_all<V: View>(
     let mut status = old.clone();
     for number in numbers {
         let run = ctx.run(RunId::new(id, *number))?;
-        if only_backfills && !run.occurrence.is_backfill() {
+        if only_backfills && !run.origin.is_backfill() {
             continue;
         }
         runs.push(run.id);

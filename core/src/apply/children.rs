@@ -71,7 +71,7 @@ pub(super) fn end_of_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
 
 fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Run {
     let id = RunId::new(parent.id.task, number);
-    let mut run = Run::new(id, status, parent.occurrence.clone(), parent.scheduled_at);
+    let mut run = Run::new(id, status, parent.origin.clone(), parent.scheduled_at);
     // The parent has the place in the task's group, the deadline, the parameters and the inputs.
     run.policy.group = status.policy.parallel.map(|limit| ConcurrencyGroup {
         name: parallel_group_name(id.task),
@@ -141,7 +141,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Writes a new or revived child, under the overlap policy for its worker.
     fn start_child(&mut self, status: &mut TaskStatus, old: Option<&Run>, mut run: Run) -> Result<(), StorageFault> {
-        let is_occurrence = old.is_none() && !run.occurrence.is_sequential();
+        let is_occurrence = old.is_none() && !run.origin.is_sequential();
         // With `queue-all`, it waits behind the earlier children and leaves them alone.
         let is_occurrence = is_occurrence && status.policy.overlap != OverlapPolicy::QueueAll;
         let (overlap, mut obstacle) = (status.policy.overlap, None);
@@ -149,7 +149,7 @@ impl<V: View> ApplyContext<'_, V> {
             // The end of another one may have ended its parent.
             let Some(other) = self
                 .find_run(id)?
-                .filter(|other| is_occurrence && !other.state.is_terminal() && !other.occurrence.yields())
+                .filter(|other| is_occurrence && !other.state.is_terminal() && !other.origin.yields())
             else {
                 continue;
             };
@@ -295,7 +295,7 @@ impl<V: View> ApplyContext<'_, V> {
             }
             deferred.push(run);
         }
-        let next = deferred.into_iter().min_by_key(|run| run.occurrence.yields());
+        let next = deferred.into_iter().min_by_key(|run| run.origin.yields());
         let Some(old) = next else { return Ok(()) };
         let state = self.state_for_due_run(status, &old)?;
         self.set_run(old.id, Some(&old), Some(&Run { state, ..old.clone() }))

@@ -274,7 +274,7 @@ fn requeue<V: View>(
     let (task, was_lost) = (new.id.task, matches!(old.state, RunState::Lost { .. }));
     let is_deferred = match was_lost {
         // The lost run no longer counts towards limits, and other runs may have taken its place.
-        true => ctx.place_run(task, status, &new.occurrence)? == InitialRunState::Deferred,
+        true => ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred,
         false => delay == 0 && ctx.defer_if_overlapping(status, &mut new)?,
     };
     new.state = match (delay, old.state) {

@@ -24,7 +24,7 @@ pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
 pub(super) fn deadline(run: &Run) -> Option<Timestamp> {
     let cannot_be_stopped =
         run.stopping.is_some() || run.state.is_terminal() || matches!(run.state, RunState::Lost { .. });
-    if cannot_be_stopped || run.tries_before.is_some() || run.occurrence.is_backfill() {
+    if cannot_be_stopped || run.tries_before.is_some() || run.origin.is_backfill() {
         return None;
     }
     let within = i64::try_from(run.policy.finish_within_ms?).unwrap_or(i64::MAX);

@@ -120,13 +120,13 @@ fn fire_task<V: View>(
         status.last_scheduled = Some(*at);
         let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
         let outage = *at < leader_since && !late;
-        let occurrence = if late && status.kind == ScheduleKind::Periodic {
+        let origin = if late && status.kind == ScheduleKind::Periodic {
             RunOrigin::CatchUp
         } else {
             RunOrigin::Scheduled
         };
         let mut new = NewRun {
-            occurrence,
+            origin,
             scheduled_at: *at,
             params: Vec::new(),
             inputs: Vec::new(),
@@ -134,14 +134,14 @@ fn fire_task<V: View>(
         if let Some(followed) = followed.take() {
             new.follow(followed);
         }
-        let is_spared = is_held_up || new.occurrence.yields();
+        let is_spared = is_held_up || new.origin.yields();
         status.held_up_at = status.held_up_at.filter(|_| is_spared);
-        if let Some(reason) = reason_to_skip(&status, &new.occurrence, busy_before && !outage && !is_spared) {
+        if let Some(reason) = reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared) {
             ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
             ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
             continue;
         }
-        let place = ctx.place_run(id, &status, &new.occurrence)?;
+        let place = ctx.place_run(id, &status, &new.origin)?;
         let run = ctx.create_run(id, &mut status, new, place)?;
         if !is_spared {
             ctx.replace_runs(&mut status, run, "replaced by a later run")?;
@@ -158,8 +158,8 @@ fn fire_task<V: View>(
 ///
 /// Only a run from before this step may cause skips (`may_drop`). Catch-up runs of one step, and occurrences that came due without a
 /// leader, wait for each other instead. Catch-up runs wait regardless of the policy.
-fn reason_to_skip(status: &TaskStatus, occurrence: &RunOrigin, may_drop: bool) -> Option<String> {
-    let alive = status.count_unfinished_runs(occurrence);
+fn reason_to_skip(status: &TaskStatus, origin: &RunOrigin, may_drop: bool) -> Option<String> {
+    let alive = status.count_unfinished_runs(origin);
     if alive >= limits::LIVE_RUNS_MAX {
         return Some(format!("the task has {alive} unfinished runs, which is the maximum"));
     }

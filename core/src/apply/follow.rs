@@ -17,7 +17,7 @@ impl NewRun {
     pub(super) fn follow(&mut self, followed: FollowedRun) {
         let scheduled_at = followed.follower_scheduled_at();
         if let Some(origin) = followed.origin {
-            (self.occurrence, self.scheduled_at) = (origin, scheduled_at);
+            (self.origin, self.scheduled_at) = (origin, scheduled_at);
         }
         (self.params, self.inputs) = (followed.params, followed.inputs);
     }
@@ -50,7 +50,7 @@ impl<V: View> ApplyContext<'_, V> {
             origin: Some(RunOrigin::After {
                 run: run.id,
                 scheduled_at: run.occurrence_time(),
-                is_backfill: run.occurrence.is_backfill(),
+                is_backfill: run.origin.is_backfill(),
             }),
             ended_at: self.now(),
             params: run.params.clone(),

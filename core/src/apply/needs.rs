@@ -277,7 +277,7 @@ impl<V: View> ApplyContext<'_, V> {
         for id in self.read_waiting_runs(task, status)? {
             let old = self.run(id)?;
             let mut run = old.clone();
-            run.needs = self.new_needs(status, &run.occurrence)?;
+            run.needs = self.new_needs(status, &run.origin)?;
             if let RunState::Needing { .. } = run.state {
                 let until = self.end_of_wait_for_needs(status, &run);
                 run.state = RunState::Needing { until };

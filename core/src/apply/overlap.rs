@@ -58,7 +58,7 @@ impl<V: View> ApplyContext<'_, V> {
         let number = run.id.number;
         let is_exempt = run.child.is_some()
             || status.policy.task_overlap() == OverlapPolicy::Allow
-            || (run.occurrence.yields() && status.turn != Some(number));
+            || (run.origin.yields() && status.turn != Some(number));
         if is_exempt || !self.has_obstacle(run.id.task, status, Some(number))? {
             return Ok(false);
         }
@@ -117,7 +117,7 @@ impl<V: View> ApplyContext<'_, V> {
         }
         for number in status.deferred.clone() {
             let old = self.listed_run(RunId::new(task, number))?;
-            if self.place_run(task, status, &old.occurrence)? == InitialRunState::Ready {
+            if self.place_run(task, status, &old.origin)? == InitialRunState::Ready {
                 self.release_deferred_run(status, &old)?;
             }
         }

@@ -58,7 +58,7 @@ pub(super) fn resolve_lost_run<V: View>(
                 // It keeps its place.
                 status.pause.as_ref().map_or(RunState::Ready, |_| RunState::Paused)
             } else {
-                match ctx.manual_run_state(id.task, &status, &old.occurrence)? {
+                match ctx.manual_run_state(id.task, &status, &old.origin)? {
                     InitialRunState::Ready => ctx.state_for_due_run(&status, &new)?,
                     InitialRunState::Deferred => RunState::Deferred,
                 }

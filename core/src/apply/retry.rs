@@ -32,15 +32,15 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
     if old.state == TaskState::Terminated {
         return Err(wrong_task_state(id.task, &old, "runs of a dequeued task cannot be retried").into());
     }
-    let place = ctx.manual_run_state(id.task, &old, &old_run.occurrence)?;
+    let place = ctx.manual_run_state(id.task, &old, &old_run.origin)?;
     let mut run = old_run.clone();
     begin_new_round(&mut run);
     run.adopt_policy(&status);
-    if run.occurrence.yields() {
+    if run.origin.yields() {
         insert_sorted(&mut status.yielding, id.number);
     }
     if run.has_unmet_needs() {
-        run.needs = ctx.new_needs(&status, &run.occurrence)?;
+        run.needs = ctx.new_needs(&status, &run.origin)?;
     }
     run.state = match place {
         InitialRunState::Ready => {

@@ -19,7 +19,7 @@ use crate::time::Timestamp;
 
 /// Properties of a new run.
 pub(super) struct NewRun {
-    pub(super) occurrence: RunOrigin,
+    pub(super) origin: RunOrigin,
     pub(super) scheduled_at: Timestamp,
     pub(super) params: Vec<(String, String)>,
     pub(super) inputs: Vec<(String, Vec<u8>)>,
@@ -44,7 +44,7 @@ impl<V: View> ApplyContext<'_, V> {
         status.runs_created += 1;
         status.newest_run = status.runs_created;
         let id = RunId::new(task, status.runs_created);
-        if new.occurrence.yields() {
+        if new.origin.yields() {
             status.yielding.push(id.number);
         } else if !status.has_regular_live_run() {
             status.held_up_at = (place == InitialRunState::Deferred).then(|| self.now());
@@ -55,8 +55,8 @@ impl<V: View> ApplyContext<'_, V> {
             state: RunState::Deferred,
             by: self.by.clone(),
             trace: self.trace,
-            needs: self.new_needs(status, &new.occurrence)?,
-            ..Run::new(id, status, new.occurrence, new.scheduled_at)
+            needs: self.new_needs(status, &new.origin)?,
+            ..Run::new(id, status, new.origin, new.scheduled_at)
         };
         match place {
             InitialRunState::Ready => self.release_run(status, &mut run)?,
@@ -70,7 +70,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// between catch-up runs. The caller writes `status` and `run`.
     pub(super) fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), StorageFault> {
         status.add_live_run(run);
-        if run.occurrence == RunOrigin::CatchUp {
+        if run.origin == RunOrigin::CatchUp {
             let every = status.policy.catch_up_every_ms;
             let pace = i64::try_from(every).unwrap_or(i64::MAX);
             let now = self.now();
@@ -121,7 +121,7 @@ impl<V: View> ApplyContext<'_, V> {
         let late_ms = self.now().millis_since(run.scheduled_at);
         self.meta
             .minute
-            .count_run_start(if run.occurrence.is_current() { late_ms } else { 0 });
+            .count_run_start(if run.origin.is_current() { late_ms } else { 0 });
         if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
             self.emit_effect(LeaderHint::Heartbeat {
                 run: run.id,

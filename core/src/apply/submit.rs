@@ -117,13 +117,13 @@ pub(super) fn queue_task<V: View>(
         status.last_scheduled = Some(now);
         status.occurrences += 1;
         let new = NewRun {
-            occurrence: RunOrigin::Scheduled,
+            origin: RunOrigin::Scheduled,
             scheduled_at: now,
             params: Vec::new(),
             inputs: Vec::new(),
         };
         // The task's only occurrence waits for earlier runs, instead of being skipped.
-        let place = ctx.place_run(id, status, &new.occurrence)?;
+        let place = ctx.place_run(id, status, &new.origin)?;
         let run = ctx.create_run(id, status, new, place)?;
         ctx.replace_runs(status, run, "replaced by a later run")?;
         status.state = TaskState::Running;

@@ -29,7 +29,7 @@ impl WorkerRequirements {
         Self {
             avoid: run.worker_to_avoid().map(str::to_owned),
             worker: run.required_worker().map(str::to_owned),
-            is_backfill: run.occurrence.is_backfill(),
+            is_backfill: run.origin.is_backfill(),
             ..Self::for_new_run(&run.namespace, run.queue.as_deref(), &run.policy.placement)
         }
     }

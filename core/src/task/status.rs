@@ -119,7 +119,7 @@ impl TaskStatus {
             is_overdue: false,
         };
         // Only the times of a schedule show whether a backfill is of an older day.
-        let is_dated = run.occurrence.is_current() || self.kind == ScheduleKind::Periodic;
+        let is_dated = run.origin.is_current() || self.kind == ScheduleKind::Periodic;
         // A run from the future is from before the clock was set back.
         let is_later = |old: CurrentRun| {
             is_dated && (new.scheduled_at, new.number) >= (old.scheduled_at, old.number) || old.scheduled_at > now
@@ -208,7 +208,7 @@ impl TaskStatus {
     /// Whether the outcome of a run says how the task is now. That of a retried or LOST run does not, once a later run has had one.
     pub fn shows_health(&self, run: &Run) -> bool {
         let has_had_outcome = run.tries_before.is_some() || matches!(run.state, RunState::Lost { .. });
-        run.occurrence.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
+        run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
     }
 
     /// Returns the lease of an attempt that is assigned now, in milliseconds.
@@ -228,7 +228,7 @@ impl TaskStatus {
     pub(crate) fn add_live_run(&mut self, run: &Run) {
         if let Err(at) = self.live.binary_search(&run.id.number) {
             self.live.insert(at, run.id.number);
-            self.turn = self.turn.or(run.occurrence.is_sequential().then_some(run.id.number));
+            self.turn = self.turn.or(run.origin.is_sequential().then_some(run.id.number));
         }
     }
 

@@ -205,7 +205,7 @@ fn run() -> Run {
     Run {
         id: RUN,
         generation: 9,
-        occurrence: RunOrigin::Manual(Some(RequestKey::Caller {
+        origin: RunOrigin::Manual(Some(RequestKey::Caller {
             namespace: "default".into(),
             key: "k".into(),
         })),

@@ -350,7 +350,7 @@ impl Records {
 }
 
 fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
-    let origin = match run.occurrence {
+    let origin = match run.origin {
         RunOrigin::Manual(_) => Origin::Hand,
         RunOrigin::Backfill(_) => Origin::Backfill,
         RunOrigin::Scheduled | RunOrigin::CatchUp => Origin::Schedule,

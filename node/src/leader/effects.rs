@@ -65,7 +65,7 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
                         let late = shared.clock.now().as_millis() - start.scheduled_at_ms;
                         // A backfill is not late. The first condition saves a read for most runs.
                         let is_backfill = late > sched_core::limits::MISSED_THRESHOLD_MS
-                            && crate::state::read_run(&*view, *run)?.is_some_and(|run| run.occurrence.is_backfill());
+                            && crate::state::read_run(&*view, *run)?.is_some_and(|run| run.origin.is_backfill());
                         let late = if is_backfill { 0 } else { late };
                         shared.counters.lateness.observe(u64::try_from(late).unwrap_or(0));
                     }

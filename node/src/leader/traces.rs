@@ -28,7 +28,7 @@ struct SpanContexts {
 /// Returns the call to whose trace a run belongs.
 fn caller_trace(run: &Run, task: &Task) -> Option<TraceContext> {
     let is_only_run =
-        ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot && run.occurrence.is_scheduled();
+        ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot && run.origin.is_scheduled();
     run.trace.or(task.trace.filter(|_| is_only_run))
 }
 

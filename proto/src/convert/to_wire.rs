@@ -378,7 +378,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         }
     };
     let usage = run.attempts.last().and_then(|attempt| attempt.usage);
-    let (origin, follows) = match run.occurrence {
+    let (origin, follows) = match run.origin {
         RunOrigin::Scheduled => (v1::RunOrigin::Schedule, None),
         RunOrigin::CatchUp => (v1::RunOrigin::CatchUp, None),
         RunOrigin::Manual(_) => (v1::RunOrigin::Manual, None),

@@ -84,7 +84,7 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
         };
         for run in runs {
             let run = state::read_run(&cluster.tables, run).unwrap().unwrap();
-            assert_eq!(run.occurrence, sched_core::run::RunOrigin::Scheduled);
+            assert_eq!(run.origin, sched_core::run::RunOrigin::Scheduled);
         }
         cluster.apply(now, round.backlog_status_command().unwrap());
     }
