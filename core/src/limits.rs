@@ -30,6 +30,8 @@ pub const CHANGES_PER_COMMAND_MAX: usize = 20_000;
 /// Changes of the tables after which an entry refuses further requests, which clients then repeat, and results of attempts, which the
 /// leader then proposes again. Only entries whose commands change a hundred records each reach it.
 pub const ENTRY_CHANGES_MAX: usize = 100_000;
+/// Bytes of a record that count as one more change, so that the limits of changes also bound memory: to about 20 MB and 100 MB.
+pub const BYTES_PER_CHANGE: usize = 1024;
 /// Runs of one task that one `Fire` may create.
 pub const RUNS_PER_TASK_FIRING_MAX: usize = 64;
 /// Runs of one session that one `SessionExpire` or `SessionClose` looks at.
@@ -111,6 +113,8 @@ pub const OUTCOME_RECORDS_MAX: u32 = 20_000;
 pub const RETRIED_RUN_KEPT_MS: i64 = 60 * 60 * 1000;
 /// Parameters of a manual trigger.
 pub const TRIGGER_PARAMS_MAX: usize = 32;
+/// Names and values of these parameters in bytes: one step copies them to all followers.
+pub const TRIGGER_PARAMS_BYTES_MAX: usize = 16 * 1024;
 /// Longest duration in a policy: ten years.
 pub const DURATION_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
 /// Ended runs of one kind that a task may keep.

@@ -301,6 +301,11 @@ pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Reject
             ));
         }
     }
+    let bytes: usize = params.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if bytes > limits::TRIGGER_PARAMS_BYTES_MAX {
+        let problem = format!("{bytes} bytes together, at most {}", limits::TRIGGER_PARAMS_BYTES_MAX);
+        return Err(Rejection::invalid("params", problem));
+    }
     Ok(())
 }
 

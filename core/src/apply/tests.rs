@@ -501,6 +501,34 @@ fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
 }
 
 #[test]
+fn large_parameters_for_many_followers_are_copied_in_several_entries() {
+    let mut state = State::new();
+    let policy = Policy {
+        overlap: OverlapPolicy::Allow,
+        ..Policy::default()
+    };
+    let task = state.submit(Schedule::Manual, policy, NextRun::Never);
+    for _ in 0..DEPENDENTS_MAX {
+        state.add_dependent(task, true);
+    }
+    let params = |count: usize| -> Vec<_> { (0..count).map(|n| (format!("P{n}"), "x".repeat(4000))).collect() };
+    assert!(crate::validate::validate_trigger_params(&params(4)).is_ok());
+    assert!(crate::validate::validate_trigger_params(&params(5)).is_err());
+    let runs: Vec<RunId> = (1..=10).map(|n| RunId::new(task, n)).collect();
+    for _ in &runs {
+        let (task, params) = (TaskRef::Id(task), params(4));
+        state.apply_one(Command::Trigger { task, params });
+    }
+    let (session, ..) = state.open_session(&[]);
+    let report = |(run, token)| report_success(run, token, session, at_ms(1000));
+    let reports = state.assign(&runs, session).into_iter().map(report).collect();
+    let (replies, _) = state.apply(reports);
+    // Each report writes 16 MB.
+    let recorded = replies.iter().filter(|reply| reply.is_ok()).count();
+    assert!((1..=7).contains(&recorded), "{recorded} in one entry");
+}
+
+#[test]
 fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
     let mut state = State::new();
     let tasks: Vec<TaskId> = (0..25).map(|_| state.add_task_with_max_runs()).collect();

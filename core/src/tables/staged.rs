@@ -5,6 +5,7 @@ mod writes;
 use super::{Pair, Table, View};
 use crate::error::StorageFault;
 use crate::hash::splitmix64_finalize;
+use crate::limits::BYTES_PER_CHANGE;
 use std::collections::BTreeMap;
 use writes::Writes;
 
@@ -58,9 +59,9 @@ pub struct StagedView<V> {
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
     /// Hash of the changes of the current entry, in order. Unlike the changes in a batch, they do not depend on which entries share it.
     written: u64,
-    /// The hash and the number of ranges at the last [`occurrence_outcome`](Self::savepoint).
+    /// The hash and the number of ranges at the last [`savepoint`](Self::savepoint).
     kept: (u64, usize),
-    /// Number of changes of the current entry, including those that were undone.
+    /// Number of changes of the current entry, including those that were undone. A large record counts as several.
     changes: usize,
 }
 
@@ -100,7 +101,7 @@ impl<V: View> StagedView<V> {
         self.written = splitmix64_finalize(
             splitmix64_finalize(self.written ^ key) ^ ((value.len() as u64 + 1) << 8 | table as u64),
         );
-        self.changes += 1;
+        self.changes += 1 + value.len() / BYTES_PER_CHANGE;
     }
 
     /// Sets a key.
@@ -141,7 +142,7 @@ impl<V: View> StagedView<V> {
         self.kept = (self.written, self.ranges.len());
     }
 
-    /// Undoes everything since the last [`occurrence_outcome`](Self::savepoint): the command was rejected.
+    /// Undoes everything since the last [`savepoint`](Self::savepoint): the command was rejected.
     pub fn rollback(&mut self) {
         self.writes.iter_mut().for_each(Writes::rollback);
         self.written = self.kept.0;

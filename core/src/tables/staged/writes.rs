@@ -13,7 +13,7 @@ pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 pub(super) struct Writes {
     /// In order. `None` stands for a write that a later one has replaced for good.
     log: Vec<Option<Write>>,
-    /// Length of the log at the last [`occurrence_outcome`](Self::savepoint).
+    /// Length of the log at the last [`savepoint`](Self::savepoint).
     kept: usize,
     index: RefCell<NewestWriteIndex>,
 }
@@ -68,7 +68,7 @@ impl Writes {
         }
     }
 
-    /// Undoes the writes since the last [`occurrence_outcome`](Self::savepoint).
+    /// Undoes the writes since the last [`savepoint`](Self::savepoint).
     pub(super) fn rollback(&mut self) {
         let index = self.index.get_mut();
         self.log.truncate(index.len.max(self.kept));
