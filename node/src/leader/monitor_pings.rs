@@ -8,9 +8,9 @@
 mod signal;
 
 use super::LeaderTerm;
-use super::outbox::{Outbox, OutboxLimits, Route};
+use super::outbox::{InFlight, Outbox, OutboxLimits, Route};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
-use crate::shares::{Holder, Shares};
+use crate::shares::{Holder, Place, Shares};
 use crate::state;
 use sched_core::tables::{Key, View, scan_waiting_queue};
 use sched_core::text::format_error_chain;
@@ -98,7 +98,11 @@ fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
 }
 
 async fn send_run_pings(shared: &Arc<SharedNodeState>, term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
-    let (mut outbox, mut addresses, mut in_flight) = (Outbox::new(LIMITS), Shares::default(), JoinSet::<()>::new());
+    let (mut outbox, mut addresses, mut in_flight) = (
+        Outbox::new(LIMITS),
+        Shares::default(),
+        JoinSet::<(InFlight, Place)>::new(),
+    );
     loop {
         let has_changed = tokio::select! {
             batch = effects.recv() => match batch {
@@ -126,7 +130,8 @@ async fn send_run_pings(shared: &Arc<SharedNodeState>, term: &LeaderTerm, mut ef
             let (shared, places) = (shared.clone(), (places, addresses.take(address)));
             in_flight.spawn(async move {
                 send_with_retry(&shared, &signal).await;
-                drop(places);
+                // This loop drops them. An address that became free during its search could let a later signal pass an earlier one.
+                places
             });
         }
     }
