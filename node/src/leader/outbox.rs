@@ -102,8 +102,15 @@ impl<T> Outbox<T> {
         let has_room = namespace.is_none_or(|namespace| self.in_flight.has_room_for(namespace, self.limits.in_flight));
         let line = self.lines.get(&namespace).filter(|_| has_room);
         let all = line.into_iter().flatten().enumerate();
-        all.filter(|(_, (host, ..))| self.hosts.held_by(*host) < self.limits.in_flight_per_host)
-            .map(|(index, (_, request, _))| (index, request))
+        // Most requests of a long line wait for one host, which is looked up once.
+        let mut full = None;
+        all.filter_map(move |(index, (host, request, _))| {
+            if full == Some(*host) || self.hosts.held_by(*host) >= self.limits.in_flight_per_host {
+                full = Some(*host);
+                return None;
+            }
+            Some((index, request))
+        })
     }
 }
 
