@@ -1,5 +1,6 @@
 //! Verbs on runs.
 
+use super::order::sort_parents_first;
 use super::{
     CommandContext, TaskOrRun, ask_yes_no, call_for_each, fetch_list, require_terminal, to_core_run_id, warnings,
 };
@@ -18,6 +19,7 @@ use sched_document::view::{
     format_run_id,
 };
 use sched_proto::convert::to_wire;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
@@ -121,16 +123,13 @@ async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool)
 
 pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Result<(), CliError> {
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;
-    // The tasks are backfilled in the order of this list.
     let mut requests: Vec<(&str, v1::BackfillRequest)> = Vec::new();
-    for task in &args.tasks {
+    for task in sort_needed_first(cluster, &args.tasks).await? {
         let request = args
             .request
             .to_message(task, &scope)
             .map_err(request_field_usage_error)?;
-        if requests.iter().all(|(_, earlier)| earlier.task != request.task) {
-            requests.push((task.as_str(), request));
-        }
+        requests.push((task, request));
     }
     let (is_dry_run, has_several) = (args.request.dry_run, requests.len() > 1);
     // A task that would be refused keeps all from being backfilled.
@@ -168,6 +167,30 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
     };
     cluster.print(&runs, |runs| runs.iter().map(line).collect())?;
     outcome
+}
+
+/// Returns each task once, after those that it needs. In another order, a repeated run would pair with the earlier run of a needed task.
+async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) -> Result<Vec<&'a str>, CliError> {
+    if let [word] = words {
+        return Ok(vec![word.as_str()]);
+    }
+    let read = |task: TaskRef| async move { cluster.client.task(&task).await };
+    let (replies, outcome) = call_for_each(cluster.task_refs(words), read).await;
+    outcome?;
+    let (mut seen, mut names, mut specs) = (BTreeSet::new(), Vec::new(), Vec::new());
+    for (word, reply) in words.iter().zip(replies) {
+        let task = reply.task.unwrap_or_default();
+        if seen.insert(task.id) {
+            let unknown = || CliError::Usage(format!("task {} has a form that this release does not know", task.id));
+            specs.push(decode_task_spec(&task).ok_or_else(unknown)?);
+            names.push(word.as_str());
+        }
+    }
+    // Only followers can form a cycle, and the cluster refuses to backfill them.
+    Ok(match sort_parents_first(&specs.iter().collect::<Vec<_>>()) {
+        Ok(order) => order.into_iter().map(|place| names[place]).collect(),
+        Err(_) => names,
+    })
 }
 
 /// Does the same to each run; a task stands for its newest run in one of these states.

@@ -21,8 +21,9 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
         ensure!(said.contains("its next run needs stock at "), "{said}");
         cluster.cli_ok(&["update", "stock", "--name", "goods"]).await?;
         let exported = cluster.cli_ok(&["export", "report", "goods"]).await?;
+        let position = |name: &str| exported.find(&format!("name: {name:?}")).context(exported.clone());
         ensure!(
-            !exported.contains("stock") && exported.find("name: goods") < exported.find("name: report"),
+            !exported.contains("stock") && position("goods")? < position("report")?,
             "{exported}"
         );
 
@@ -40,6 +41,16 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
             .await?;
         let needed = cluster.json(&["runs", "goods"]).await?;
         ensure!(run["needs"][0] == text(&needed[0], "run")?, "{run} {needed}");
+
+        // The needed task goes first, and only once, although it is named twice.
+        let id = needed[0]["task"].to_string();
+        let again = ["backfill", "report", "goods", &id, "--repeat"];
+        let made = cluster.json(&[&again[..], &range[..]].concat()).await?;
+        ensure!(rows(&made)?.len() == 2, "{made}");
+        let run = cluster
+            .wait_for_state(text(&made[1], "run")?, "FINISHED", EVENT_TIMEOUT)
+            .await?;
+        ensure!(run["needs"][0] == made[0]["run"], "{run} {made}");
         Ok(())
     });
 }
