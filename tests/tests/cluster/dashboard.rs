@@ -1,6 +1,6 @@
 //! Texts and sessions of the dashboard. `tests/browser` tests it in a browser.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, eventually, http, scenario};
 use sched_trust::{CLUSTER_TLS_SERVER_NAME, Token};
@@ -35,7 +35,25 @@ fn starts_missed_during_a_pause_appear_on_the_home_page() {
         ensure!(page.contains("No task needs attention."), "{page}");
         cluster.cli_ok(&["resume", "sync-stock"]).await?;
         let repair = format!("\"backfill {id} ");
-        wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &repair]).await
+        wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &repair]).await?;
+
+        // A start that was made up for stays so when its run is deleted.
+        let ledger = cluster.json(&["ledger", "sync-stock"]).await?;
+        let missed = rows(&ledger)?.iter().find(|line| line["fact"] == "missed");
+        let missed = missed.context("no missed starts")?;
+        let last = text(missed, "last").or_else(|_| text(missed, "scheduled_at"))?;
+        let made = cluster
+            .json(&["backfill", "sync-stock", "--from", last, "--to", last])
+            .await?;
+        cluster
+            .wait_for_state(text(&made[0], "run")?, "FINISHED", EVENT_TIMEOUT)
+            .await?;
+        cluster
+            .cli_ok(&["delete-history", "sync-stock", "--state", "finished", "--yes"])
+            .await?;
+        let (_, page) = cluster.nodes[0].get("/ui/now").await?;
+        ensure!(!page.contains("paused: stock-taking"), "{page}");
+        Ok(())
     });
 }
 

@@ -68,7 +68,7 @@ async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<
     }))
 }
 
-/// Whether the last of the missed starts has a run by now.
+/// Whether the last of the missed starts has finished by now, or has an unfinished run. A backfill would leave it out then.
 async fn is_backfilled(visit: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
     let last = missed.starts.last_unix_ms;
     let request = v1::ListRunsRequest {
@@ -78,5 +78,16 @@ async fn is_backfilled(visit: &PageRequest, missed: &MissedStarts) -> Result<boo
         until_unix_ms: Some(last.saturating_add(1)),
         ..v1::ListRunsRequest::default()
     };
-    Ok(!visit.read_local(request).await?.runs.is_empty())
+    let runs = visit.read_local(request).await?.runs;
+    let is_in_vain = |run: &v1::Run| matches!(run.state(), v1::RunState::Failed | v1::RunState::Terminated);
+    if !runs.iter().all(is_in_vain) {
+        return Ok(true);
+    }
+    // The outcome outlives the run.
+    let request = v1::ListOutcomesRequest {
+        task: task_ref_by_id(missed.task.id),
+        before_unix_ms: Some(last.saturating_add(1)),
+    };
+    let newest = visit.read_local(request).await?.spans.pop();
+    Ok(newest.is_some_and(|span| span.last_unix_ms == last && span.outcome() == v1::Mark::Finished))
 }
