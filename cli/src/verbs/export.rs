@@ -1,18 +1,20 @@
 //! `export`: tasks as the documents that `enqueue -f` takes.
 
 use super::CommandContext;
-use super::order::sort_parents_first;
+use super::order::{prerequisites, sort_parents_first};
 use crate::args::{Export, Format};
 use crate::error::{CliError, REFUSED};
 use crate::output;
+use crate::view::time::now;
 use sched_client::{ClientError, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
-use sched_core::task::{TaskSpec, TaskState};
+use sched_core::task::{ScheduleKind, TaskSpec, TaskState};
 use sched_core::{Rejection, TaskId};
 use sched_document::view::decode_task_spec;
 use sched_document::{Document, name};
 use sched_proto::convert::to_wire;
+use std::collections::BTreeSet;
 
 /// States of tasks that have not ended.
 const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, TaskState::Running];
@@ -28,7 +30,7 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
         output::print_message(&format!("schedcli: task {id} is left out: {problem}"));
         is_complete = false;
     };
-    let mut specs = Vec::with_capacity(tasks.len());
+    let (mut specs, mut exported) = (Vec::with_capacity(tasks.len()), Vec::new());
     for task in &tasks {
         let Some(spec) = decode_task_spec(task) else {
             leave_out(task.id, "it has a form that this release does not know");
@@ -39,11 +41,15 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
             continue;
         }
         match replace_parent_ids_with_names(cluster, spec, &tasks).await {
-            Ok(spec) => specs.push(spec),
+            Ok(spec) => {
+                specs.push(spec);
+                exported.push(task);
+            }
             Err(ClientError::Invalid(reject)) => leave_out(task.id, &reject.to_string()),
             Err(error) => return Err(error.into()),
         }
     }
+    warn_about_other_clusters(&exported, &specs);
     let references: Vec<&TaskSpec> = specs.iter().collect();
     // Tasks of a cluster follow each other in a cycle only after changes that it does not refuse. Then any order is as good.
     let order = sort_parents_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
@@ -60,6 +66,34 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
         Ok(())
     } else {
         Err(CliError::AlreadyReported(REFUSED))
+    }
+}
+
+/// Warns of tasks that another cluster would run again or refuse. Their documents stay exact, so that this cluster finds them unchanged.
+fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
+    let names: BTreeSet<_> = specs.iter().map(|spec| (&spec.namespace, spec.name.as_ref())).collect();
+    for (task, spec) in tasks.iter().zip(specs) {
+        let warn = |problem: &str| {
+            let called = spec.name.clone().unwrap_or_else(|| task.id.to_string());
+            output::print_message(&output::escape_controls(&format!(
+                "schedcli: warning: task {called} {problem}"
+            )));
+        };
+        let runs_once = ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot;
+        if task.ended_at_unix_ms.is_some() || runs_once && task.newest_run > 0 {
+            warn("has started or ended; another cluster would run it again, or refuse it");
+        } else if spec.schedule.instant().is_some_and(|at| at < now()) {
+            warn("is overdue; another cluster would run it at once, or refuse it without `late_ok: true`");
+        }
+        for parent in prerequisites(spec) {
+            if let TaskRef::Name { namespace, name } = &parent
+                && !names.contains(&(namespace, Some(name)))
+            {
+                warn(&format!(
+                    "depends on {name}, which is not in the file; a cluster without that task would refuse it"
+                ));
+            }
+        }
     }
 }
 
@@ -102,7 +136,12 @@ async fn replace_parent_ids_with_names(
         let known = exported.iter().find(|task| task.id == id).cloned();
         let task = match known {
             Some(task) => Some(task),
-            None => cluster.client.task(parent).await?.task,
+            None => match cluster.client.task(parent).await {
+                Err(error) if error.is_not_found() => {
+                    return Err(Rejection::invalid(name::SCHEDULE_AFTER, format!("task {id} no longer exists")).into());
+                }
+                reply => reply?.task,
+            },
         };
         let named = task.as_ref().and_then(decode_task_spec);
         let named = named.and_then(|spec| Some((spec.namespace, spec.name?)));

@@ -87,3 +87,23 @@ fn export_has_the_present_name_of_a_parent() {
         Ok(())
     });
 }
+
+#[test]
+fn export_warns_of_tasks_that_another_cluster_would_repeat_or_refuse() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster
+            .cli_ok(&["enqueue", "--name", "migrate", "--sample", "ok", "--wait"])
+            .await?;
+        enqueue_script(cluster, "--name approve --manual", "true").await?;
+        enqueue_script(cluster, "--name deploy --after migrate,approve", "true").await?;
+        let all = cluster.cli(&["export", "--all"]).await?;
+        ensure!(
+            all.code == 0 && all.stderr.contains("deploy depends on migrate"),
+            "{all}"
+        );
+        ensure!(!all.stderr.contains("approve"), "{all}");
+        let ended = cluster.cli(&["export", "migrate"]).await?;
+        ensure!(ended.stderr.contains("would run it again"), "{ended}");
+        Ok(())
+    });
+}
