@@ -79,7 +79,8 @@ pub(super) async fn apply_text(
         }
     }
     if !args.dry_run {
-        for handle in &pruned {
+        // Newest first: a follower that goes too must not report the loss of its parent.
+        for handle in pruned.iter().rev() {
             let reply = cluster.client.dequeue(&TaskRef::Id(TaskId(handle.id)), false).await?;
             tasks::warn_about_dependents(&reply);
         }
@@ -149,8 +150,8 @@ async fn submit(
     Ok(accepted.into_iter().map(|(_, applied)| applied).collect())
 }
 
-/// Returns the named tasks that have not ended and that the file does not have, in the namespaces of its tasks. A file for one namespace
-/// must not empty another.
+/// Returns the named tasks that the file does not have, in the namespaces of its tasks. A file for one namespace must not empty another.
+/// Ended tasks are among them: they keep their name and their quota until they are dequeued.
 async fn find_tasks_to_prune(
     cluster: &CommandContext,
     prune: &PruneSelector,
@@ -184,7 +185,7 @@ async fn find_tasks_to_prune_in_namespace(
     let tasks = cluster.client.list_all(request).await?;
     let is_surplus = |task: &v1::Task| {
         let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
-        task.ended_at_unix_ms.is_none() && name.is_some_and(|name| !kept.contains(name))
+        task.state() != v1::TaskState::Terminated && name.is_some_and(|name| !kept.contains(name))
     };
     Ok(tasks.into_iter().filter(is_surplus).map(to_task_handle).collect())
 }

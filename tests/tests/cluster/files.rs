@@ -114,7 +114,13 @@ fn task_file_supports_dry_run_and_prune() {
         );
         let expected = results(&[("nightly", "removed"), ("once", "unchanged"), ("ping", "updated")]);
         ensure!(apply_file(cluster, &prune).await? == expected, "done");
-        let expected = results(&[("once", "unchanged"), ("ping", "unchanged"), ("theirs", "removed")]);
+        let expected = results(&[
+            ("a", "removed"),
+            ("b", "removed"),
+            ("once", "unchanged"),
+            ("ping", "unchanged"),
+            ("theirs", "removed"),
+        ]);
         ensure!(
             apply_file(cluster, &[&second, "--prune", "all"]).await? == expected,
             "all others"

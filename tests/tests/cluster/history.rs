@@ -55,7 +55,15 @@ fn retention_keeps_the_last_run_and_a_named_task_that_has_run() {
         ensure!(finished.contains("migrate"), "{finished}");
         let output = cluster.cli_ok(&["logs", "payroll"]).await?;
         ensure!(output.contains("no bank"), "{output}");
-        cluster.cli_ok(&["retry", "payroll"]).await.map(drop)
+        cluster.cli_ok(&["retry", "payroll"]).await?;
+
+        std::fs::write(&file, "{name: other, action: {sample: ok}}")?;
+        let prune = ["enqueue", "-f", &file, "--prune", "all"];
+        let pruned = cluster.cli_ok(&prune).await?;
+        ensure!(pruned.contains("migrate"), "{pruned}");
+        let again = cluster.cli_ok(&prune).await?;
+        ensure!(!again.contains("migrate"), "{again}");
+        Ok(())
     });
 }
 
