@@ -107,3 +107,36 @@ fn export_warns_of_tasks_that_another_cluster_would_repeat_or_refuse() {
         Ok(())
     });
 }
+
+#[test]
+fn children_get_the_inputs_of_their_parent() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        // This waits for the node's worker.
+        crate::run_on_each_node(cluster).await?;
+        let yearly = "--every 365d --anchor 2020-01-01T00:00:00Z";
+        enqueue_script(
+            cluster,
+            &format!("--name build {yearly}"),
+            r#"printf v7 > "$SCHED_RESULT""#,
+        )
+        .await?;
+        let mut tasks = Vec::new();
+        for flags in [
+            "--name after --after-each build".to_owned(),
+            format!("--name needs {yearly} --needs build"),
+        ] {
+            let script = r#"test "$(cat "$SCHED_INPUTS/build")" = v7"#;
+            tasks.push(enqueue_script(cluster, &format!("{flags} --each-worker"), script).await?);
+        }
+        let day = "2020-01-01T00:00:00Z";
+        cluster
+            .cli_ok(&["backfill", "needs", "build", "--from", day, "--to", day])
+            .await?;
+        for task in tasks {
+            cluster
+                .wait_for_state(&format!("{task}:2"), "FINISHED", EVENT_TIMEOUT)
+                .await?;
+        }
+        Ok(())
+    });
+}
