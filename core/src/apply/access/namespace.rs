@@ -68,7 +68,8 @@ impl<V: View> ApplyContext<'_, V> {
         match most {
             Some(most) if self.quota_task_count(namespace)? >= most => Err(Rejection::overloaded(
                 format!(
-                    "namespace {namespace:?} has {most} tasks that have a name or have not ended, which is its maximum"
+                    "namespace {namespace:?} has {most} tasks that have a name or have not ended, which is its maximum; \
+                     dequeue some, because a task with a name stays after its end"
                 ),
                 5000,
             )
