@@ -8,17 +8,20 @@ use crate::state::{self, Kind, Origin, Outcome, OutcomeKind, Phase, RunKey, Stat
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::Calendar;
 use sched_core::codec::{self, Kind as Record};
-use sched_core::command::{FireItem, LeaderHint, MissedRange, SpoolAction, SpoolOp};
+use sched_core::command::{DueOccurrences, FireItem, LeaderHint, MissedRange, SpoolAction, SpoolOp};
 use sched_core::explain::{NextOccurrenceFacts, explain_task};
 use sched_core::ids::TaskRef;
 use sched_core::notice::{Event, Notification};
+use sched_core::outcomes::outcome_at;
 use sched_core::plan::{self, WorkerRequirements};
+use sched_core::revisions::read_revisions;
 use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry};
 use sched_core::task::{
-    NextRun, NotifyEvent, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec, TaskStatus, compile_schedule,
+    NextRun, NotifyEvent, OccurrenceOutcome, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec, TaskStatus,
+    compile_schedule,
 };
 use sched_core::validate::validate_task_spec;
 use sched_core::{Command, CommandWithOrigin, Entry, RunId, TaskId, Timestamp};
@@ -55,6 +58,18 @@ impl Definition {
         times.take_while(|at| *at <= last).collect()
     }
 
+    /// Returns the time that an occurrence has before jitter.
+    pub(crate) fn time_before_jitter(&self, at: i64) -> i64 {
+        let Some(jitter) = self.0.bounds.jitter else { return at };
+        let mut plain = Self(self.0.clone());
+        plain.0.bounds = Default::default();
+        plain.occurrences(at + 1 - jitter.ms as i64, at).pop().unwrap_or(at)
+    }
+
+    pub(crate) fn jitter_ms(&self) -> i64 {
+        self.0.bounds.jitter.map_or(0, |jitter| jitter.ms as i64)
+    }
+
     pub(crate) fn has_same_schedule(&self, other: &Self) -> bool {
         (&self.0.schedule, &self.0.bounds) == (&other.0.schedule, &other.0.bounds)
     }
@@ -82,6 +97,8 @@ pub(crate) struct Effects {
     pub(crate) is_refused: bool,
     /// Runs that have ended, and whether each has finished. Their records may be gone already.
     pub(crate) ended: Vec<(RunKey, bool)>,
+    /// Those of them that were cancelled.
+    pub(crate) cancelled: Vec<RunKey>,
     /// Runs that are reported to the address of `--heartbeat-url`.
     pub(crate) heartbeats: Vec<RunKey>,
 }
@@ -92,7 +109,12 @@ pub(crate) fn take_effects(runner: &mut ScriptRunner) -> Effects {
         effects.is_refused |= outcome.reply.is_err();
         for effect in outcome.effects {
             match effect {
-                LeaderHint::RunClosed { run, state } => effects.ended.push((key(run), state == RunState::Finished)),
+                LeaderHint::RunClosed { run, state } => {
+                    effects.ended.push((key(run), state == RunState::Finished));
+                    effects
+                        .cancelled
+                        .extend((state == RunState::Terminated).then_some(key(run)));
+                }
                 LeaderHint::Heartbeat { run, .. } => effects.heartbeats.push(key(run)),
                 _ => {}
             }
@@ -155,7 +177,11 @@ impl Records {
         let runs = self.all::<Run>(Table::Runs, everything(), Record::Run);
         let notifications = self.all::<Notification>(Table::Notices, Key::notices_range_from(0), Record::Notice);
         let event = |(_, notification): (_, Notification)| match notification.event {
-            Event::Run { on, run, .. } if on == NotifyEvent::Recovery => Some((run.task.0, "recovery")),
+            Event::Run {
+                on: NotifyEvent::Recovery,
+                run,
+                ..
+            } => Some((run.task.0, "recovery")),
             Event::Miss { task, .. } => Some((task.0, "miss")),
             _ => None,
         };
@@ -174,7 +200,10 @@ impl Records {
     }
 
     fn show_task(&self, id: u64) -> state::Task {
-        let (spec, status) = self.task(id).expect("a task");
+        let task: Task = self.get(&Key::Task(TaskId(id)), Record::Task).expect("a task");
+        let status: TaskStatus = self.get(&Key::Status(TaskId(id)), Record::TaskStatus).expect("a task");
+        let (revision, spec) = (task.last_change().revision, task.spec);
+        let is_counted_out = status.next == NextRun::Never && spec.bounds.count.is_some();
         let lines = self.all::<LedgerLine>(Table::Ledger, Key::ledger_range(TaskId(id), 0), Record::LedgerLine);
         let numbered = |(key, line): (Vec<u8>, LedgerLine)| {
             Some((tables::decode_u64(&key[key.len() - 8..])?, show_line(line.fact)?))
@@ -192,8 +221,8 @@ impl Records {
             generation: status.generation,
             is_paused: status.pause.is_some(),
             next: match status.next {
-                NextRun::At(at) => Some(at.as_millis()),
-                NextRun::Never | NextRun::GaveUp { .. } => None,
+                NextRun::At(at) | NextRun::GaveUp { retry_at: at, .. } => Some(at.as_millis()),
+                NextRun::Never => None,
             },
             parents: status.waits_for.iter().map(|id| id.0).collect(),
             failing_since: status.recent.failing_since.map(Timestamp::as_millis),
@@ -205,6 +234,9 @@ impl Records {
             tries: status.policy.tries.max,
             may_overlap: status.policy.overlap == OverlapPolicy::Allow,
             group: status.policy.run.group.map(|group| (group.name, group.limit)),
+            needs: status.policy.needs,
+            counted_out_at: is_counted_out.then(|| status.last_scheduled.map_or(-1, Timestamp::as_millis)),
+            revision,
             definition: Definition(spec),
         }
     }
@@ -219,14 +251,53 @@ impl Records {
         Calendars::new(named, self.meta().calendar_generation)
     }
 
+    /// Returns those of some times that no calendar of a task closes.
+    pub(crate) fn open_times(&self, definition: &Definition, mut times: Vec<i64>) -> Vec<i64> {
+        let calendars = self.calendars(&definition.0);
+        times.retain(|at| calendars.closed_interval_at(time(*at)).is_none());
+        times
+    }
+
+    /// Returns the kept earlier definitions of a task by their numbers, newest first.
+    pub(crate) fn revisions(&self, id: u64) -> Vec<(u64, Definition)> {
+        let task: Task = self.get(&Key::Task(TaskId(id)), Record::Task).expect("a task");
+        let earlier = read_revisions(&self.0, TaskId(id), &task).expect("readable");
+        let numbered = |(task, _): (Task, _)| (task.last_change().revision, Definition(task.spec));
+        earlier.into_iter().map(numbered).collect()
+    }
+
+    /// Returns the remembered outcome of an occurrence.
+    pub(crate) fn outcome(&self, id: u64, at: i64) -> Option<&'static str> {
+        Some(match outcome_at(&self.0, TaskId(id), time(at)).expect("readable")? {
+            OccurrenceOutcome::Finished => "finished",
+            OccurrenceOutcome::Failed => "failed",
+            OccurrenceOutcome::Cancelled => "cancelled",
+            OccurrenceOutcome::Missed => "missed",
+            OccurrenceOutcome::Skipped => "skipped",
+        })
+    }
+
+    fn first_run(&self, spec: &TaskSpec, now: i64) -> Option<NextRun> {
+        let policy = validate_task_spec(spec, &Policy::default()).ok()?;
+        let (recurrence, calendars) = (compile_schedule(spec, &Utc).ok()?, self.calendars(spec));
+        let occurrences = Occurrences::new(&recurrence, &calendars);
+        plan::first_run(&spec.schedule, &occurrences, &policy, false, time(now)).ok()
+    }
+
     /// Returns the first run time of the words that follow `submit`, or `None` if the API refuses them.
     pub(crate) fn plan_first_run(&self, words: &str, now: i64) -> Option<String> {
-        let spec = ScriptRunner::parse_spec(words);
-        let policy = validate_task_spec(&spec, &Policy::default()).ok()?;
-        let (recurrence, calendars) = (compile_schedule(&spec, &Utc).ok()?, self.calendars(&spec));
-        let occurrences = Occurrences::new(&recurrence, &calendars);
-        let first = plan::first_run(&spec.schedule, &occurrences, &policy, false, time(now));
-        first.ok().map(next_word)
+        self.first_run(&ScriptRunner::parse_spec(words), now).map(next_word)
+    }
+
+    /// Returns the last words of a `move` to this definition, or `None` if the API refuses it.
+    pub(crate) fn plan_move(&self, id: u64, words: &str, now: i64) -> Option<String> {
+        let (stored, status) = self.task(id)?;
+        let next = self.first_run(&ScriptRunner::parse_spec(words), now)?;
+        let (recurrence, calendars) = (compile(&stored), self.calendars(&stored));
+        let due = plan::due_before_reschedule(&status, &mut Occurrences::new(&recurrence, &calendars), next, time(now));
+        let words = |due: DueOccurrences| format!(" due={} handled={}", missed_word(&due.range), due.handled);
+        let (generation, due) = (status.generation, due.map(words).unwrap_or_default());
+        Some(format!("gen={generation} next={}{due}", next_word(next)))
     }
 
     /// Returns the last words of an `update` to this definition, or `None` if the API refuses it.
@@ -234,9 +305,18 @@ impl Records {
         let ((stored, status), spec) = (self.task(id)?, ScriptRunner::parse_spec(words));
         validate_task_spec(&spec, &Policy::default()).ok()?;
         let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
-        let mut planned = format!("gen={}", status.generation);
-        if is_renamed || !Definition(spec).has_same_schedule(&Definition(stored)) {
-            planned += &format!(" next={}", self.plan_first_run(words, now)?);
+        if !is_renamed && (&spec.schedule, &spec.bounds) == (&stored.schedule, &stored.bounds) {
+            return Some(format!("gen={}", status.generation));
+        }
+        let planned = self.plan_move(id, words, now)?;
+        let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+        if plan::keeps_due_cursor(
+            &status,
+            (&stored, &spec),
+            &Occurrences::new(&recurrence, &calendars),
+            time(now),
+        ) {
+            return Some(format!("gen={} next={}", status.generation, next_word(status.next)));
         }
         Some(planned)
     }
@@ -244,8 +324,9 @@ impl Records {
     pub(crate) fn plan_resume(&self, id: u64, now: i64) -> Option<String> {
         let (spec, status) = self.task(id)?;
         let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
-        let next = next_word(plan::run_time_on_resume(&spec.schedule, &recurrence, time(now)));
-        let missed = plan::missed_during_pause(&status, &mut Occurrences::new(&recurrence, &calendars), time(now));
+        let mut due = Occurrences::new(&recurrence, &calendars);
+        let next = next_word(plan::run_time_on_resume(&due, time(now)));
+        let missed = plan::missed_during_pause(&status, &mut due, time(now));
         let missed = missed.map(|range| format!(" paused={}", missed_word(&range)));
         let (generation, missed) = (status.generation, missed.unwrap_or_default());
         Some(format!("resume {id} gen={generation} next={next}{missed}"))
@@ -286,7 +367,8 @@ impl Records {
                 _ => None,
             };
             let (next, generation) = task.map_or((NextRun::Never, 0), |(spec, status)| {
-                let next = plan::run_time_on_resume(&spec.schedule, &compile(&spec), time(now));
+                let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
+                let next = plan::run_time_on_resume(&Occurrences::new(&recurrence, &calendars), time(now));
                 (next, status.generation)
             });
             let line = format!("drain {}>{} gen={generation}", meta.spool_head, next_word(next));
@@ -309,7 +391,15 @@ impl Records {
             return self.plan_resume(id.0, now).expect("a task");
         }
         let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
-        let item = plan::plan_fire(id, &status, &mut Occurrences::new(&recurrence, &calendars), time(now));
+        let mut due = Occurrences::new(&recurrence, &calendars);
+        if let NextRun::GaveUp { searched_until, .. } = status.next {
+            let next = next_word(plan::next_run(due.first_from(searched_until.plus_millis(1)), time(now)));
+            return format!("searched-again {id} gen={} next={next}", status.generation);
+        }
+        let item = match status.kind {
+            ScheduleKind::Periodic => plan::plan_fire(id, &status, &mut due, time(now)),
+            _ => plan::plan_single_occurrence(id, &status, &calendars, NextRun::Never, time(now)),
+        };
         fire_line(&item.expect("a due task can be fired"), leader_since)
     }
 
@@ -332,8 +422,13 @@ impl Records {
         let (mut empty, mut index) = (MemTables::new(), 0);
         for _ in 0..ids.len() {
             ids.retain(|id| {
-                let (mut spec, status) = self.task(*id).expect("a task");
+                let (mut spec, mut status) = self.task(*id).expect("a task");
                 spec.bounds.calendars.clear();
+                // A need outlives its task, and then no file can state it.
+                status.policy.needs.retain(|name| {
+                    self.get::<TaskId>(&Key::Name(&spec.namespace, name), Record::NameEntry)
+                        .is_some()
+                });
                 let (spec, policy, first) = (Box::new(spec), Box::new(status.policy), NextRun::At(time(now + 1)));
                 let items = vec![CommandWithOrigin::from_leader(Command::Submit { spec, policy, first })];
                 let (term, now) = (1, time(now));
@@ -353,11 +448,12 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
     let origin = match run.origin {
         RunOrigin::Manual(_) => Origin::Hand,
         RunOrigin::Backfill(_) => Origin::Backfill,
-        RunOrigin::Scheduled | RunOrigin::CatchUp => Origin::Schedule,
+        RunOrigin::Scheduled | RunOrigin::CatchUp | RunOrigin::After { .. } => Origin::Schedule,
     };
     let phase = match run.state {
         RunState::Ready => Phase::Ready,
         RunState::Delayed { until } => Phase::Delayed(until.as_millis()),
+        RunState::Needing { until } => Phase::Needing(until.as_millis()),
         RunState::Blocked => Phase::Blocked,
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded => Phase::Executing,
         RunState::Lost { .. } => Phase::Lost,
@@ -373,12 +469,21 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
     let suitable = sessions
         .iter()
         .filter(|s| !run.state.is_terminal() && requirements.allows_session(s));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     state::Run {
         origin,
-        is_backfill: origin == Origin::Backfill,
+        is_backfill: run.origin.is_backfill(),
         scheduled_at: run.scheduled_at.as_millis(),
-        day: run.scheduled_at.as_millis(),
+        day: run.occurrence_time().as_millis(),
         phase,
+        follows: run.followed_run().map(key),
+        is_needing: run.has_unmet_needs() && !run.state.is_terminal(),
+        result: text(&run.result),
+        inputs: run
+            .inputs
+            .iter()
+            .map(|(name, result)| (name.clone(), text(result)))
+            .collect(),
         attempts: run.attempts_count,
         attempt: attempt.map(|attempt| (attempt.token.to_string(), attempt.worker.clone())),
         is_stopping: run.stopping.is_some(),
@@ -386,12 +491,17 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
         group: run.policy.group.clone().map(|group| (group.name, group.limit)),
         parent: run.parent().map(|parent| parent.number),
         is_parent: run.is_parent(),
+        has_children: run.children.is_some(),
         workers: suitable.map(|session| session.worker.clone()).collect(),
     }
 }
 
 fn show_line(line: LedgerLineContent) -> Option<Outcome> {
     let (first, last, count, kind) = match line {
+        // This line is about a task that a follower has lost, and not about a run.
+        LedgerLineContent::Missed { reason, .. } if reason.starts_with("task ") && !reason.starts_with("task was") => {
+            return None;
+        }
         LedgerLineContent::Missed { first, last, count, .. } => (first, last, count, OutcomeKind::Missed),
         LedgerLineContent::Closed { first, last, count, .. } => (first, last, count, OutcomeKind::Skipped),
         LedgerLineContent::Skipped {

@@ -13,8 +13,9 @@ type Pair = (&'static str, &'static str);
 /// Ways in which a client's command arrives. They count as verbs.
 const TIMINGS: [(Timing, &str); 2] = [(Timing::Overtaken, "overtaken"), (Timing::Repeated, "repeated")];
 
-/// Verbs that the API refuses for some kinds of schedule.
-const IMPOSSIBLE: [(&str, &[&str]); 2] = [
+/// Verbs and policies that are refused for some kinds of schedule.
+const IMPOSSIBLE: [(&str, &[&str]); 3] = [
+    ("needs", &["now", "at", "before", "manual", "after", "after_each"]),
     ("backfill", &["now", "at", "before", "manual", "after", "after_each"]),
     ("move", &["now", "cron", "manual", "after_each"]),
 ];

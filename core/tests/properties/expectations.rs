@@ -3,8 +3,9 @@
 //! When one fails, decide whether the product or the expectation is wrong. An exception needs a sentence in docs/.
 
 use crate::cluster::parse_instant;
+use crate::history::Timing;
 use crate::state::{Kind, Origin, OutcomeKind, Phase, Run, RunKey, State, Task, run_word};
-use crate::world::{DISPATCHED, ENDED, Event, Trace};
+use crate::world::{DISPATCHED, ENDED, Event, RELEASED, Trace};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) struct Violation {
@@ -12,6 +13,9 @@ pub(crate) struct Violation {
     pub(crate) at: usize,
     pub(crate) message: String,
 }
+
+/// Time for which the outcome of an occurrence is remembered.
+const REMEMBERED_MS: i64 = 400 * 86_400_000;
 
 type Verdict = Result<(), Violation>;
 pub(crate) type Property = (&'static str, fn(&Trace) -> Verdict);
@@ -34,6 +38,13 @@ pub(crate) const PROPERTIES: &[Property] = properties![
     follower_knows_its_day,
     follower_skips_nothing_by_default,
     follower_does_not_end_in_silence,
+    follower_gets_the_result,
+    run_starts_after_its_needs,
+    met_needs_release_a_run,
+    needed_run_is_kept,
+    outcomes_are_remembered,
+    revisions_are_the_earlier_definitions,
+    cancel_of_backfills_spares_other_runs,
     export_gives_the_same_tasks,
     same_definition_changes_nothing,
     newest_run_is_kept,
@@ -66,7 +77,9 @@ fn for_each_event<'a>(trace: &'a Trace, mut check: impl FnMut(&'a Event) -> Resu
 fn sets_schedule(event: &Event, id: u64) -> bool {
     match (event.before.tasks.get(&id), event.after.tasks.get(&id)) {
         (Some(old), Some(new)) if old.state != "SPOOLED" => {
-            let is_asked = ["update-schedule", "move"].iter().any(|verb| event.is_accepted(verb));
+            let is_asked = ["update-schedule", "move", "restore"]
+                .iter()
+                .any(|verb| event.is_accepted(verb));
             // `H` in a cron expression depends on the name.
             let is_renamed = old.name != new.name && new.kind == Kind::Recurring;
             is_renamed || is_asked && event.task == Some(id) && !old.definition.has_same_schedule(&new.definition)
@@ -148,6 +161,14 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
             for _ in 0..event.unseen_runs(*id) {
                 account.count += 1;
                 account.decided.extend(account.open.pop_first());
+            }
+            // A change takes effect at the instant of its plan, and an occurrence at that instant belongs to the new schedule.
+            let begins_now = new.next == Some(now) || event.new_runs(*id).any(|(_, run)| run.scheduled_at == now);
+            if sets_schedule(event, *id)
+                && (begins_now || event.timing == Timing::Overtaken)
+                && account.open.remove(&now)
+            {
+                account.optional.insert(now);
             }
             let is_counted_out = |task: &Task| task.count.is_some_and(|count| account.count >= count);
             if new.state == "TERMINATED" || is_counted_out(new) || old.is_some_and(is_counted_out) {
@@ -313,7 +334,6 @@ fn backfill_leaves_health_alone(trace: &Trace) -> Verdict {
 
 /// A backfill leaves out the occurrences that have finished within the last 400 days, even if their runs are deleted.
 fn backfill_repeats_nothing_that_finished(trace: &Trace) -> Verdict {
-    const REMEMBERED_MS: i64 = 400 * 86_400_000;
     let mut finished: BTreeSet<(u64, i64)> = BTreeSet::new();
     for_each_event(trace, |event| {
         for (key, is_finished) in &event.effects.ended {
@@ -326,13 +346,19 @@ fn backfill_repeats_nothing_that_finished(trace: &Trace) -> Verdict {
                 .before
                 .runs
                 .get(key)
-                .filter(|run| *is_finished && recurs && run.origin != Origin::Hand);
-            finished.extend(run.map(|run| (key.0, run.scheduled_at)));
+                .filter(|run| recurs && run.origin != Origin::Hand);
+            // The last outcome counts, after `--repeat` or `retry`.
+            if let Some(run) = run.filter(|run| run.parent.is_none()) {
+                if *is_finished {
+                    finished.insert((key.0, run.scheduled_at));
+                } else if has_started(run) || !event.effects.cancelled.contains(key) {
+                    finished.remove(&(key.0, run.scheduled_at));
+                }
+            }
         }
-        let Some(id) = event.task else { return Ok(()) };
-        if event.is_accepted("delete-history") {
-            finished.retain(|(task, _)| *task != id);
-        }
+        let Some(id) = event.task.filter(|_| !event.line.contains(" repeat")) else {
+            return Ok(());
+        };
         for (key, run) in event.new_runs(id).filter(|(_, run)| run.origin == Origin::Backfill) {
             let is_repeated =
                 finished.contains(&(id, run.scheduled_at)) && event.after.now - run.scheduled_at < REMEMBERED_MS;
@@ -366,20 +392,17 @@ fn followed_run_has_one_outcome(trace: &Trace) -> Verdict {
     let mut open: BTreeMap<u64, i64> = BTreeMap::new();
     for_each_event(trace, |event| {
         for (id, old, new) in event.tasks() {
-            if old.kind != Kind::Follower || new.kind != Kind::Follower || new.state == "TERMINATED" {
-                open.remove(&id);
+            if old.kind != Kind::Follower {
                 continue;
             }
             let open = open.entry(id).or_default();
-            let outcomes =
-                event.new_outcomes(id).iter().map(|outcome| outcome.count).sum::<u64>() + event.unseen_runs(id);
+            let mut outcomes = event.new_outcomes(id);
+            // The run of a new schedule `now` follows nothing.
+            outcomes.retain(|outcome| new.kind == old.kind || outcome.kind != OutcomeKind::Run);
+            let outcomes = outcomes.iter().map(|outcome| outcome.count).sum::<u64>() + event.unseen_runs(id);
             *open += followed_runs(event, old).count() as i64 - outcomes as i64;
-            // One more line may say that nothing is left to follow.
-            if *open == -1 && new.parents.len() < old.parents.len().max(1) {
-                *open = 0;
-            }
             ensure!(*open >= 0, "task {id} has more outcomes than runs to follow");
-            let is_idle = new.next.is_none() && !new.is_paused;
+            let is_idle = new.next.is_none() && !new.is_paused || new.kind != old.kind;
             ensure!(
                 *open == 0 || !is_idle,
                 "task {id} has no outcome for {open} runs that it follows"
@@ -457,7 +480,300 @@ fn follower_does_not_end_in_silence(trace: &Trace) -> Verdict {
     })
 }
 
-/// The stored definitions give an empty cluster the same named tasks, which wait for tasks with the same names.
+/// The run of a follower gets the result with which the run that it follows has finished, and no other.
+fn follower_gets_the_result(trace: &Trace) -> Verdict {
+    // A run that is retried ends several times. `None` is the result of a run that was deleted at once.
+    let mut results: BTreeMap<RunKey, Vec<Option<&str>>> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        for (key, is_finished) in &event.effects.ended {
+            let result = event.after.runs.get(key).map(|run| &*run.result);
+            results
+                .entry(*key)
+                .or_default()
+                .push(if *is_finished { result } else { Some("") });
+        }
+        for (key, run) in event.after.tasks.keys().flat_map(|id| event.new_runs(*id)) {
+            let Some(followed) = run.follows else { continue };
+            let inputs: Vec<_> = run.inputs.values().map(String::as_str).collect();
+            let fits = results
+                .get(&followed)
+                .into_iter()
+                .flatten()
+                .any(|result| result.is_none_or(|result| inputs == [result]));
+            ensure!(
+                fits,
+                "run {} gets {inputs:?} from {}",
+                run_word(key),
+                run_word(followed)
+            );
+        }
+        Ok(())
+    })
+}
+
+/// Returns the newest run of a named task's newest open occurrence at or before the time of a run. Times are compared before jitter.
+fn needed_run<'a>(state: &'a State, of: RunKey, name: &str) -> Option<(RunKey, &'a Run)> {
+    let own = &state.tasks[&of.0];
+    let at = own.definition.time_before_jitter(state.runs[&of].scheduled_at);
+    let is_named = |task: &Task| task.namespace == own.namespace && task.name.as_deref() == Some(name);
+    let (id, task) = state
+        .tasks
+        .iter()
+        .find(|(_, task)| is_named(task) && task.state != "TERMINATED")?;
+    let last = (at + task.definition.jitter_ms()).min(task.counted_out_at.unwrap_or(i64::MAX));
+    let newest_within = |ms: i64| {
+        let times = state
+            .records
+            .open_times(&task.definition, task.definition.occurrences(last - ms, last));
+        times
+            .into_iter()
+            .rfind(|time| task.definition.time_before_jitter(*time) <= at)
+    };
+    let occurrence = (0..8).find_map(|step| newest_within(60_000 << (3 * step)))?;
+    state
+        .runs_of(*id)
+        .rfind(|(_, run)| run.scheduled_at == occurrence && run.origin != Origin::Hand)
+}
+
+/// Returns the results that a run needs, if all those runs have finished.
+fn needed_results(state: &State, of: RunKey) -> Option<BTreeMap<String, String>> {
+    let result = |name: &String| {
+        let (_, run) = needed_run(state, of, name).filter(|(_, run)| run.phase == Phase::Finished)?;
+        Some((name.clone(), run.result.clone()))
+    };
+    state.tasks[&of.0].needs.iter().map(result).collect()
+}
+
+/// A run of a task with `--needs` starts only after the run of each needed occurrence has finished, and gets exactly their results.
+fn run_starts_after_its_needs(trace: &Trace) -> Verdict {
+    let mut waiting: BTreeSet<RunKey> = BTreeSet::new();
+    let mut released: BTreeMap<RunKey, BTreeMap<String, String>> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        let state = &event.after;
+        for (id, _) in state.tasks.iter().filter(|(_, task)| !task.needs.is_empty()) {
+            let runs = event.new_runs(*id).filter(|(_, run)| run.origin != Origin::Hand);
+            waiting.extend(runs.map(|(key, _)| key));
+        }
+        for key in waiting.clone() {
+            if state.runs.get(&key).is_none_or(|run| run.is_needing || run.has_ended()) {
+                continue;
+            }
+            let Some(results) = needed_results(state, key) else {
+                return Err(format!("run {} is released before its needs are met", run_word(key)));
+            };
+            waiting.remove(&key);
+            released.insert(key, results);
+        }
+        for (key, _) in event.started_runs() {
+            ensure!(
+                !waiting.contains(&key),
+                "run {} starts before its needs are met",
+                run_word(key)
+            );
+        }
+        for (key, results) in &released {
+            let inputs = state.runs.get(key).map_or(results, |run| &run.inputs);
+            ensure!(
+                inputs == results,
+                "run {} has {inputs:?}, not {results:?}",
+                run_word(*key)
+            );
+        }
+        Ok(())
+    })
+}
+
+/// No run waits for needs that are met.
+fn met_needs_release_a_run(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let runs = event
+            .after
+            .runs
+            .iter()
+            .filter(|(_, run)| run.is_needing && event.line == RELEASED);
+        for (key, _) in runs {
+            ensure!(
+                needed_results(&event.after, *key).is_none(),
+                "run {} waits for runs that have finished",
+                run_word(*key)
+            );
+        }
+        Ok(())
+    })
+}
+
+/// Retention keeps a finished run while another run waits for it.
+fn needed_run_is_kept(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let (old, new) = (&event.before, &event.after);
+        if event.verb == "delete-history" || old.runs.keys().all(|key| new.runs.contains_key(key)) {
+            return Ok(());
+        }
+        let waits = |state: &State, key| state.runs.get(key).is_some_and(|run| run.is_needing);
+        for key in old.runs.keys().filter(|key| waits(old, *key) && waits(new, *key)) {
+            for (needed, run) in old.tasks[&key.0]
+                .needs
+                .iter()
+                .filter_map(|name| needed_run(old, *key, name))
+            {
+                let is_changed =
+                    event.task == Some(needed.0) && matches!(event.command(), "update" | "move" | "dequeue");
+                let is_kept = new.runs.contains_key(&needed) || run.phase != Phase::Finished || is_changed;
+                ensure!(
+                    is_kept,
+                    "run {} is deleted while {} waits for it",
+                    run_word(needed),
+                    run_word(*key)
+                );
+            }
+        }
+        Ok(())
+    })
+}
+
+fn has_started(run: &Run) -> bool {
+    run.attempts > 0 || run.has_children
+}
+
+/// The outcome of an occurrence is the last end of one of its runs, or else its ledger line. A run that is cancelled before its start
+/// replaces no outcome. Neither retention nor `delete-history` changes one.
+fn outcomes_are_remembered(trace: &Trace) -> Verdict {
+    let mut known: BTreeMap<(u64, i64), &str> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        let (state, mut touched) = (&event.after, Vec::new());
+        for (id, old, _) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Recurring) {
+            let mut without_start = Vec::new();
+            for (key, is_finished) in event.effects.ended.iter().filter(|(key, _)| key.0 == id) {
+                let run = state.runs.get(key).or_else(|| event.before.runs.get(key));
+                let Some(run) = run.filter(|run| run.parent.is_none() && run.origin != Origin::Hand) else {
+                    continue;
+                };
+                let outcome = match (is_finished, event.effects.cancelled.contains(key)) {
+                    // The run has ended under another kind of schedule.
+                    _ if state.tasks[&id].kind != old.kind => {
+                        known.remove(&(id, run.scheduled_at));
+                        continue;
+                    }
+                    (true, _) => "finished",
+                    (_, false) => "failed",
+                    _ if has_started(run) => "cancelled",
+                    _ => {
+                        without_start.push((run.scheduled_at, "cancelled"));
+                        continue;
+                    }
+                };
+                known.insert((id, run.scheduled_at), outcome);
+                touched.push((id, run.scheduled_at));
+            }
+            for (number, line) in state.tasks[&id]
+                .ledger
+                .iter()
+                .filter(|(number, line)| old.ledger.get(number) != Some(line))
+            {
+                let outcome = if line.kind == OutcomeKind::Missed {
+                    "missed"
+                } else {
+                    "skipped"
+                };
+                without_start.push((line.last, outcome));
+                without_start.extend((!old.ledger.contains_key(number)).then_some((line.first, outcome)));
+            }
+            for (at, outcome) in without_start {
+                let earlier = event.before.records.outcome(id, at);
+                known.entry((id, at)).or_insert(earlier.unwrap_or(outcome));
+                touched.push((id, at));
+            }
+        }
+        if matches!(event.command(), "retain" | "delete-history") || event.line.starts_with(ENDED) {
+            touched.extend(known.keys());
+        }
+        for (id, at) in touched
+            .into_iter()
+            .filter(|(id, at)| state.tasks.contains_key(id) && state.now - at < REMEMBERED_MS)
+        {
+            let (found, expected) = (state.records.outcome(id, at), known.get(&(id, at)).copied());
+            ensure!(
+                found == expected,
+                "task {id} remembers {found:?} for {at}, not {expected:?}"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// A changed definition is kept as a revision, which stays as it is. Its restoration gives the task that definition again.
+fn revisions_are_the_earlier_definitions(trace: &Trace) -> Verdict {
+    let mut earlier = BTreeMap::new();
+    for_each_event(trace, |event| {
+        let changed = event
+            .tasks()
+            .filter(|(id, ..)| event.task == Some(*id) && matches!(event.command(), "update" | "move"));
+        for (id, old, new) in changed {
+            let is_changed = old.definition != new.definition;
+            ensure!(
+                new.revision == old.revision + u64::from(is_changed),
+                "task {id} has revision {}",
+                new.revision
+            );
+            let kept = event.after.records.revisions(id);
+            if is_changed {
+                earlier.insert((id, old.revision), &old.definition);
+                ensure!(
+                    kept.first().is_some_and(|(number, _)| *number == old.revision),
+                    "task {id} loses a revision"
+                );
+            }
+            for (number, definition) in &kept {
+                ensure!(
+                    earlier.get(&(id, *number)) == Some(&definition),
+                    "revision {number} of task {id} has changed"
+                );
+            }
+            if event.is_accepted("restore") {
+                let number = event
+                    .line
+                    .split(' ')
+                    .find_map(|word| word.strip_prefix("revision=")?.parse().ok());
+                let restored = number.and_then(|number| earlier.get(&(id, number)));
+                ensure!(
+                    restored == Some(&&new.definition),
+                    "task {id} differs from the restored revision"
+                );
+            }
+        }
+        Ok(())
+    })
+}
+
+/// `cancel --backfills` stops all runs of backfills, and no others.
+fn cancel_of_backfills_spares_other_runs(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let Some(id) = event.task.filter(|_| event.is_accepted("cancel-backfills")) else {
+            return Ok(());
+        };
+        let is_stopped = |run: &Run| run.has_ended() || run.is_stopping;
+        for (key, run) in event.before.runs_of(id).filter(|(_, run)| !is_stopped(run)) {
+            let stops = event.after.runs.get(&key).is_none_or(is_stopped);
+            ensure!(
+                stops == run.is_backfill,
+                "run {} is treated like one of another origin",
+                run_word(key)
+            );
+        }
+        Ok(())
+    })
+}
+
+/// Whether a task still waits for all tasks that its definition names, and those do too.
+fn waits_for_all_parents(state: &State, id: u64) -> bool {
+    state.tasks.get(&id).is_some_and(|task| {
+        let named = task.definition.parents_word().map_or(0, |word| word.split(',').count());
+        named == task.parents.len() && task.parents.iter().all(|id| waits_for_all_parents(state, *id))
+    })
+}
+
+/// The stored definitions give an empty cluster the same named tasks, which wait for tasks with the same names. A definition keeps the
+/// old name of a task that it no longer waits for.
 fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let state = &event.after;
@@ -485,6 +801,12 @@ fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
                 .collect()
         };
         for (id, task) in exported().filter(|(_, task)| task.is_active() && !task.parents.is_empty()) {
+            let loses_parent = event.command() == "dequeue" && task.kind == Kind::Follower;
+            let was_whole = loses_parent && waits_for_all_parents(&event.before, *id);
+            let are_parents_whole = task.parents.iter().all(|id| waits_for_all_parents(state, *id));
+            if !(waits_for_all_parents(state, *id) || was_whole && are_parents_whole) {
+                continue;
+            }
             let twin = copy
                 .tasks
                 .values()
@@ -628,9 +950,11 @@ fn retry_starts_a_waiting_run(trace: &Trace) -> Verdict {
     })
 }
 
-/// A run that has failed as often as `--tries` now allows gets no other attempt, unless an operator asks for it.
+/// A run that has failed as often as `--tries` now allows gets no other try, unless an operator asks for it. A try that has begun goes on
+/// after a snooze or a loss.
 fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
     let mut failures: BTreeMap<RunKey, u32> = BTreeMap::new();
+    let mut begun: BTreeSet<(RunKey, u32)> = BTreeSet::new();
     for_each_event(trace, |event| {
         if let Some(key) = event.run() {
             let was_executing = event
@@ -657,7 +981,7 @@ fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
                 event.after.tasks[&key.0].tries,
             );
             ensure!(
-                failed < tries,
+                !begun.insert((key, failed)) || failed < tries,
                 "run {} starts after {failed} of {tries} tries",
                 run_word(key)
             );
@@ -722,7 +1046,8 @@ fn explain_tells_the_future(trace: &Trace) -> Verdict {
             let is_late =
                 event.command() == "resume" && announced.get(&id).is_some_and(|at| *at < Some(event.after.now));
             let is_early = event.command() == "resume" && event.before.records.next_due() > Some(event.after.now);
-            let is_changed = old.generation != new.generation && (!event.verb.is_empty() || is_late || is_early);
+            let is_asked = !event.verb.is_empty() || event.command() == "drain";
+            let is_changed = old.generation != new.generation && (is_asked || is_late || is_early);
             if is_changed
                 || !old.is_active()
                 || event.command() == "resume" && event.before.records.next_due().is_none()

@@ -52,6 +52,7 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
         ],
     ),
     ("heartbeat_url", &["http://h/"]),
+    ("needs", &["#0,#3", "#0", "#1", "#0,#1", "#0,#1,#4", "#1,#2,#4"]),
 ];
 
 pub(crate) const SCHEDULES: [&str; 9] = [
@@ -82,12 +83,14 @@ pub(crate) const VERBS: &[(&str, u64)] = &[
     ("update-schedule", 4),
     ("update-policy", 7),
     ("rename", 3),
+    ("restore", 3),
     ("move", 4),
     ("pause", 3),
     ("resume", 5),
     ("run", 7),
     ("cancel", 4),
     ("cancel-all", 2),
+    ("cancel-backfills", 2),
     ("retry", 5),
     ("resolve", 6),
     ("backfill", 6),
@@ -120,7 +123,9 @@ pub(crate) const VERBS: &[(&str, u64)] = &[
 const PREPARATIONS: &[(&str, &[&str])] = &[
     ("submit-again", &["wait", "wait", "retention"]),
     ("resume", &["pause", "wait"]),
+    ("restore", &["update-policy"]),
     ("cancel", &["run"]),
+    ("cancel-backfills", &["backfill"]),
     ("retry", &["run", "dispatch", "fail"]),
     ("resolve", &["delivery=at-most-once", "run", "dispatch", "lose"]),
     ("delete-history", &["run", "cancel"]),
@@ -128,6 +133,9 @@ const PREPARATIONS: &[(&str, &[&str])] = &[
     ("delete-calendar", &["set-calendar"]),
     ("forget-worker", &["worker-comes", "worker-leaves"]),
     ("finish", &["dispatch"]),
+    ("fail", &["dispatch", "update-policy"]),
+    ("lose", &["run", "dispatch", "update-policy"]),
+    ("worker-is-lost", &["dispatch", "update-policy"]),
     ("snooze", &["run", "dispatch"]),
 ];
 
@@ -181,19 +189,34 @@ pub(crate) fn generate(seed: u64) -> History {
         &["group", "require"],
         &["each_worker", "parallel", "stop_after"],
         &["keep_for"],
+        &["needs"],
+        &["needs", "keep_for", "keep_finished"],
     ]);
     let policies = POLICY_VALUES.iter().filter(|(name, _)| {
         let is_central = ["overlap", "tries", "group", "delivery"].contains(name);
         together.contains(name) || rng.one_in(if is_central { 2 } else { share })
     });
     let mut generator = Generator {
+        is_about_needs: together.contains(&"needs"),
         policies: policies.copied().collect(),
         scale: rng.one_of(SCALES),
-        slots: rng.one_of([1, 2, 2, 3, 3, SLOTS]),
+        slots: rng
+            .one_of([1, 2, 2, 3, 3, SLOTS])
+            .max(1 + u64::from(together.contains(&"needs"))),
         rng,
     };
     let mut steps = Vec::from(["worker-comes", "submit", "submit"].map(|verb| generator.step(verb)));
+    if generator.is_about_needs {
+        (steps[1].slot, steps[2].slot) = (0, 1);
+    }
     for _ in 0..generator.rng.one_of([30, 60, 100]) {
+        // Needs are met only where work is done.
+        if generator.is_about_needs && generator.rng.one_in(6) {
+            steps.push(Step {
+                flag: true,
+                ..generator.step("wait")
+            });
+        }
         let verb = generator.rng.pick(&verbs).expect("verbs");
         let step = generator.step(verb);
         if generator.rng.one_in(2) {
@@ -209,6 +232,8 @@ struct Generator {
     rng: Rng,
     scale: (i64, &'static str, &'static str),
     slots: u64,
+    /// Whether most tasks recur, so that they can need each other.
+    is_about_needs: bool,
     policies: Vec<(&'static str, &'static [&'static str])>,
 }
 
@@ -269,6 +294,7 @@ impl Generator {
             .collect();
         let kind = match self.rng.below(8) {
             0 => "every",
+            2.. if self.is_about_needs && !self.rng.one_in(6) => self.rng.one_of(["every", "every", "cron", "rrule"]),
             1 => "after_each",
             2 => "after",
             _ => self.rng.one_of(SCHEDULES),
@@ -314,7 +340,7 @@ impl Generator {
     fn all_policies(&mut self) -> Words {
         let mut words = Words::new();
         for (name, values) in self.policies.clone() {
-            if !self.rng.one_in(4) {
+            if name == "needs" && self.is_about_needs || !self.rng.one_in(4) {
                 words.insert(name, self.value(values));
             }
         }

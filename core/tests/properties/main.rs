@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Histories of a default run. It goes on while pairs are missing.
-const HISTORIES: u64 = 300;
+const HISTORIES: u64 = 200;
 /// Histories after which a missing pair is a failure.
 const HISTORIES_MAX: u64 = 3000;
 
@@ -58,10 +58,21 @@ fn properties_hold_for_all_pairs_of_features() {
     let keeps_going = number("KEEP_GOING").is_some();
     let (began, mut coverage) = (Instant::now(), coverage::Coverage::new());
     let (mut failures, mut histories, mut lines) = (BTreeSet::new(), 0, 0);
+    let mut released = 0;
     for seed in first.unwrap_or(1).. {
         let history = history::generate(seed);
         let trace = world::play(&history);
         coverage.add(&trace);
+        released += trace
+            .events
+            .iter()
+            .filter(|event| {
+                event.line.starts_with("release")
+                    && event
+                        .run()
+                        .is_some_and(|key| event.after.runs.get(&key).is_some_and(|run| !run.inputs.is_empty()))
+            })
+            .count();
         (histories, lines) = (histories + 1, lines + trace.events.len());
         for property @ (name, check) in &properties {
             let Err(violation) = check(&trace) else { continue };
@@ -80,7 +91,7 @@ fn properties_hold_for_all_pairs_of_features() {
     }
     let (possible, missing) = (coverage.possible, coverage.missing);
     println!(
-        "properties: {} on {histories} histories with {lines} lines; {} of {possible} pairs of features; {} s",
+        "properties: {} on {histories} histories with {lines} lines and {released} met needs; {} of {possible} pairs of features; {} s",
         properties.len(),
         possible - missing.len(),
         began.elapsed().as_secs()

@@ -64,6 +64,11 @@ pub(crate) struct Task {
     pub(crate) tries: u32,
     pub(crate) may_overlap: bool,
     pub(crate) group: Option<(String, u32)>,
+    /// Names of the tasks that it needs.
+    pub(crate) needs: Vec<String>,
+    /// Its last occurrence, once `--count` is used up.
+    pub(crate) counted_out_at: Option<i64>,
+    pub(crate) revision: u64,
     pub(crate) definition: Definition,
 }
 
@@ -116,6 +121,8 @@ pub(crate) enum Phase {
     /// Waits until this time.
     Delayed(i64),
     Blocked,
+    /// Waits for its needs until this time.
+    Needing(i64),
     /// Waits for something else.
     Waiting,
     /// A worker has it, or its children run.
@@ -135,6 +142,12 @@ pub(crate) struct Run {
     /// The scheduled time that its action learns: for a follower, that of the run that it follows.
     pub(crate) day: i64,
     pub(crate) phase: Phase,
+    pub(crate) follows: Option<RunKey>,
+    /// Whether it has not ended, and has needs that are not met.
+    pub(crate) is_needing: bool,
+    pub(crate) result: String,
+    /// Results of other runs, by task name.
+    pub(crate) inputs: BTreeMap<String, String>,
     pub(crate) attempts: u32,
     /// Token and worker of the attempt that a worker may still report.
     pub(crate) attempt: Option<(String, String)>,
@@ -145,6 +158,7 @@ pub(crate) struct Run {
     pub(crate) parent: Option<u64>,
     /// Whether children do its work.
     pub(crate) is_parent: bool,
+    pub(crate) has_children: bool,
     /// Workers that could take it now.
     pub(crate) workers: Vec<String>,
 }

@@ -14,6 +14,8 @@ const ROUNDS_MAX: usize = 2000;
 const STOPS_MAX: usize = 8;
 /// Mark after which the leader has assigned all that it can.
 pub(crate) const DISPATCHED: &str = "# dispatched";
+/// Mark after which the leader has released all that it can.
+pub(crate) const RELEASED: &str = "# released";
 /// Mark after which all runs have had workers and time to end.
 pub(crate) const ENDED: &str = "# ended";
 
@@ -163,6 +165,8 @@ struct World {
     term: u64,
     leader_since: i64,
     files: BTreeMap<u64, File>,
+    /// Earlier files, by task and revision.
+    revisions: BTreeMap<(u64, u64), File>,
     events: Vec<Event>,
     /// The line that is being applied.
     line: String,
@@ -179,6 +183,7 @@ pub(crate) fn play(history: &History) -> Trace {
         term: 1,
         leader_since: 0,
         files: BTreeMap::new(),
+        revisions: BTreeMap::new(),
         events: Vec::new(),
         line: String::new(),
         timing: Timing::Plain,
@@ -199,12 +204,15 @@ pub(crate) fn play(history: &History) -> Trace {
 impl World {
     fn apply(&mut self, verb: &'static str, task: Option<u64>, line: String) -> bool {
         self.line.clone_from(&line);
-        self.runner.run(&format!("at {}\n{line}", self.now));
+        // `plan_releases` has run this line.
+        if line != "plan-release" {
+            self.runner.run(&format!("at {}\n{line}", self.now));
+        }
         self.line.clear();
         let effects = cluster::take_effects(&mut self.runner);
         let is_accepted = !effects.is_refused;
         let before = self.state.clone();
-        if !line.starts_with('#') {
+        if !line.starts_with('#') && !["plan-release", "new-releaser"].contains(&&*line) {
             self.state = Rc::new(cluster::read_state(&self.runner, self.now));
         }
         let created = self.state.tasks.keys().find(|id| !before.tasks.contains_key(id));
@@ -246,7 +254,8 @@ impl World {
             "leader-change" => {
                 self.now += step.duration_ms;
                 (self.term, self.leader_since) = (self.term + 1, self.now);
-                Some(format!("term {}", self.term))
+                self.apply(verb, None, format!("term {}", self.term));
+                Some("new-releaser".to_owned())
             }
             "retention" => self.state.records.plan_retention(self.now),
             "worker-comes" => (contact != Some(true)).then(|| format!("open {worker}")),
@@ -261,6 +270,13 @@ impl World {
                 }
                 None
             }
+            // Several tasks in one command line.
+            "backfill" if step.choice >= 36 => {
+                for slot in self.files.keys().copied().collect::<Vec<_>>() {
+                    self.call(&Step { slot, ..step.clone() });
+                }
+                None
+            }
             _ => {
                 self.call(step);
                 None
@@ -271,6 +287,9 @@ impl World {
         }
         if step.timing != Timing::Hurried {
             self.tick();
+        } else if step.flag {
+            // The next step overtakes these plans.
+            self.plan_releases();
         }
     }
 
@@ -294,6 +313,11 @@ impl World {
             line += &format!(" req=k{}", self.events.len());
         }
         let first = self.events.len();
+        if let Some(old) = self.read_file(step.slot)
+            && let Some(task) = self.state.tasks.get(&old.id)
+        {
+            self.revisions.insert((old.id, task.revision), old);
+        }
         if self.send(step.verb, task, line)
             && let (Some(file), Some(id)) = (file, self.events[first].task)
         {
@@ -315,12 +339,17 @@ impl World {
                 if old.is_some_and(|task| !task.has_ended()) {
                     return None;
                 }
+                let mut policies = self.resolve_needs(step);
+                let recurs = ["every", "cron", "rrule"]
+                    .iter()
+                    .any(|key| step.schedule.contains_key(key));
+                policies.retain(|name, value| !value.is_empty() && (recurs || *name != "needs"));
                 return self.plan_submit(File {
                     id: 0,
                     namespace,
                     name: step.name,
                     schedule: self.resolve(&step.schedule)?,
-                    policies: step.policies.clone(),
+                    policies,
                     is_dequeued: false,
                 });
             }
@@ -343,7 +372,7 @@ impl World {
 
     fn plan_task_call(&self, step: &Step) -> Option<(Option<u64>, String, Option<File>)> {
         let (records, now) = (&self.state.records, self.now);
-        let mut file = self.files.get(&step.slot)?.clone();
+        let mut file = self.read_file(step.slot)?;
         let id = file.id;
         if step.verb == "submit-again" && (file.name == "-" || file.is_dequeued) {
             return None;
@@ -351,12 +380,6 @@ impl World {
         let Some(task) = self.state.tasks.get(&id) else {
             return self.plan_submit(file).filter(|_| step.verb == "submit-again");
         };
-        // A client changes the definition that it has read.
-        for key in ["after", "after_each"] {
-            if let Some((stored, word)) = task.definition.parents_word().zip(file.schedule.get_mut(key)) {
-                *word = stored;
-            }
-        }
         let run = |fits: fn(&Run) -> bool| self.choose_run(step, fits).map(|(key, _)| run_word(key));
         let flag = |word: &str| if step.flag { format!(" {word}") } else { String::new() };
         let line = match step.verb {
@@ -364,11 +387,25 @@ impl World {
                 match step.verb {
                     "update-schedule" => file.schedule = self.resolve(&step.schedule)?,
                     "rename" => file.name = step.name,
-                    _ => file.policies.extend(step.policies.clone()),
+                    _ => file.policies.extend(self.resolve_needs(step)),
                 }
                 file.policies.retain(|_, value| !value.is_empty());
                 let planned = records.plan_update(id, &format!("{} {}", file.name, file.words()), now)?;
                 format!("update {id} name={} {} {planned}", file.name, file.words())
+            }
+            "restore" => {
+                let kept = records.revisions(id);
+                let (number, _) = kept.get(step.choice % kept.len().max(1))?;
+                file = File {
+                    is_dequeued: file.is_dequeued,
+                    ..self.revisions[&(id, *number)].clone()
+                };
+                let planned = records.plan_update(id, &format!("{} {}", file.name, file.words()), now)?;
+                format!(
+                    "update {id} name={} {} {planned} revision={number}",
+                    file.name,
+                    file.words()
+                )
             }
             "move" => {
                 let has = |key| file.schedule.contains_key(key);
@@ -380,12 +417,13 @@ impl World {
                 };
                 file.schedule.retain(|key, _| !["now", "after", "on"].contains(key));
                 file.schedule.insert(key, to.to_string());
-                let next = records.plan_first_run(&format!("{} {}", file.name, file.words()), now)?;
-                format!("move {id} {} gen={} next={next}", join(&file.schedule), task.generation)
+                let planned = records.plan_move(id, &format!("{} {}", file.name, file.words()), now)?;
+                format!("move {id} {} {planned}", join(&file.schedule))
             }
             "pause" => format!("pause {id}{}", flag(&format!("until={}", now + step.duration_ms))),
             "resume" => records.plan_resume(id, now).filter(|_| task.is_paused)?,
             "run" | "cancel-all" => format!("{} {id}", step.verb),
+            "cancel-backfills" => format!("cancel-all {id} backfills"),
             "cancel" => format!("cancel {}", run(|run| !run.has_ended())?),
             "retry" => format!(
                 "retry {}",
@@ -397,7 +435,8 @@ impl World {
             }
             "backfill" => {
                 let to = now - (step.choice as i64 % 3) * 2 * self.unit_ms;
-                records.plan_backfill(id, to - 3 * self.unit_ms, to, now)? + &flag("at-once")
+                let repeat = if step.choice % 4 == 1 { " repeat" } else { "" };
+                records.plan_backfill(id, to - 3 * self.unit_ms, to, now)? + &flag("at-once") + repeat
             }
             "delete-history" => format!("delete-history {id} {}", self.choose_run(step, Run::has_ended)?.0.1),
             "dequeue" => {
@@ -407,6 +446,37 @@ impl World {
             other => panic!("unknown verb {other}"),
         };
         Some((Some(id), line, Some(file)))
+    }
+
+    /// Returns a file with the present names of other tasks: a client changes the definition that it has read.
+    fn read_file(&self, slot: u64) -> Option<File> {
+        let mut file = self.files.get(&slot)?.clone();
+        let Some(task) = self.state.tasks.get(&file.id) else {
+            return Some(file);
+        };
+        for key in ["after", "after_each"] {
+            if let Some((stored, word)) = task.definition.parents_word().zip(file.schedule.get_mut(key)) {
+                *word = stored;
+            }
+        }
+        if let Some(word) = file.policies.get_mut("needs") {
+            *word = task.needs.join(",");
+        }
+        Some(file)
+    }
+
+    /// Returns the policies of a step, with names for the slots in `needs`.
+    fn resolve_needs(&self, step: &Step) -> Words {
+        let mut policies = step.policies.clone();
+        if let Some(word) = policies.get_mut("needs") {
+            let slots = word
+                .split(',')
+                .filter_map(|slot| slot.strip_prefix('#')?.parse::<u64>().ok());
+            let slots = slots.filter(|slot| *slot != step.slot && namespace_of(*slot) == namespace_of(step.slot));
+            let names = slots.filter_map(|slot| Some(self.files.get(&slot)?.name));
+            *word = names.filter(|name| *name != "-").collect::<Vec<_>>().join(",");
+        }
+        policies
     }
 
     fn plan_submit(&self, file: File) -> Option<(Option<u64>, String, Option<File>)> {
@@ -468,13 +538,47 @@ impl World {
         let Some((token, worker)) = self.state.runs.get(&key).and_then(|run| run.attempt.clone()) else {
             return;
         };
-        let line = format!("complete {} {verdict} token={token} from={worker}", run_word(key));
+        let mut line = format!("complete {} {verdict} token={token} from={worker}", run_word(key));
+        if ["ok", "fail"].contains(&verdict) {
+            line += &format!(" result=r{token}");
+        }
         self.send(verb, Some(key.0), line);
     }
 
-    /// Lets the leader release the spool and handle all that is due.
+    /// Lets the releaser plan for the effects since its last round, unless it still has plans.
+    fn plan_releases(&mut self) {
+        if self.runner.planned_releases().is_empty() {
+            self.runner.run("plan-release");
+            if !self.runner.planned_releases().is_empty() {
+                self.apply("", None, "plan-release".to_owned());
+            }
+        }
+    }
+
+    /// Lets the releaser work until it rests.
+    fn release(&mut self) {
+        for _ in 0..ROUNDS_MAX {
+            self.plan_releases();
+            let planned = self.runner.planned_releases();
+            if planned.is_empty() {
+                if self.state.runs.values().any(|run| run.is_needing) {
+                    self.apply("", None, RELEASED.to_owned());
+                }
+                return;
+            }
+            for run in planned {
+                if !self.apply("", Some(run.task.0), format!("release {run}")) {
+                    self.apply("", None, "new-releaser".to_owned());
+                }
+            }
+        }
+        panic!("the releaser finds the same work again and again");
+    }
+
+    /// Lets the leader release the spool and the runs with needs, and handle all that is due.
     fn tick(&mut self) {
         for _ in 0..ROUNDS_MAX {
+            self.release();
             let round = self.state.records.plan_round(self.leader_since, self.now);
             if round.is_empty() {
                 return;
@@ -603,7 +707,7 @@ impl World {
                 continue;
             }
             let delays = self.state.runs.values().filter_map(|run| match run.phase {
-                Phase::Delayed(until) => Some(until),
+                Phase::Delayed(until) | Phase::Needing(until) => Some(until),
                 _ => None,
             });
             self.now = delays.max().unwrap_or(self.now).max(self.now);

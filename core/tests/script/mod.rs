@@ -50,6 +50,10 @@ impl ScriptRunner {
         std::mem::take(&mut self.outcomes)
     }
 
+    pub(crate) fn planned_releases(&self) -> Vec<RunId> {
+        self.releaser.planned.iter().map(|(run, _)| *run).collect()
+    }
+
     /// Parses the words that follow `submit`.
     pub(crate) fn parse_spec(words: &str) -> sched_core::task::TaskSpec {
         let line = Line::parse(words);

@@ -18,7 +18,7 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(super) struct Releaser {
     ranges: BTreeSet<(Vec<u8>, Vec<u8>)>,
-    planned: Vec<(RunId, Command)>,
+    pub(super) planned: Vec<(RunId, Command)>,
 }
 
 impl Releaser {
@@ -41,6 +41,7 @@ impl Zones for Utc {
 
 impl ScriptRunner {
     /// - `release` plans and proposes, after what `plan-release` has only planned.
+    /// - `release RUN` proposes one planned release.
     /// - `new-releaser` is that of a new leader, which reads all runs with unmet needs.
     /// - `needs TASK` shows the task's runs with their needs and inputs.
     /// - `work RUN ok|fail …` assigns a run to the worker `w` and completes it.
@@ -61,6 +62,17 @@ impl ScriptRunner {
                     options.join(" ")
                 ));
                 let _ = writeln!(out, "{run}: {}", said.lines().last().expect("a reply"));
+            }
+            _ if !line.plain.is_empty() => {
+                let planned = &mut self.releaser.planned;
+                let position = planned.iter().position(|(run, _)| *run == run_id(line.plain[0]));
+                let (_, command) = planned.remove(position.expect("the release is planned"));
+                self.apply(
+                    out,
+                    self.term,
+                    vec![CommandWithOrigin::from_leader(command)],
+                    vec![None],
+                );
             }
             _ => {
                 self.plan_releases();
