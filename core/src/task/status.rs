@@ -110,7 +110,9 @@ impl TaskStatus {
 
     /// Lets a run that has just ended replace the current runs that are older.
     pub(crate) fn update_current_runs(&mut self, run: &Run, now: Timestamp) {
-        if self.kind == ScheduleKind::OneShot {
+        // The only run of a task ends with it, and needs no protection.
+        let is_only = self.newest_run == 1 && self.next == NextRun::Never && self.waits_for.is_empty();
+        if self.kind == ScheduleKind::OneShot && is_only {
             return;
         }
         let new = CurrentRun {
