@@ -2,9 +2,8 @@
 
 use crate::children::{Child, Children};
 use crate::hash::Fnv;
-use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId};
+use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId, TaskId};
 use crate::limits;
-use crate::needs::Need;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -172,6 +171,8 @@ pub struct Attempt {
     pub journal_length: u64,
     /// Whether it was assigned to a worker without a free slot, to wait there.
     pub is_prefetched: bool,
+    /// Whether its worker has reported its end, even an unknown one.
+    pub is_reported: bool,
     /// What it has used; absent unless its worker has reported that.
     pub usage: Option<ResourceUsage>,
 }
@@ -307,6 +308,17 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
+}
+
+/// One need of a run. The needs of a run that waits are in the order of its task's policy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Need {
+    /// Needed task; 0 if no task had the name.
+    pub task: TaskId,
+    /// Scheduled time of the needed occurrence; absent until the leader has found it.
+    pub at: Option<Timestamp>,
+    /// Number of the run that has met the need. The release sets it for all needs at once.
+    pub met_by: Option<u64>,
 }
 
 /// The record of a run.

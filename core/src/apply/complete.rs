@@ -37,9 +37,14 @@ pub(super) fn complete<V: View>(
         return Ok(Reply::Completed { current: false });
     };
     check_assigned_to(&old, token, &session)?;
+    let current = is_current_attempt(&old, token);
+    // Only a LOST run can learn more from a second report.
+    if find_attempt(&old, token).is_some_and(|attempt| attempt.is_reported) && (!current || is_unknown(result)) {
+        return Ok(Reply::Completed { current });
+    }
     let old_status = ctx.status(id.task)?;
     let mut status = old_status.clone();
-    if !is_current_attempt(&old, token) {
+    if !current {
         record_stale_report(ctx, &mut status, &old, token, &session, result)?;
         ctx.set_status(id.task, Some(&old_status), Some(&status))?;
         return Ok(Reply::Completed { current: false });
@@ -74,18 +79,23 @@ pub(super) fn complete<V: View>(
     Ok(Reply::Completed { current: true })
 }
 
+fn is_unknown(result: &RunResult) -> bool {
+    matches!(result.verdict, Verdict::Lost { .. } | Verdict::Unknown { .. })
+}
+
 /// Adds the worker's report of the attempt to the run's record.
 fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
-    if matches!(result.verdict, Verdict::Lost { .. } | Verdict::Unknown { .. }) {
+    if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
+        attempt.is_reported = true;
+        attempt.usage = result.usage.filter(|_| !is_unknown(result));
+    }
+    if is_unknown(result) {
         // A restarted worker knows nothing about the attempt.
         return;
     }
     run.started_at = Some(result.started_at);
     run.ran_ms = u64::try_from(result.ended_at.millis_since(result.started_at)).ok();
     run.exit_code = result.exit_code;
-    if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
-        attempt.usage = result.usage;
-    }
     let tail = &result.output_tail;
     run.output_tail = tail[tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX)..].to_vec();
     // An attempt without a result leaves the earlier one to the next attempt.

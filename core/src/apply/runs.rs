@@ -445,6 +445,7 @@ pub(super) fn begin_attempt(
         journal: session.journal,
         journal_length: 0,
         is_prefetched,
+        is_reported: false,
         usage: None,
     });
 }

@@ -19,16 +19,16 @@ use sched_core::call::Call;
 use sched_core::children::{Child, Children};
 use sched_core::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::command::{
-    AccessChange, AssignItem, CalendarSkippedRange, FireItem, LostRunOutcome, MissedRange, Reply, SpoolAction, SpoolOp,
-    SpoolReleaseItem, StoredReply,
+    AccessChange, AssignItem, CalendarSkippedRange, FireItem, LostRunOutcome, MissedRange, NeededOccurrence, Reply,
+    SpoolAction, SpoolOp, SpoolReleaseItem, StoredReply,
 };
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::minute::MinuteTotals;
-use sched_core::needs::{Need, NeededOccurrence};
 use sched_core::notice::{Alarm, Event, Notification};
 use sched_core::run::{
-    Attempt, AttemptEnd, LedgerLine, LedgerLineContent, ResourceUsage, Run, RunOrigin, RunResult, RunState, Verdict,
+    Attempt, AttemptEnd, LedgerLine, LedgerLineContent, Need, ResourceUsage, Run, RunOrigin, RunResult, RunState,
+    Verdict,
 };
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
 use sched_core::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
@@ -237,6 +237,7 @@ fn run() -> Run {
             journal: 5,
             journal_length: 12,
             is_prefetched: true,
+            is_reported: true,
             usage: Some(ResourceUsage {
                 cpu_ms: 7,
                 memory_peak_bytes: 4096,
