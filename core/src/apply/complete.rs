@@ -276,11 +276,17 @@ fn requeue<V: View>(
         let reason = format!("task was dequeued; {reason}");
         return ctx.end_run(status, old, new, RunState::Terminated, reason);
     }
-    let delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
-    let until = ctx.now().plus_millis(delay);
-    if delay > 0 && new.child.is_none() {
+    let mut delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
+    // An action that goes on needs a worker that can follow it.
+    let goes_on = delay == 0 && new.attempts.last().is_some_and(|last| last.can_be_followed);
+    if new.child.is_none() && !goes_on {
         new.adopt_policy(status);
     }
+    if new.policy.group != old.policy.group {
+        // The delay frees the capacity of its old group.
+        delay = delay.max(1);
+    }
+    let until = ctx.now().plus_millis(delay);
     let (task, was_lost) = (new.id.task, matches!(old.state, RunState::Lost { .. }));
     let is_deferred = match was_lost {
         // The lost run no longer counts towards limits, and other runs may have taken its place.

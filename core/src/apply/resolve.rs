@@ -50,10 +50,16 @@ pub(super) fn resolve_lost_run<V: View>(
             new.reason = reason;
             new.stopping = None;
             new.tries_before = Some(new.tries);
+            if new.child.is_none() {
+                new.adopt_policy(&status);
+            }
             new.state = if new.child.is_some() && old.state.uses_capacity() {
                 ctx.state_for_due_run(&status, &new)?
             } else if new.child.is_some() {
                 ctx.state_for_new_child(&status, &new)?
+            } else if old.state.uses_capacity() && new.policy.group != old.policy.group {
+                // The delay frees the capacity of its old group.
+                RunState::Delayed { until: ctx.now() }
             } else if old.state.uses_capacity() {
                 // It keeps its place.
                 status.pause.as_ref().map_or(RunState::Ready, |_| RunState::Paused)
@@ -68,6 +74,7 @@ pub(super) fn resolve_lost_run<V: View>(
             }
             restore_lost_run(&mut status, &new);
             ctx.set_run(id, Some(&old), Some(&new))?;
+            ctx.release_next_deferred_run(&mut status, id.task)?;
             ctx.update_task_state(&mut status, None);
         }
     }
