@@ -4,12 +4,12 @@ use super::children::end_of_grace;
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use super::due::deadline;
 use crate::codec::Kind;
-use crate::command::Reply;
+use crate::command::{NeededOccurrence, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::limits;
-use crate::needs::{Need, NeedState, NeededOccurrence, describe_unmet, needing_tasks, read_need_states};
-use crate::run::{Run, RunOrigin, RunState};
+use crate::needs::{NeedState, describe_unmet, needing_tasks, read_need_states};
+use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::tables::{Key, Table, View};
 use crate::task::{NextRun, Policy, ScheduleKind, TaskSpec, TaskStatus};
 use crate::time::Timestamp;
@@ -296,6 +296,8 @@ impl<V: View> ApplyContext<'_, V> {
         for id in needing_tasks(&*self.staged, &old.namespace, from)? {
             let (mut task, old) = (self.task(id)?, self.status(id)?);
             let mut status = old.clone();
+            // An update that was derived from the old definition must not bring the old name back.
+            status.generation += 1;
             status
                 .policy
                 .needs
