@@ -78,6 +78,9 @@ impl<V: View> ApplyContext<'_, V> {
             };
             if let Some(problem) = parent_fail_reason(parent, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
+            } else if status.kind == ScheduleKind::Chained && old.kind == ScheduleKind::OneShot {
+                // It was changed while this one was in the spool.
+                status.fail_reason = Some(format!("task {parent} runs only once"));
             } else if old.dependents >= limits::DEPENDENTS_MAX {
                 // Tasks in the spool were not counted when this one was submitted.
                 status.fail_reason = Some(too_many_dependents_message(parent));
@@ -154,6 +157,16 @@ impl<V: View> ApplyContext<'_, V> {
         ids.into_iter().map(|id| Ok(self.name_or_id(id)?)).collect()
     }
 
+    /// Returns a task that follows each run of a task.
+    pub(super) fn find_follower(&self, parent: TaskId) -> Result<Option<TaskId>, StorageFault> {
+        for id in self.dependents(parent)? {
+            if self.dependent_status(id)?.kind == ScheduleKind::Chained {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
     fn dependent_status(&self, child: TaskId) -> Result<TaskStatus, StorageFault> {
         let missing = || StorageFault::Inconsistent(format!("waiting task {child} has no record"));
         self.find_status(child)?.ok_or_else(missing)
@@ -165,7 +178,7 @@ impl<V: View> ApplyContext<'_, V> {
         let is_dequeued = ended.state == TaskState::Terminated;
         let (name, state) = (&input.0, ended.state.as_str());
         // A follower is meant to end with the schedule of its parent. Any other end is a surprise for its owner.
-        let is_lost = is_dequeued || ended.is_orphan || ended.kind == ScheduleKind::OneShot;
+        let is_lost = is_dequeued || ended.is_orphan;
         let reason = format!("task {name}, which it follows, is {state}");
         for child in self.dependents(parent)? {
             let old = self.dependent_status(child)?;

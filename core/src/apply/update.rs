@@ -91,6 +91,14 @@ fn check_update<V: View>(
     if reschedule && status.kind == ScheduleKind::OneShot && status.state == TaskState::Running {
         return Err(wrong("it has started, so its schedule can no longer be changed; everything else can").into());
     }
+    if reschedule
+        && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot
+        && let Some(by) = ctx.find_follower(id)?
+    {
+        let problem =
+            format!("task {by} follows each run of this task, so it cannot run only once; change that task first");
+        return Err(Rejection::invalid("schedule", problem).into());
+    }
     if spec.namespace != stored.spec.namespace {
         return Err(Rejection::invalid(
             "namespace",
