@@ -3,6 +3,7 @@
 use crate::access::NamespaceRules;
 use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::codec::Kind;
+use crate::command::{SpoolAction, SpoolOp};
 use crate::error::StorageFault;
 use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, SessionId, TaskId};
@@ -18,6 +19,8 @@ use crate::time::Timestamp;
 
 /// Maximum number of runs and ledger lines to describe.
 const DESCRIBED_ITEMS_MAX: usize = 10;
+/// Newest operations of the spool that are searched for a task's dequeue. The spool has no index by task.
+const SEARCHED_SPOOL_OPERATIONS_MAX: usize = 1000;
 /// Maximum number of workers to name.
 const NAMED_WORKERS_MAX: usize = 3;
 /// Maximum number of workers to read.
@@ -102,7 +105,11 @@ pub fn explain_task(
         status.state.as_str()
     )];
     explain_blockers(view, &status, &mut lines)?;
-    explain_next_occurrence(&status, ahead, &mut lines);
+    if is_dequeue_spooled(view, id)? {
+        lines.push("Its dequeue is in the spool, so it will not come due again.".to_owned());
+    } else {
+        explain_next_occurrence(&status, ahead, &mut lines);
+    }
     for number in status.live.iter().take(DESCRIBED_ITEMS_MAX) {
         let number = RunId::new(id, *number);
         lines.extend(explain_run(view, number)?.unwrap_or_default());
@@ -181,6 +188,20 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
         lines.push(format!("It {what}: {reason}."));
     }
     Ok(())
+}
+
+fn is_dequeue_spooled(view: &impl View, id: TaskId) -> Result<bool, StorageFault> {
+    let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    for seq in (meta.spool_head..meta.spool_tail)
+        .rev()
+        .take(SEARCHED_SPOOL_OPERATIONS_MAX)
+    {
+        let op: Option<SpoolOp> = read_record(view, &Key::Spool(seq), Kind::SpoolOp)?;
+        if op.is_some_and(|op| matches!(op.action, SpoolAction::Dequeue { task, .. } if task == id)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Adds the next due time, and what could change it.

@@ -1046,8 +1046,9 @@ fn explain_tells_the_future(trace: &Trace) -> Verdict {
             let is_late =
                 event.command() == "resume" && announced.get(&id).is_some_and(|at| *at < Some(event.after.now));
             let is_early = event.command() == "resume" && event.before.records.next_due() > Some(event.after.now);
-            let is_asked = !event.verb.is_empty() || event.command() == "drain";
-            let is_changed = old.generation != new.generation && (is_asked || is_late || is_early);
+            let is_asked = !event.verb.is_empty() || event.command() == "drain" && new.state != "TERMINATED";
+            let is_changed = old.generation != new.generation && (is_asked || is_late || is_early)
+                || event.is_accepted("dequeue") && event.task == Some(id);
             if is_changed
                 || !old.is_active()
                 || event.command() == "resume" && event.before.records.next_due().is_none()
