@@ -50,6 +50,7 @@ fn run_engine_scenario(name: &'static str) {
         };
         let mut worker = place.start_worker("a1")?;
         place.check_outcomes().await.context("outcomes")?;
+        place.check_results().await.context("results")?;
         place.check_faulty_engine_responses().await?;
         place.check_slow_start().await.context("a slow start")?;
         place.check_worker_kills(&mut worker).await?;
@@ -143,6 +144,16 @@ impl Fixture<'_> {
         let run = self.wait_for_run_end(task).await?;
         ensure!(run["state"] == "TERMINATED", "{run}");
         Ok(())
+    }
+
+    /// A result goes from one container to the next.
+    async fn check_results(&self) -> Result<()> {
+        let flags = ["--name", "giver"];
+        let give = ["--image", IMAGE, "--", "/bin/sh", "-c", "printf 42 > $SCHED_RESULT"];
+        let giver = self.cluster.enqueue(&[&flags[..], &give].concat()).await?;
+        let script = "cat $SCHED_INPUTS/giver >>/out/taker";
+        self.enqueue("taker", script, &["--after", &giver.to_string()]).await?;
+        self.wait_for_output("taker", "start\n42").await
     }
 
     async fn check_faulty_engine_responses(&self) -> Result<()> {
