@@ -55,16 +55,18 @@ pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; T
 /// queue if `Due` concerns it. A child is in the lists of children instead of the first, and in none once it has ended.
 pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     let (policy, at) = (&run.policy, run.scheduled_at);
+    // A backfill has the oldest times, so it would otherwise hold up all regular runs until its end.
+    let priority = if run.origin.yields() { i8::MIN } else { policy.priority };
     let list = match run.state {
         RunState::Ready => Some(Key::Ready(ReadyPosition {
             class: run.worker_requirements_key(),
-            priority: policy.priority,
+            priority,
             due: at,
             run: run.id,
         })),
         RunState::Blocked => {
             let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
-            Some(Key::Blocked(&run.namespace, group, policy.priority, at, run.id))
+            Some(Key::Blocked(&run.namespace, group, priority, at, run.id))
         }
         // The task of a deferred or paused run lists it.
         RunState::Delayed { .. } | RunState::Deferred | RunState::Paused | RunState::Absent { .. } => None,

@@ -20,7 +20,7 @@ pub enum WaitingEntry {
 pub struct ReadyPosition {
     /// See [`crate::run::Run::worker_requirements_key`].
     pub class: u64,
-    /// The highest comes first.
+    /// The highest comes first. A run that yields has a lower one than any task.
     pub priority: i8,
     /// Due time.
     pub due: Timestamp,

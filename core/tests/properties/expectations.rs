@@ -50,6 +50,7 @@ pub(crate) const PROPERTIES: &[Property] = properties![
     newest_run_is_kept,
     group_keeps_its_limit,
     group_with_capacity_blocks_nothing,
+    group_serves_regular_runs_first,
     retry_starts_a_waiting_run,
     tries_keep_the_present_limit,
     rejection_changes_nothing,
@@ -923,6 +924,22 @@ fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
                 "run {} is blocked, and {executing} of {limit} execute",
                 run_word(*key)
             );
+        }
+        Ok(())
+    })
+}
+
+/// The capacity that an attempt frees does not go to a backfill while a regular run waits for it.
+fn group_serves_regular_runs_first(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        let (state, before) = (&event.after, &event.before);
+        let was_blocked = |key: &RunKey| before.runs.get(key).is_some_and(|run| run.phase == Phase::Blocked);
+        for (key, run) in state.runs.iter().filter(|_| event.command() == "complete") {
+            if run.is_backfill && run.phase == Phase::Ready && was_blocked(key) {
+                let mut blocked = group_members(state, *key, Phase::Blocked);
+                let overtakes = blocked.any(|(other, _)| was_blocked(&other) && !state.runs[&other].is_backfill);
+                ensure!(!overtakes, "run {} overtakes a regular run", run_word(*key));
+            }
         }
         Ok(())
     })
