@@ -703,7 +703,7 @@ fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
         requests_until: Timestamp::EPOCH,
     });
     let meta = state.meta();
-    assert_eq!((meta.tasks, meta.finished, meta.failed, meta.ended_tasks), (2, 1, 1, 0));
+    assert_eq!((meta.tasks, meta.finished, meta.failed, meta.ended_tasks), (2, 1, 2, 0));
     let (from, to) = Key::task_expiries_range_until(at_ms(state.now + 9999 * DAY_MS));
     assert_eq!(state.tables.scan(Table::Ended, &from, &to, 1).unwrap(), []);
     state.check();

@@ -41,8 +41,8 @@ impl RetentionCursor {
     }
 }
 
-/// An ended run that is still the state of its task, so that retention keeps it. A task that can run again has four, which are
-/// mostly the same:
+/// An ended run that is still the state of its task, so that retention keeps it. A task that can run again or has a name has four,
+/// which are mostly the same:
 ///
 /// 1. the one with the highest number, which `logs` and `wait` read;
 /// 2. the one with the latest scheduled time;
@@ -110,9 +110,9 @@ impl TaskStatus {
 
     /// Lets a run that has just ended replace the current runs that are older.
     pub(crate) fn update_current_runs(&mut self, run: &Run, now: Timestamp) {
-        // The only run of a task ends with it, and needs no protection.
+        // A task without a name is deleted with its only run, which needs no protection.
         let is_only = self.newest_run == 1 && self.next == NextRun::Never && self.waits_for.is_empty();
-        if self.kind == ScheduleKind::OneShot && is_only {
+        if self.kind == ScheduleKind::OneShot && is_only && !self.is_named {
             return;
         }
         let new = CurrentRun {

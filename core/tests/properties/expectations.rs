@@ -846,14 +846,15 @@ fn same_definition_changes_nothing(trace: &Trace) -> Verdict {
     })
 }
 
-/// Retention deletes neither the newest run of a task that can still run, nor a run at the end of its `retry`.
+/// Retention deletes neither the newest run of a task that can still run or stays for its name, nor a run at the end of its `retry`.
 fn newest_run_is_kept(trace: &Trace) -> Verdict {
     let mut retried: BTreeSet<RunKey> = BTreeSet::new();
+    let stays = |task: &Task| !task.has_ended() || task.name.is_some() && task.state != "TERMINATED";
     for_each_event(trace, |event| {
         retried.extend(event.run().filter(|_| event.is_accepted("retry")));
         for (id, _, task) in event
             .tasks()
-            .filter(|(.., task)| !task.has_ended() && event.verb != "delete-history")
+            .filter(|(.., task)| stays(task) && event.verb != "delete-history")
         {
             let newest = (id, task.newest_run);
             let is_deleted = event.before.runs.contains_key(&newest) && !event.after.runs.contains_key(&newest);

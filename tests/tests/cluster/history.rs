@@ -53,6 +53,7 @@ fn retention_keeps_the_last_run_and_a_named_task_that_has_run() {
         ensure!(again.contains("unchanged"), "{again}");
         let finished = cluster.cli_ok(&["list", "--state", "FINISHED"]).await?;
         ensure!(finished.contains("migrate"), "{finished}");
+        wait_for_kept_runs(cluster, "migrate", 1).await?;
         let output = cluster.cli_ok(&["logs", "payroll"]).await?;
         ensure!(output.contains("no bank"), "{output}");
         cluster.cli_ok(&["retry", "payroll"]).await?;
