@@ -442,6 +442,11 @@ impl Run {
         !matches!(self.origin, RunOrigin::Manual(_))
     }
 
+    /// Whether the run has had an attempt or children.
+    pub(crate) fn has_started(&self) -> bool {
+        self.attempts_count > 0 || self.children.is_some()
+    }
+
     /// Gives a run that waits the present policies and queue of its task.
     pub(crate) fn adopt_policy(&mut self, status: &TaskStatus) {
         self.policy = status.policy.run.clone();

@@ -245,9 +245,10 @@ impl<V: View> ApplyContext<'_, V> {
                     self.add_run_to_follow(child, &mut new, run, &input);
                 }
                 ScheduleKind::Chained => {
-                    let (ended_as, wanted) = (ended.as_str(), old.waits_on.as_str());
+                    let (ended_as, wanted) = (run.state.as_str(), old.waits_on.as_str());
                     let reason = format!("run {} ended {ended_as}, expected {wanted}", run.id);
-                    self.record_skipped(child, &mut new, self.now(), reason);
+                    let day = run.origin.is_backfill().then(|| run.occurrence_time());
+                    self.record_skipped(child, &mut new, day.unwrap_or(self.now()), reason);
                 }
                 _ if ends_wait => self.end_wait_for_parent(child, &mut new, (parent, ended), &input)?,
                 _ => {}

@@ -21,7 +21,7 @@ impl<V: View> ApplyContext<'_, V> {
         let outcome = match run.state {
             RunState::Finished => OccurrenceOutcome::Finished,
             RunState::Failed => OccurrenceOutcome::Failed,
-            _ if run.attempts_count > 0 || run.children.is_some() => OccurrenceOutcome::Cancelled,
+            _ if run.has_started() => OccurrenceOutcome::Cancelled,
             _ => return self.record_outcome_without_run(task, status, (at, at, 1), OccurrenceOutcome::Cancelled),
         };
         self.set_outcome(task, status, at, outcome)

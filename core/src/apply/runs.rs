@@ -190,7 +190,9 @@ impl<V: View> ApplyContext<'_, V> {
         }
         self.release_next_deferred_run(status, new.id.task)?;
         self.update_task_state(status, Some(state));
-        if status.dependents > 0 && status.state != TaskState::Terminated {
+        // A backfill that is withdrawn leaves its occurrence as it was, so there is nothing to follow.
+        let is_withdrawn = state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
+        if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
             status.dependents = self.update_dependents_after_run(status.kind, &new)?;
         }
         self.prune_ended_runs(status, new.id)

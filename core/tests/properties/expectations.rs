@@ -383,7 +383,12 @@ fn followed_runs<'a>(event: &'a Event, follower: &'a Task) -> impl Iterator<Item
     };
     // A dequeued task is no longer followed.
     let is_dequeued = |id| event.after.tasks.get(&id).is_none_or(|task| task.state == "TERMINATED");
-    ended.filter(move |key| {
+    // Nor is a run of a backfill that is cancelled before its start.
+    let is_withdrawn = |key: &RunKey| {
+        let run = event.after.runs.get(key).or_else(|| event.before.runs.get(key));
+        event.effects.cancelled.contains(key) && run.is_some_and(|run| run.is_backfill && !has_started(run))
+    };
+    ended.filter(move |key| !is_withdrawn(key)).filter(move |key| {
         follower.is_active() && follower.parents.contains(&key.0) && !is_child(key) && !is_dequeued(key.0)
     })
 }
