@@ -12,10 +12,13 @@ use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
 use crate::limits;
+use crate::outcomes::outcome_at;
 use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::schedule::{Calendars, Occurrences, Zones};
 use crate::tables::{Key, View, decode_ended_run_key, decode_run, decode_trailing_task_id, read_record};
-use crate::task::{NextRun, ScheduleKind, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
+use crate::task::{
+    NextRun, OccurrenceOutcome, ScheduleKind, Task, TaskState, TaskStatus, catch_panic, compile_schedule,
+};
 use crate::time::Timestamp;
 
 /// Runs of one task and instant that are read of each index. Only manual runs of that very millisecond are passed over.
@@ -64,6 +67,7 @@ impl PairingInputs<'_> {
             pairs.push(
                 match self.find_occurrence(view, own, at, task.unwrap_or(TaskId(0)))?.at {
                     Some(at) => format!("{name} at {at}"),
+                    None if task.is_none() => format!("{name} (no such task, so the run will fail)"),
                     None => format!("{name} (no such occurrence, so the run will fail)"),
                 },
             );
@@ -162,7 +166,7 @@ pub fn needing_tasks(view: &impl View, namespace: &str, name: &str) -> Result<Ve
 /// When the tables cannot be read.
 pub fn needed_runs(view: &impl View, run: &Run) -> Result<Vec<RunId>, StorageFault> {
     let find = |need: &Need| match need.met_by {
-        Some(number) => Ok(Some(RunId::new(need.task, number))),
+        Some(number) => Ok((number > 0).then(|| RunId::new(need.task, number))),
         None => Ok(find_run(view, need)?.map(|run| run.id)),
     };
     run.needs.iter().map(find).filter_map(Result::transpose).collect()
@@ -194,6 +198,8 @@ pub(crate) struct NeedState<'a> {
     /// Status of the needed task; absent unless it is a recurring task that was not dequeued.
     pub(crate) status: Option<TaskStatus>,
     pub(crate) run: Option<Run>,
+    /// Whether the occurrence has finished, and its run is deleted.
+    is_forgotten: bool,
 }
 
 /// Reads the needs of a run that waits. `status` is that of its own task.
@@ -207,7 +213,12 @@ pub(crate) fn read_need_states<'a>(
         let status =
             status.filter(|status| status.kind == ScheduleKind::Periodic && status.state != TaskState::Terminated);
         let (need, run) = (*need, find_run(view, need)?);
+        let outcome = match need.at.filter(|_| run.is_none()) {
+            Some(at) => outcome_at(view, need.task, at)?,
+            None => None,
+        };
         Ok(NeedState {
+            is_forgotten: outcome == Some(OccurrenceOutcome::Finished),
             name,
             need,
             status,
@@ -219,7 +230,7 @@ pub(crate) fn read_need_states<'a>(
 
 impl NeedState<'_> {
     pub(crate) fn is_met(&self) -> bool {
-        self.run.as_ref().is_some_and(|run| run.state == RunState::Finished)
+        self.is_forgotten || self.run.as_ref().is_some_and(|run| run.state == RunState::Finished)
     }
 
     /// Describes the need, to follow the words "it needs".
@@ -231,6 +242,7 @@ impl NeedState<'_> {
                 let since = run.ended_at.map(|at| format!(" since {at}")).unwrap_or_default();
                 format!("{name}:{}, which is {}{since}", run.id.number, run.state.as_str())
             }
+            (_, None, Some(at)) if self.is_forgotten => format!("the occurrence of {name} at {at}, which has finished"),
             (_, None, Some(at)) => format!("the occurrence of {name} at {at}, which has no run"),
             (_, None, None) => format!("an occurrence of {name} at or before its time, of which none is known"),
         }
@@ -238,7 +250,7 @@ impl NeedState<'_> {
 
     /// Returns the commands that repair a need which time alone does not meet.
     fn repair(&self) -> Option<String> {
-        let (status, at) = (self.status.as_ref()?, self.need.at?);
+        let (status, at) = (self.status.as_ref().filter(|_| !self.is_met())?, self.need.at?);
         // An id needs no quotes and no namespace.
         let is_plain = self.name.starts_with(char::is_alphanumeric)
             && self.name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
@@ -252,12 +264,10 @@ impl NeedState<'_> {
             && status.last_scheduled < Some(at)
             && !matches!(status.next, NextRun::At(next) if next > at);
         let command = match self.run.as_ref().map(|run| (run.state, run.id.number)) {
-            Some((RunState::Finished, _)) => return None,
             Some((RunState::Failed | RunState::Terminated, number)) => Some(format!("schedcli retry {task}:{number}")),
             Some((RunState::Lost { .. }, number)) => Some(format!("schedcli resolve {task}:{number} --as retry")),
-            // Without `--repeat`, an occurrence whose finished run was deleted would be left out.
             None if !is_ahead || status.pause.is_some() => {
-                Some(format!("schedcli backfill {task} --from {time} --to {time} --repeat"))
+                Some(format!("schedcli backfill {task} --from {time} --to {time}"))
             }
             _ => None,
         };

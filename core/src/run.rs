@@ -317,7 +317,7 @@ pub struct Need {
     pub task: TaskId,
     /// Scheduled time of the needed occurrence; absent until the leader has found it.
     pub at: Option<Timestamp>,
-    /// Number of the run that has met the need. The release sets it for all needs at once.
+    /// Number of the run that has met the need, or 0 if that was deleted before. The release sets it for all needs at once.
     pub met_by: Option<u64>,
 }
 

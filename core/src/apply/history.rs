@@ -26,6 +26,10 @@ pub(super) fn delete<V: View>(
         if let Some(run) = run.filter(|run| run.state.is_terminal() && run.child.is_none()) {
             ctx.delete_run(&mut status, &run)?;
             runs += 1;
+            if status.is_needed {
+                // An earlier run of its occurrence counts now.
+                ctx.wake_releaser(id, run.scheduled_at);
+            }
         }
     }
     if let Some(before) = lines_before {

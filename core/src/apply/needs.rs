@@ -60,14 +60,9 @@ pub(super) fn release<V: View>(
 
 /// Marks the needs of a run as met, and gives it the results. Returns the reason if they are too large.
 fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), String> {
-    let needed: Vec<(&str, Run)> = states
-        .into_iter()
-        .filter_map(|state| Some((state.name, state.run?)))
-        .collect();
-    let inputs: BTreeMap<_, _> = needed
-        .iter()
-        .map(|(name, run)| ((*name).to_owned(), run.result.clone()))
-        .collect();
+    // A deleted run gives no input rather than an empty one, so that a program that reads it fails.
+    let input = |state: &NeedState<'_>| Some((state.name.to_owned(), state.run.as_ref()?.result.clone()));
+    let inputs: BTreeMap<_, _> = states.iter().filter_map(input).collect();
     let (bytes, most) = (inputs.values().map(Vec::len).sum::<usize>(), limits::INPUTS_BYTES_MAX);
     if bytes > most {
         return Err(format!(
@@ -75,8 +70,8 @@ fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), String> 
         ));
     }
     run.inputs = inputs.into_iter().collect();
-    for (need, (_, needed)) in run.needs.iter_mut().zip(needed) {
-        need.met_by = Some(needed.id.number);
+    for (need, state) in run.needs.iter_mut().zip(states) {
+        need.met_by = Some(state.run.map_or(0, |run| run.id.number));
     }
     Ok(())
 }

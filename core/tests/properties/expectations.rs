@@ -517,8 +517,8 @@ fn follower_gets_the_result(trace: &Trace) -> Verdict {
     })
 }
 
-/// Returns the newest run of a named task's newest open occurrence at or before the time of a run. Times are compared before jitter.
-fn needed_run<'a>(state: &'a State, of: RunKey, name: &str) -> Option<(RunKey, &'a Run)> {
+/// Returns a named task and its newest open occurrence at or before the time of a run. Times are compared before jitter.
+fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)> {
     let own = &state.tasks[&of.0];
     let at = own.definition.time_before_jitter(state.runs[&of].scheduled_at);
     let is_named = |task: &Task| task.namespace == own.namespace && task.name.as_deref() == Some(name);
@@ -536,18 +536,29 @@ fn needed_run<'a>(state: &'a State, of: RunKey, name: &str) -> Option<(RunKey, &
             .rfind(|time| task.definition.time_before_jitter(*time) <= at)
     };
     let occurrence = (0..8).find_map(|step| newest_within(60_000 << (3 * step)))?;
+    Some((*id, occurrence))
+}
+
+/// Returns the newest run of that occurrence.
+fn needed_run<'a>(state: &'a State, of: RunKey, name: &str) -> Option<(RunKey, &'a Run)> {
+    let (id, occurrence) = needed_occurrence(state, of, name)?;
     state
-        .runs_of(*id)
+        .runs_of(id)
         .rfind(|(_, run)| run.scheduled_at == occurrence && run.origin != Origin::Hand)
 }
 
-/// Returns the results that a run needs, if all those runs have finished.
+/// Returns the results that a run needs, if all those occurrences have finished. One whose run is deleted has none.
 fn needed_results(state: &State, of: RunKey) -> Option<BTreeMap<String, String>> {
-    let result = |name: &String| {
-        let (_, run) = needed_run(state, of, name).filter(|(_, run)| run.phase == Phase::Finished)?;
-        Some((name.clone(), run.result.clone()))
-    };
-    state.tasks[&of.0].needs.iter().map(result).collect()
+    let mut results = BTreeMap::new();
+    for name in &state.tasks[&of.0].needs {
+        let (id, at) = needed_occurrence(state, of, name)?;
+        match needed_run(state, of, name) {
+            Some((_, run)) if run.phase == Phase::Finished => results.insert(name.clone(), run.result.clone()),
+            None if state.records.outcome(id, at) == Some("finished") => continue,
+            _ => return None,
+        };
+    }
+    Some(results)
 }
 
 /// A run of a task with `--needs` starts only after the run of each needed occurrence has finished, and gets exactly their results.
