@@ -557,7 +557,7 @@ pub enum Reply {
         generation: u64,
         /// Whether an `Update` has found the definition that it would have written.
         unchanged: bool,
-        /// After `Dequeue`: the tasks that depend on it, by name, or by id if they have none.
+        /// After `Dequeue` or a rename: the tasks that depend on it, by name, or by id if they have none.
         dependents: Vec<String>,
     },
     /// Run after `Trigger`, `Retry`, `Cancel`, `Resolve`.

@@ -82,7 +82,7 @@ pub(super) async fn apply_text(
         // Newest first: a follower that goes too must not report the loss of its parent.
         for handle in pruned.iter().rev() {
             let reply = cluster.client.dequeue(&TaskRef::Id(TaskId(handle.id)), false).await?;
-            tasks::warn_about_dependents(&reply);
+            tasks::warn_about_orphans(&reply);
         }
     }
     let ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();

@@ -72,7 +72,7 @@ pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<
     let requests = tasks.map(|task| (task.as_str(), args.request.to_message(task, &scope)));
     let (replies, outcome) = call_for_each(requests, |request| cluster.client.call(request)).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
-    replies.iter().for_each(warn_about_dependents);
+    replies.iter().for_each(warn_about_orphans);
     print_replies(cluster, replies)?;
     if !args.request.kill {
         warn_about_live_runs(cluster, &ids).await;
@@ -81,11 +81,16 @@ pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<
 }
 
 /// Names the tasks that depended on a dequeued one.
-pub(super) fn warn_about_dependents(reply: &v1::TaskReply) {
+pub(super) fn warn_about_orphans(reply: &v1::TaskReply) {
+    warn_about_dependents(reply, "cannot run without it");
+}
+
+/// Names the tasks that depend on a changed one, and the consequence for them.
+pub(super) fn warn_about_dependents(reply: &v1::TaskReply, consequence: &str) {
     if !reply.dependents.is_empty() {
         let task = reply.name.clone().unwrap_or_else(|| reply.id.to_string());
         output::print_message(&format!(
-            "schedcli: these tasks depend on {task}, and cannot run without it: {}",
+            "schedcli: these tasks depend on {task}, and {consequence}: {}",
             reply.dependents.join(", ")
         ));
     }

@@ -52,7 +52,9 @@ pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> R
         match cluster.client.update(update, given.text("request_id")).await {
             Err(error) if args.generation.is_none() && attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
             reply => {
-                let handle = tasks::fetch_detailed_handle(cluster, reply?).await;
+                let reply = reply?;
+                tasks::warn_about_dependents(&reply, "now get its result under the new name");
+                let handle = tasks::fetch_detailed_handle(cluster, reply).await;
                 warnings::print_from_node(cluster, [&handle]);
                 return cluster.print(&handle, |handle| {
                     view::format_task_handles(std::slice::from_ref(handle))

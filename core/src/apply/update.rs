@@ -49,6 +49,7 @@ pub(super) fn update<V: View>(
     let mut status = old.clone();
     update_name_and_label_indexes(ctx, id, &stored.spec, spec);
     ctx.rename_parent(id, &stored.spec, spec)?;
+    let is_renamed = stored.spec.name != spec.name;
     let task = ctx.replace_definition(id, stored, spec.clone())?;
     status.generation += 1;
     status.policy = policy.clone();
@@ -73,7 +74,11 @@ pub(super) fn update<V: View>(
         ctx.update_needs_of_runs(id, &mut status)?;
     }
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(task_reply(id, task.spec.name, &status))
+    let mut reply = task_reply(id, task.spec.name, &status);
+    if is_renamed && let Reply::Task { dependents, .. } = &mut reply {
+        *dependents = ctx.dependent_names(id)?;
+    }
+    Ok(reply)
 }
 
 fn check_update<V: View>(

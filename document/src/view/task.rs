@@ -26,7 +26,7 @@ pub struct ChangedTaskView {
     /// After a change of its definition: reasons why its runs or notifications would fail, such as a missing secret.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// After a dequeue: the tasks that depend on it. They end or fail, unless they also follow others.
+    /// After a dequeue or a rename: the tasks that depend on it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(default)]
     pub dependents: Vec<String>,

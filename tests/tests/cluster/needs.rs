@@ -19,7 +19,8 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
         cluster.cli_ok(&["enqueue", "-f", &file, "--dry-run"]).await?;
         let said = cluster.cli_ok(&["enqueue", "-f", &file]).await?;
         ensure!(said.contains("its next run needs stock at "), "{said}");
-        cluster.cli_ok(&["update", "stock", "--name", "goods"]).await?;
+        let renamed = cluster.cli(&["update", "stock", "--name", "goods"]).await?;
+        ensure!(renamed.stderr.contains("under the new name: report"), "{renamed}");
         let exported = cluster.cli_ok(&["export", "report", "goods"]).await?;
         let position = |name: &str| exported.find(&format!("name: {name:?}")).context(exported.clone());
         ensure!(
