@@ -125,7 +125,7 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     assert_eq!(dtstart, Timestamp::from_millis(BASE_TIME_MS));
     let action = async |flags: &str| decode_action(&enqueue_and_read_spec(&cluster, flags).await);
     let flags = "--http 'post http://x/y' --header 'A: b: c' --header D:e --body {} --http-status 202 \
-                 --http-timeout 5s --expect ok|done --expect-header 'Content-Type: ^a/(b|c)$'";
+                 --http-timeout 5s --keep-result --expect ok|done --expect-header 'Content-Type: ^a/(b|c)$'";
     let http = http_action(&enqueue_and_read_spec(&cluster, flags).await);
     assert_eq!(
         (http.method.as_str(), http.url.as_str(), &http.body[..]),
@@ -137,7 +137,7 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     };
     assert_eq!(http.headers, [header("A", "b: c"), header("D", "e")]);
     assert_eq!((http.success_statuses, http.timeout_ms), (vec![202], Some(5_000)));
-    assert_eq!(http.expect.as_deref(), Some("ok|done"));
+    assert_eq!((http.expect.as_deref(), http.keep_result), (Some("ok|done"), true));
     assert_eq!(http.expect_headers, [header("Content-Type", "^a/(b|c)$")]);
     // JSON is sent in its one form; of a file, whatever bytes it holds.
     let file = tempfile::NamedTempFile::new().expect("a file");
