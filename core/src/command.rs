@@ -461,6 +461,8 @@ pub enum Command {
         run: RunId,
         /// Generation of its task that the leader saw.
         generation: u64,
+        /// Scheduled time of the run before jitter; absent if the search gave up.
+        time_before_jitter: Option<Timestamp>,
         /// One item for each of its needs.
         needed: Vec<NeededOccurrence>,
     },

@@ -36,10 +36,10 @@ impl Run {
     }
 }
 
-/// Returns the scheduled time of the occurrence that a run needs. `own` are the occurrences of its task, and `at` is its scheduled time.
-pub fn pair(own: &Occurrences<'_>, at: Timestamp, needed: &Occurrences<'_>) -> Option<Timestamp> {
-    let found = needed.latest_by_time_before_jitter(own.time_before_jitter(at));
-    found.filter(|_| !own.hit_step_limit() && !needed.hit_step_limit())
+/// Returns the scheduled time of the occurrence that a run needs. `at` is the run's time before jitter.
+pub fn pair(at: Timestamp, needed: &Occurrences<'_>) -> Option<Timestamp> {
+    let found = needed.latest_by_time_before_jitter(at);
+    found.filter(|_| !needed.hit_step_limit())
 }
 
 /// The leader's inputs for pairing, besides the tables.
@@ -61,38 +61,49 @@ impl PairingInputs<'_> {
         own: (&Task, &TaskStatus),
         at: Timestamp,
     ) -> Result<Option<String>, StorageFault> {
-        let mut pairs = Vec::new();
+        let (mut pairs, at) = (Vec::new(), self.time_before_jitter(own, at)?);
         for name in &own.1.policy.needs {
             let task = read_record(view, &Key::Name(&own.1.namespace, name), Kind::NameEntry)?;
-            pairs.push(
-                match self.find_occurrence(view, own, at, task.unwrap_or(TaskId(0)))?.at {
-                    Some(at) => format!("{name} at {at}"),
-                    None if task.is_none() => format!("{name} (no such task, so the run will fail)"),
-                    None => format!("{name} (no such occurrence, so the run will fail)"),
-                },
-            );
+            pairs.push(match self.find_occurrence(view, at, task.unwrap_or(TaskId(0)))?.at {
+                Some(at) => format!("{name} at {at}"),
+                None if task.is_none() => format!("{name} (no such task, so the run will fail)"),
+                None => format!("{name} (no such occurrence, so the run will fail)"),
+            });
         }
         Ok((!pairs.is_empty()).then(|| pairs.join(" and ")))
     }
 
-    /// Returns the occurrence of a task that a run for the time `at` needs. `own` is the run's task.
+    /// Returns the time that an occurrence of a task has before jitter, if the search succeeds.
+    fn time_before_jitter(
+        &mut self,
+        (task, status): (&Task, &TaskStatus),
+        at: Timestamp,
+    ) -> Result<Option<Timestamp>, StorageFault> {
+        let calendars = (self.calendars)(status)?;
+        let search = || {
+            let recurrence = compile_schedule(&task.spec, self.zones).ok()?;
+            let own = Occurrences::new(&recurrence, &calendars);
+            Some(own.time_before_jitter(at)).filter(|_| !own.hit_step_limit())
+        };
+        Ok(catch_panic(search).flatten())
+    }
+
+    /// Returns the occurrence of a task that a run needs. `at` is the run's time before jitter.
     fn find_occurrence(
         &mut self,
         view: &impl View,
-        own: (&Task, &TaskStatus),
-        at: Timestamp,
+        at: Option<Timestamp>,
         task: TaskId,
     ) -> Result<NeededOccurrence, StorageFault> {
         let (mut generation, mut found) = (0, None);
         if let Some((needed, status)) = read_task(view, task)? {
-            let calendars = ((self.calendars)(own.1)?, (self.calendars)(&status)?);
-            let compile = |task: &Task| compile_schedule(&task.spec, self.zones).ok();
+            let calendars = (self.calendars)(&status)?;
             let search = || {
-                let mut occurrences = Occurrences::new(&compile(&needed)?, &calendars.1);
+                let mut occurrences = Occurrences::new(&compile_schedule(&needed.spec, self.zones).ok()?, &calendars);
                 if status.next == NextRun::Never && status.bounds.count.is_some() {
                     occurrences.set_end(status.last_scheduled?);
                 }
-                pair(&Occurrences::new(&compile(own.0)?, &calendars.0), at, &occurrences)
+                pair(at?, &occurrences)
             };
             (generation, found) = (status.generation, catch_panic(search).flatten());
         }
@@ -119,8 +130,12 @@ pub fn plan_release(
         return Ok(None);
     };
     let (mut needed, mut is_new) = (Vec::new(), false);
+    let time_before_jitter = match run.time_before_jitter {
+        None => inputs.time_before_jitter((&task, &status), run.scheduled_at)?,
+        known => known,
+    };
     for need in &run.needs {
-        let found = inputs.find_occurrence(view, (&task, &status), run.scheduled_at, need.task)?;
+        let found = inputs.find_occurrence(view, time_before_jitter, need.task)?;
         is_new |= found.at.is_none() || found.at != need.at;
         needed.push(found);
     }
@@ -130,6 +145,7 @@ pub fn plan_release(
     Ok((is_new || is_decided).then_some(Command::Release {
         run: id,
         generation,
+        time_before_jitter,
         needed,
     }))
 }

@@ -394,6 +394,10 @@ pub struct Run {
     pub children: Option<Children>,
     /// Occurrences of other tasks that it needs.
     pub needs: Vec<Need>,
+    /// Scheduled time before jitter, from the first pairing of its needs on. A later schedule could not tell it.
+    pub time_before_jitter: Option<Timestamp>,
+    /// Whether the run of a backfill was LOST before its delay, and must wait for its task's turn afterwards.
+    pub has_lost_turn: bool,
 }
 
 impl Run {
@@ -434,6 +438,8 @@ impl Run {
             child: None,
             children: None,
             needs: Vec::new(),
+            time_before_jitter: None,
+            has_lost_turn: false,
         }
     }
 

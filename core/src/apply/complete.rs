@@ -293,6 +293,7 @@ fn requeue<V: View>(
         true => ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred,
         false => delay == 0 && ctx.defer_if_overlapping(status, &mut new)?,
     };
+    new.has_lost_turn = was_lost && delay > 0 && new.child.is_none() && new.origin.yields();
     new.state = match (delay, old.state) {
         (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
         // Its worker may be gone.

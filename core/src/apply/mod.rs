@@ -247,8 +247,9 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         Command::Release {
             run,
             generation,
+            time_before_jitter,
             needed,
-        } => needs::release(ctx, *run, *generation, needed),
+        } => needs::release(ctx, *run, *generation, *time_before_jitter, needed),
         Command::Backfill {
             task,
             generation,

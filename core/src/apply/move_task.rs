@@ -70,6 +70,10 @@ pub(super) fn reschedule<V: View>(
     waits_for: (Vec<TaskId>, RequiredOutcome),
     next: NextRun,
 ) -> Result<(), StorageFault> {
+    if status.kind != ScheduleKind::Periodic && schedule.is_periodic() {
+        // `count` limits a recurring schedule, and is not used up by what the task did before.
+        status.occurrences = 0;
+    }
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
     // A later occurrence was handled before the time was set back.

@@ -22,6 +22,7 @@ pub(super) fn release<V: View>(
     ctx: &mut ApplyContext<'_, V>,
     id: RunId,
     generation: u64,
+    time_before_jitter: Option<Timestamp>,
     needed: &[NeededOccurrence],
 ) -> Result<Reply, HandlerError> {
     ctx.require_entry_capacity()?;
@@ -36,6 +37,7 @@ pub(super) fn release<V: View>(
     }
     require_generation(id.task, &old_status, generation)?;
     let (mut run, mut status) = (old.clone(), old_status.clone());
+    run.time_before_jitter = old.time_before_jitter.or(time_before_jitter);
     for (need, item) in run.needs.iter_mut().zip(needed) {
         if let Some(status) = ctx.find_status(item.task)? {
             require_generation(item.task, &status, item.generation)?;
@@ -95,6 +97,15 @@ impl<V: View> ApplyContext<'_, V> {
             return refuse(
                 field,
                 format!("task {by} needs this task, so it must recur and have a name"),
+            );
+        }
+        // The name of a dequeued task can still be needed.
+        if let Some(name) = spec.name.as_ref().filter(|_| !recurs)
+            && let Some(by) = needing_tasks(&*self.staged, namespace, name)?.first()
+        {
+            return refuse(
+                "name",
+                format!("task {by} needs a task with this name, which must therefore recur"),
             );
         }
         if !recurs && !policy.needs.is_empty() {

@@ -20,8 +20,10 @@ impl<V: View> ApplyContext<'_, V> {
         status: &TaskStatus,
         origin: &RunOrigin,
     ) -> Result<InitialRunState, StorageFault> {
-        let waits = if origin.yields() || status.policy.task_overlap() == OverlapPolicy::Allow {
-            origin.is_sequential() && !status.can_start_sequential_run()
+        let waits = if origin.yields() {
+            !status.can_start_sequential_run()
+        } else if status.policy.task_overlap() == OverlapPolicy::Allow {
+            origin.is_sequential() && self.has_obstacle_to_catch_up(task, status)?
         } else {
             // Occurrences keep their order, also while the earlier one waits for its needs.
             origin.is_scheduled() && status.has_regular_live_run() || self.has_obstacle(task, status, None)?
@@ -53,6 +55,18 @@ impl<V: View> ApplyContext<'_, V> {
         ))
     }
 
+    /// Whether a catch-up run must wait although runs may overlap: for another one, or for the run of a backfill that is under way.
+    fn has_obstacle_to_catch_up(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
+        for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
+            let run = self.listed_run(RunId::new(task, number))?;
+            let lets_pass = matches!(run.state, RunState::Delayed { .. } | RunState::Needing { .. });
+            if run.origin.is_sequential() && !(run.origin.yields() && lets_pass) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Defers a live run that must not start beside another one, and returns whether it did. The caller writes `run`.
     pub(super) fn defer_if_overlapping(&self, status: &mut TaskStatus, run: &mut Run) -> Result<bool, StorageFault> {
         let number = run.id.number;
@@ -71,6 +85,13 @@ impl<V: View> ApplyContext<'_, V> {
     /// Ends the delay of a run.
     pub(super) fn end_delay(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
         let mut new = old.clone();
+        if std::mem::take(&mut new.has_lost_turn) && status.turn != Some(old.id.number) {
+            status.remove_live_run(old.id.number);
+            insert_sorted(&mut status.deferred, old.id.number);
+            new.state = RunState::Deferred;
+            self.set_run(old.id, Some(old), Some(&new))?;
+            return self.release_next_deferred_run(status, old.id.task);
+        }
         if !self.defer_if_overlapping(status, &mut new)? {
             new.state = self.state_for_due_run(status, old)?;
         }
@@ -88,7 +109,8 @@ impl<V: View> ApplyContext<'_, V> {
             Some(_) if status.policy.task_overlap() != OverlapPolicy::Allow => {
                 !self.has_obstacle(task, status, None)?
             }
-            _ => status.can_start_sequential_run(),
+            Some(_) => !self.has_obstacle_to_catch_up(task, status)?,
+            None => status.can_start_sequential_run(),
         };
         match regular.or(status.deferred.first().copied()) {
             Some(number) if is_free => self.release_deferred_run(status, &self.listed_run(RunId::new(task, number))?),

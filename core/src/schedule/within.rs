@@ -148,7 +148,7 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns the time of an occurrence before jitter.
-    pub(crate) fn time_before_jitter(&self, at: Timestamp) -> Timestamp {
+    pub fn time_before_jitter(&self, at: Timestamp) -> Timestamp {
         let (from, to) = (at.plus_millis(1 - self.jitter_ms()), at.plus_millis(1));
         let next = |after| self.flag_if_incomplete(self.recurrence.next_on_open_day_after(after, &self.budget), to);
         super::find_last_occurrence(next, from, to).unwrap_or(at)

@@ -217,6 +217,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Release {
             run: RUN,
             generation: 2,
+            time_before_jitter: Some(t(950)),
             needed: vec![NeededOccurrence {
                 task: TaskId(3),
                 generation: 4,

@@ -220,6 +220,8 @@ fn run() -> Run {
         },
         stopping: Some(RunState::Terminated),
         has_left_group: true,
+        time_before_jitter: Some(t(950)),
+        has_lost_turn: true,
         tries: 2,
         tries_before: Some(1),
         followed_try: Some(2),

@@ -41,6 +41,7 @@ pub(crate) const PROPERTIES: &[Property] = properties![
     follower_gets_the_result,
     run_starts_after_its_needs,
     met_needs_release_a_run,
+    run_keeps_its_time_before_jitter,
     needed_run_is_kept,
     outcomes_are_remembered,
     revisions_are_the_earlier_definitions,
@@ -163,6 +164,14 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
                 account.count += 1;
                 account.decided.extend(account.open.pop_first());
             }
+            if event
+                .before
+                .tasks
+                .get(id)
+                .is_some_and(|old| old.kind != Kind::Recurring)
+            {
+                account.count = 0;
+            }
             // A change takes effect at the instant of its plan, and an occurrence at that instant belongs to the new schedule.
             let begins_now = new.next == Some(now) || event.new_runs(*id).any(|(_, run)| run.scheduled_at == now);
             if sets_schedule(event, *id)
@@ -192,8 +201,8 @@ fn count_is_never_exceeded(trace: &Trace) -> Verdict {
         for (id, old, new) in event.tasks() {
             let added = event.new_outcomes(id).iter().map(|outcome| outcome.count).sum::<u64>() + event.unseen_runs(id);
             let count = counts.entry(id).or_default();
-            // Only occurrences in time count: those of an earlier schedule `after_each` do not.
-            *count += if old.kind == Kind::Recurring { added } else { 0 };
+            // The count begins when the task begins to recur.
+            *count = if old.kind == Kind::Recurring { *count + added } else { 0 };
             let limit = old.count.zip(new.count).map_or(u64::MAX, |(old, new)| old.max(new));
             ensure!(
                 added == 0 || *count <= limit,
@@ -520,7 +529,10 @@ fn follower_gets_the_result(trace: &Trace) -> Verdict {
 /// Returns a named task and its newest open occurrence at or before the time of a run. Times are compared before jitter.
 fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)> {
     let own = &state.tasks[&of.0];
-    let at = own.definition.time_before_jitter(state.runs[&of].scheduled_at);
+    let run = &state.runs[&of];
+    let at = run
+        .paired_by
+        .unwrap_or_else(|| own.definition.time_before_jitter(run.scheduled_at));
     let is_named = |task: &Task| task.namespace == own.namespace && task.name.as_deref() == Some(name);
     let (id, task) = state
         .tasks
@@ -535,7 +547,7 @@ fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)
             .into_iter()
             .rfind(|time| task.definition.time_before_jitter(*time) <= at)
     };
-    let occurrence = (0..8).find_map(|step| newest_within(60_000 << (3 * step)))?;
+    let occurrence = (0..9).find_map(|step| newest_within(60_000 << (3 * step)))?;
     Some((*id, occurrence))
 }
 
@@ -613,6 +625,24 @@ fn met_needs_release_a_run(trace: &Trace) -> Verdict {
                 needed_results(&event.after, *key).is_none(),
                 "run {} waits for runs that have finished",
                 run_word(*key)
+            );
+        }
+        Ok(())
+    })
+}
+
+/// A run is paired by its time before jitter, which no later change of its task's schedule alters.
+fn run_keeps_its_time_before_jitter(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        for (key, run) in &event.after.runs {
+            let before = event.before.runs.get(key).and_then(|run| run.paired_by);
+            let definition = &event.after.tasks[&key.0].definition;
+            let expected = before.or_else(|| run.paired_by.map(|_| definition.time_before_jitter(run.scheduled_at)));
+            ensure!(
+                run.paired_by == expected,
+                "run {} is paired by {:?}, not {expected:?}",
+                run_word(*key),
+                run.paired_by
             );
         }
         Ok(())

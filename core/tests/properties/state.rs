@@ -123,6 +123,8 @@ pub(crate) enum Phase {
     Blocked,
     /// Waits for its needs until this time.
     Needing(i64),
+    /// Waits for its worker until this time.
+    Absent(i64),
     /// Waits for something else.
     Waiting,
     /// A worker has it, or its children run.
@@ -141,6 +143,8 @@ pub(crate) struct Run {
     pub(crate) scheduled_at: i64,
     /// The scheduled time that its action learns: for a follower, that of the run that it follows.
     pub(crate) day: i64,
+    /// The time by which its needs were paired.
+    pub(crate) paired_by: Option<i64>,
     pub(crate) phase: Phase,
     pub(crate) follows: Option<RunKey>,
     /// Whether it has not ended, and has needs that are not met.

@@ -707,7 +707,7 @@ impl World {
                 continue;
             }
             let delays = self.state.runs.values().filter_map(|run| match run.phase {
-                Phase::Delayed(until) | Phase::Needing(until) => Some(until),
+                Phase::Delayed(until) | Phase::Needing(until) | Phase::Absent(until) => Some(until),
                 _ => None,
             });
             self.now = delays.max().unwrap_or(self.now).max(self.now);

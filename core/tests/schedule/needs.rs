@@ -50,7 +50,10 @@ fn pairs_of_random_schedules_match_python_dateutil() {
         );
         for expected in case["pairs"].as_array().expect("a list") {
             let at = time(&expected[0]).expect("a time");
-            let found = pair(&Occurrences::new(&own, &open), at, &Occurrences::new(&needed, &closed));
+            let found = pair(
+                Occurrences::new(&own, &open).time_before_jitter(at),
+                &Occurrences::new(&needed, &closed),
+            );
             assert_eq!(found, time(&expected[1]), "SEED={seed}: the run at {at} of {line}");
             compared += 1;
         }
@@ -76,7 +79,10 @@ fn jitter_of_either_task_changes_no_pair() {
             let night = |recurrence, offset_ms| occurrences_after(recurrence, start.plus_millis(offset_ms - 1), 20);
             let (runs, occurrences) = (night(&own, 0), night(&needed, 60_000 * nights_back as i64));
             for (run, expected) in runs[nights_back..].iter().zip(occurrences) {
-                let found = pair(&Occurrences::new(&own, &open), *run, &Occurrences::new(&needed, &open));
+                let found = pair(
+                    Occurrences::new(&own, &open).time_before_jitter(*run),
+                    &Occurrences::new(&needed, &open),
+                );
                 assert_eq!(found, Some(expected), "{ms} ms, the run at {run}");
             }
         }
