@@ -695,6 +695,9 @@ impl World {
                 self.apply("", Some(key.0), format!("resolve {} failed", run_word(*key)));
             }
             self.work();
+            let count_needing = |state: &State| state.runs.values().filter(|run| run.is_needing).count();
+            let needing = count_needing(&self.state);
+            self.release();
             let is_same = |key: &RunKey, run: &Run| self.state.runs.get(key).is_some_and(|new| new.phase == run.phase);
             // Later runs can go first, in a group or as children.
             let is_ahead = |key: &RunKey, run: &Run| open.contains(key) || run.parent.is_some() || run.group.is_some();
@@ -704,6 +707,10 @@ impl World {
                 .any(|(key, run)| is_ahead(key, run) && !is_same(key, run))
             {
                 idle_rounds = 0;
+                continue;
+            }
+            // Runs that were released get their workers before time passes.
+            if count_needing(&self.state) < needing {
                 continue;
             }
             let delays = self.state.runs.values().filter_map(|run| match run.phase {
