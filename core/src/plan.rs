@@ -154,7 +154,9 @@ pub fn keeps_due_cursor(
     new: &Occurrences<'_>,
     now: Timestamp,
 ) -> bool {
-    (&spec.schedule, spec.bounds.count) == (&stored.schedule, stored.bounds.count)
+    // Another end in the past would add or drop occurrences that are due.
+    let past_end = |spec: &TaskSpec| spec.bounds.until.filter(|until| *until < now);
+    (&spec.schedule, spec.bounds.count, past_end(spec)) == (&stored.schedule, stored.bounds.count, past_end(stored))
         && status.state != TaskState::Spooled
         && matches!(status.next, NextRun::At(at) if at <= now && new.first_from(at) == NextOccurrence::At(at))
 }

@@ -362,3 +362,24 @@ fn occurrence_at_the_instant_of_a_reschedule_belongs_to_one_schedule() {
     assert_eq!(due(t(120), t(120)), Some((t(110), 2)));
     assert_eq!(due(t(125), t(99)), None);
 }
+
+#[test]
+fn due_cursor_is_kept_only_with_the_same_end_in_the_past() {
+    let status = status(ScheduleKind::Periodic, t(100), Policy::default());
+    let (recurrence, none) = (every(10).1, Calendars::default());
+    let spec = |until: Option<i64>| {
+        let mut spec = TaskSpec::new(Schedule::Manual, EncodedAction::default());
+        spec.bounds.until = until.map(t);
+        spec
+    };
+    for (old, new, is_kept) in [
+        (Some(300), None, true),
+        (Some(150), Some(150), true),
+        (Some(150), None, false),
+        (None, Some(150), false),
+    ] {
+        let occurrences = Occurrences::new(&recurrence, &none);
+        let found = keeps_due_cursor(&status, (&spec(old), &spec(new)), &occurrences, t(200));
+        assert_eq!(found, is_kept, "{old:?} to {new:?}");
+    }
+}
