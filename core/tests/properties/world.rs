@@ -10,6 +10,8 @@ use std::rc::Rc;
 
 /// Rounds after which a duty of the leader counts as endless. A history has fewer occurrences and runs than this.
 const ROUNDS_MAX: usize = 2000;
+/// Rounds at the end of a history. Recurring tasks keep it busy for ever while a run does not end.
+const ENDING_ROUNDS_MAX: usize = 1000;
 /// Due times at which one `wait` stops. The leader handles later ones late, as after a stall.
 const STOPS_MAX: usize = 8;
 /// Mark after which the leader has assigned all that it can.
@@ -681,22 +683,20 @@ impl World {
             self.apply("", Some(*id), line);
         }
         let mut idle_rounds = 0;
-        while idle_rounds < 3 {
+        for _ in 0..ENDING_ROUNDS_MAX {
             let before = self.state.clone();
             let waiting = || {
                 open.iter()
                     .filter_map(|key| before.runs.get(key))
                     .filter(|run| !run.has_ended())
             };
-            if waiting().next().is_none() {
+            if idle_rounds == 3 || waiting().next().is_none() {
                 break;
             }
             for (key, _) in before.runs.iter().filter(|(_, run)| run.phase == Phase::Lost) {
                 self.apply("", Some(key.0), format!("resolve {} failed", run_word(*key)));
             }
             self.work();
-            let count_needing = |state: &State| state.runs.values().filter(|run| run.is_needing).count();
-            let needing = count_needing(&self.state);
             self.release();
             let is_same = |key: &RunKey, run: &Run| self.state.runs.get(key).is_some_and(|new| new.phase == run.phase);
             // Later runs can go first, in a group or as children.
@@ -709,8 +709,10 @@ impl World {
                 idle_rounds = 0;
                 continue;
             }
-            // Runs that were released get their workers before time passes.
-            if count_needing(&self.state) < needing {
+            // Time passes only when no work is left: a backfill waits for the regular runs of its task, also for later ones.
+            let is_unchanged =
+                |(key, run): (&RunKey, &Run)| before.runs.get(key).is_some_and(|old| old.phase == run.phase);
+            if !self.state.runs.iter().all(is_unchanged) {
                 continue;
             }
             let delays = self.state.runs.values().filter_map(|run| match run.phase {
