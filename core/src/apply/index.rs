@@ -12,6 +12,9 @@ use crate::tables::{Key, ReadyPosition, TaskList, View, WaitingEntry};
 use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
+/// Priority of a run that yields: just below that of any task. The key of a parent with `i8::MIN` would lie beyond its range.
+const YIELDING_PRIORITY: i8 = -101;
+
 /// Returns the index entry of a task: in the waiting queue by due time, or among the ended tasks by end time.
 pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
     match status.state {
@@ -56,7 +59,11 @@ pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; T
 pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     let (policy, at) = (&run.policy, run.scheduled_at);
     // A backfill has the oldest times, so it would otherwise hold up all regular runs until its end.
-    let priority = if run.origin.yields() { i8::MIN } else { policy.priority };
+    let priority = if run.origin.yields() {
+        YIELDING_PRIORITY
+    } else {
+        policy.priority
+    };
     let list = match run.state {
         RunState::Ready => Some(Key::Ready(ReadyPosition {
             class: run.worker_requirements_key(),
