@@ -12,8 +12,8 @@ use crate::tables::{Key, ReadyPosition, TaskList, View, WaitingEntry};
 use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-/// Priority of a run that yields: just below that of any task. The key of a parent with `i8::MIN` would lie beyond its range.
-const YIELDING_PRIORITY: i8 = -101;
+/// Priority of a run that yields: below that of any task.
+const YIELDING_PRIORITY: i8 = i8::MIN;
 
 /// Returns the index entry of a task: in the waiting queue by due time, or among the ended tasks by end time.
 pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {

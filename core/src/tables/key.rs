@@ -700,7 +700,8 @@ impl Key<'_> {
     pub fn ready_runs_range_for_requirements(class: u64) -> (Vec<u8>, Vec<u8>) {
         let to = match class.checked_add(1) {
             Some(next) => next.to_be_bytes().to_vec(),
-            None => vec![0xff; 9],
+            // Longer than any key of the list: class, priority, time and run.
+            None => vec![0xff; 8 + 1 + 8 + 16 + 1],
         };
         (class.to_be_bytes().to_vec(), to)
     }

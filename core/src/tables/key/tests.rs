@@ -54,6 +54,8 @@ fn keys_round_trip() {
     );
     let (from, to) = Key::ready_runs_range_for_requirements(7);
     assert!(from <= key && key < to);
+    let last = ready_key(u64::MAX, i8::MIN, Timestamp::MAX, run_id(u64::MAX, u64::MAX)).encode();
+    assert!(last < Key::ready_runs_range_for_requirements(u64::MAX).1);
     let key = Key::Blocked("n", "g", 0, t, run_id(3, 4)).encode();
     let (from, to) = Key::blocked_runs_range("n", "g");
     assert!(from <= key && key < to && decode_run(&key) == Some(run_id(3, 4)));
