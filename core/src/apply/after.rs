@@ -90,8 +90,9 @@ impl<V: View> ApplyContext<'_, V> {
                 let mut new = old.clone();
                 new.dependents += 1;
                 self.set_status(parent, Some(&old), Some(&new))?;
-            } else if status.kind != ScheduleKind::Chained {
-                let input = self.input_from_ended_task(parent, &old)?;
+            } else if status.kind != ScheduleKind::Chained
+                && let Some(input) = self.input_from_ended_task(parent, &old)?
+            {
                 self.add_input(id, status, &input)?;
             }
         }
@@ -108,9 +109,19 @@ impl<V: View> ApplyContext<'_, V> {
         self.make_due_for_run_to_follow(id, status)
     }
 
-    fn input_from_ended_task(&self, id: TaskId, status: &TaskStatus) -> Result<(String, Vec<u8>), StorageFault> {
+    /// Returns the input from the last run of a task. `None` if that run was deleted or is a backfill: an empty input would pass for
+    /// its result.
+    fn input_from_ended_task(
+        &self,
+        id: TaskId,
+        status: &TaskStatus,
+    ) -> Result<Option<(String, Vec<u8>)>, StorageFault> {
         let newest = self.find_run(RunId::new(id, status.newest_run))?;
-        self.input_from(id, newest.as_ref().filter(|run| !run.origin.is_backfill()))
+        let newest = newest.filter(|run| !run.origin.is_backfill());
+        if newest.is_none() && status.newest_run > 0 {
+            return Ok(None);
+        }
+        self.input_from(id, newest.as_ref()).map(Some)
     }
 
     /// Makes a task due if it waits for nothing more, or its wait can no longer succeed.
@@ -176,7 +187,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn release_dependents(&mut self, parent: TaskId, ended: &TaskStatus) -> Result<(), StorageFault> {
         let input = self.input_from_ended_task(parent, ended)?;
         let is_dequeued = ended.state == TaskState::Terminated;
-        let (name, state) = (&input.0, ended.state.as_str());
+        let (name, state) = (&self.name_or_id(parent)?, ended.state.as_str());
         // A follower is meant to end with the schedule of its parent. Any other end is a surprise for its owner.
         let is_lost = is_dequeued || ended.is_orphan;
         let reason = format!("task {name}, which it follows, is {state}");
@@ -184,7 +195,7 @@ impl<V: View> ApplyContext<'_, V> {
             let old = self.dependent_status(child)?;
             let mut new = old.clone();
             if old.kind != ScheduleKind::Chained {
-                self.end_wait_for_parent(child, &mut new, (parent, ended.state), &input)?;
+                self.end_wait_for_parent(child, &mut new, (parent, ended.state), input.as_ref())?;
                 self.set_status(child, Some(&old), Some(&new))?;
                 continue;
             }
@@ -216,12 +227,14 @@ impl<V: View> ApplyContext<'_, V> {
         id: TaskId,
         status: &mut TaskStatus,
         (parent, ended): (TaskId, TaskState),
-        input: &(String, Vec<u8>),
+        input: Option<&(String, Vec<u8>)>,
     ) -> Result<(), StorageFault> {
         self.delete(&Key::Dependent(parent, id));
         status.waits_for.retain(|other| *other != parent);
         status.fail_reason = outcome_fail_reason(parent, ended, status.waits_on);
-        self.add_input(id, status, input)?;
+        if let Some(input) = input {
+            self.add_input(id, status, input)?;
+        }
         self.make_due_if_done_waiting(id, status)
     }
 
@@ -250,7 +263,7 @@ impl<V: View> ApplyContext<'_, V> {
                     let day = run.origin.is_backfill().then(|| run.occurrence_time());
                     self.record_skipped(child, &mut new, day.unwrap_or(self.now()), reason);
                 }
-                _ if ends_wait => self.end_wait_for_parent(child, &mut new, (parent, ended), &input)?,
+                _ if ends_wait => self.end_wait_for_parent(child, &mut new, (parent, ended), Some(&input))?,
                 _ => {}
             }
             left += u32::from(new.waits_for.contains(&parent));
