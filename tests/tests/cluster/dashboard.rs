@@ -51,7 +51,9 @@ fn starts_missed_during_a_pause_appear_on_the_home_page() {
         cluster
             .cli_ok(&["delete-history", "sync-stock", "--state", "finished", "--yes"])
             .await?;
-        let (_, page) = cluster.nodes[0].get("/ui/now").await?;
+        // Viewers of one address share a page for a second, so this one has an address of its own.
+        let (_, page) = cluster.nodes[0].get("/ui/now?tz=UTC").await?;
+        ensure!(page.contains("<section id=\"missed\">"), "{page}");
         ensure!(!page.contains("paused: stock-taking"), "{page}");
         Ok(())
     });
