@@ -255,6 +255,12 @@ fn format_extra_fields(details: &TaskDetails) -> String {
         }
         text.push_str(&format_section(part, pairs));
     }
+    let declared = serde_json::from_str::<serde_json::Map<_, _>>(document.text(name::PARAMS).unwrap_or_default());
+    let params = declared
+        .into_iter()
+        .flatten()
+        .map(|(name, spec)| (name, spec.to_string()));
+    text.push_str(&format_section("parameters", params.collect()));
     let mut policies = present_fields(document, |name| name.starts_with("policy."));
     for (name, value) in &details.policy_defaults {
         let policy = POLICIES.iter().find(|policy| policy.name == name.as_str());

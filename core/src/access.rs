@@ -8,7 +8,7 @@
 //! records that do not exist.
 //!
 //! The API layer needs three things. [`Call::from_name`](crate::call::Call::from_name) finds the call by its name. [`Access::read`] says what a token
-//! may do, and [`Access::check_call`] whether that includes the call; for each record that a reply contains, [`Access::can_access_namespace`] decides. Before a
+//! may do, and [`Access::check_call`] whether that includes the call; for each record that a reply contains, [`Access::can_access_task`] decides. Before a
 //! task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!
 //! Not here: secrets of tokens and their comparison (`sched-trust`), rate limits, and decryption. They need randomness, clocks or keys.
@@ -36,8 +36,10 @@ use crate::calendar::CalendarSource;
 use crate::call::Call;
 use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
+use crate::ids::TaskId;
 use crate::session::Session;
 use crate::tables::{Key, SchedulerMetadata, View, read_record};
+use crate::task::Task;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -220,7 +222,7 @@ impl Access {
 
     /// Checks that the principal has access to a namespace that it names.
     pub(crate) fn check_namespace(&self, namespace: &str) -> Result<(), Rejection> {
-        if self.can_access_namespace(namespace) {
+        if self.rights.namespaces.allows(namespace) {
             return Ok(());
         }
         let (name, namespaces) = (&self.name, &self.rights.namespaces);
@@ -242,9 +244,24 @@ impl Access {
         Ok(())
     }
 
-    /// Whether the principal has access to a namespace. Records of other namespaces must look like records that do not exist.
+    /// Whether the principal has access to a whole namespace. Records of other namespaces must look like records that do not exist.
     pub fn can_access_namespace(&self, namespace: &str) -> bool {
-        self.rights.namespaces.allows(namespace)
+        self.rights.namespaces.allows(namespace) && self.rights.tasks.is_any()
+    }
+
+    /// Whether the principal has access to a task and its runs. The definition is read only for a token that is limited to some tasks.
+    ///
+    /// # Errors
+    /// When the tables cannot be read.
+    pub fn can_access_task(&self, view: &impl View, namespace: &str, id: TaskId) -> Result<bool, StorageFault> {
+        let Rights { namespaces, tasks, .. } = &self.rights;
+        if tasks.is_any() || !namespaces.allows(namespace) {
+            return Ok(namespaces.allows(namespace));
+        }
+        let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
+        Ok(task
+            .and_then(|task| task.spec.name)
+            .is_some_and(|name| tasks.allows(&name)))
     }
 
     /// Checks the name, queues and labels that a worker announces.

@@ -100,9 +100,9 @@ calls! {
     Move            => Submitter, Namespace, Changes, Leader,  Short,  "move tasks";
     Pause           => Submitter, Namespace, Changes, Leader,  Short,  "pause tasks";
     Resume          => Submitter, Namespace, Changes, Leader,  Short,  "resume tasks";
-    Trigger         => Submitter, Namespace, Changes, Leader,  Short,  "run tasks";
-    Retry           => Submitter, Namespace, Changes, Leader,  Short,  "retry runs";
-    Cancel          => Submitter, Namespace, Changes, Leader,  Short,  "cancel runs";
+    Trigger         => Runner,    Namespace, Changes, Leader,  Short,  "run tasks";
+    Retry           => Runner,    Namespace, Changes, Leader,  Short,  "retry runs";
+    Cancel          => Runner,    Namespace, Changes, Leader,  Short,  "cancel runs";
     Resolve         => Operator,  Namespace, Changes, Leader,  Short,  "resolve lost runs";
     Backfill        => Submitter, Namespace, Changes, Leader,  Short,  "backfill tasks";
     DeleteHistory   => Operator,  Namespace, Changes, Leader,  Slow,   "delete the history of tasks";

@@ -3,6 +3,7 @@
 mod action;
 mod compile;
 mod notify;
+mod params;
 mod placement;
 mod policy;
 mod recent;
@@ -12,6 +13,7 @@ mod value;
 pub use action::{EncodedAction, ExecutionLocation};
 pub use compile::{catch_panic, compile_schedule};
 pub use notify::{NotifyEvent, NotifyRule, NotifyTarget};
+pub use params::{ParamSpec, ParamSpecs, with_param_defaults};
 pub use placement::{ConcurrencyGroup, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
@@ -48,6 +50,8 @@ pub struct TaskSpec {
     pub bounds: Bounds,
     /// The zone in which people read and write the times of a schedule that has none of its own.
     pub zone: Option<String>,
+    /// Parameters of its runs.
+    pub params: ParamSpecs,
 }
 
 impl TaskSpec {
@@ -64,6 +68,7 @@ impl TaskSpec {
             policy: PolicySpec::default(),
             bounds: Bounds::default(),
             zone: None,
+            params: ParamSpecs::new(),
         }
     }
 
@@ -375,6 +380,8 @@ pub struct TaskStatus {
     pub outcome_records: u32,
     /// Whether the definition has a name.
     pub is_named: bool,
+    /// Whether the definition declares parameters. Only then does a new run read it, for their defaults.
+    pub has_params: bool,
     /// Ledger lines ever written; the newest [`crate::limits::LEDGER_LINES_MAX`] are kept.
     pub ledger_lines: u64,
     /// When it entered an ended state; for retention.

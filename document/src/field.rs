@@ -195,6 +195,8 @@ rows! {
     LABELS "labels" "K=V" Map, "A label to select by; may be repeated";
     OWNER "owner" "S" Text, "Person or team that owns the task";
     DESCRIPTION "description" "S" Text, "Free text that describes the task";
+    PARAMS "params" "JSON" Json,
+        "Parameters for `schedcli run` by name, each with help, default, and choices or pattern. \"{param:NAME}\" in the action stands for a value";
     SCHEDULE_AT "schedule.at" "T" Text, "Once, at an instant: RFC 3339, or a local time in `schedule.tz`";
     SCHEDULE_IN "schedule.in" "D" Text, "Once, after a delay: 500ms, 1s, 90m, 1h30m, 2d, PT5M";
     SCHEDULE_EVERY "schedule.every" "D" Text, "At a fixed interval of absolute time, counted from `schedule.anchor`";

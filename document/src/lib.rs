@@ -13,6 +13,7 @@ mod document;
 mod field;
 mod instant;
 mod next;
+mod params;
 mod read;
 pub mod request;
 mod schema;

@@ -1,7 +1,9 @@
 //! The JSON schema of a task document, from the table of fields.
 
 use crate::document::{Document, TASKS_KEY};
-use crate::field::{Field, ValueKind, fields};
+use crate::field::{Field, ValueKind, fields, name};
+use crate::params::Declarations;
+use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
@@ -49,7 +51,11 @@ fn section_schema(prefix: &str) -> Map<String, Value> {
         };
         match rest.split_once('.') {
             None => {
-                let mut schema = value_schema(&field.form);
+                let mut schema = if field.name == name::PARAMS {
+                    params_schema()
+                } else {
+                    value_schema(&field.form)
+                };
                 schema["description"] = description(field).into();
                 properties.insert(rest.to_owned(), schema);
             }
@@ -93,6 +99,11 @@ fn value_schema(form: &ValueKind) -> Value {
         ValueKind::Command => json!({ "type": ["array", "null"], "items": { "type": "string" } }),
         ValueKind::Map => json!({ "type": ["object", "null"], "additionalProperties": { "type": "string" } }),
     }
+}
+
+fn params_schema() -> Value {
+    let settings = SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
+    settings.into_generator().subschema_for::<Declarations>().into()
 }
 
 /// Adds the places in which a secret can stand instead of a text.

@@ -14,7 +14,7 @@ use sched_core::{Rejection, Timestamp, validate};
 use sched_proto::action::{Action, HttpAction, KubernetesAction, MailAction, SampleAction, WorkerAction};
 use sched_proto::convert::from_wire::ceil_to_second;
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::{redact, v1};
+use sched_proto::{params, redact, v1};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
@@ -93,6 +93,7 @@ impl Document {
             owner: text(name::OWNER),
             description: text(name::DESCRIPTION),
             policy: self.policy()?,
+            params: crate::params::read(&self.field_bytes(name::PARAMS))?,
             bounds: self.bounds(context)?,
             // Cron and rules have a zone of their own.
             zone: self
@@ -103,6 +104,7 @@ impl Document {
         };
         validate::validate_task_spec(&spec, &Policy::default())?;
         redact::check_not_redacted(&Action::decode(&spec.action.bytes)?, &spec.policy)?;
+        params::check_declarations(&spec)?;
         Ok(Task {
             spec,
             late_ok: self.has(name::LATE_OK),

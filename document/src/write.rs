@@ -23,6 +23,7 @@ impl Document {
             name::DESCRIPTION,
             Some(&task.description).filter(|text| !text.is_empty()),
         );
+        document.write_field(name::PARAMS, crate::params::write(&task.params));
         // Cron and rules always have a zone. Other schedules have one only if it was stated.
         let zone = task.time_zone().filter(|zone| *zone != "UTC" || task.zone.is_some());
         document.write_field(name::SCHEDULE_TZ, zone);

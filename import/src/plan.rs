@@ -249,6 +249,7 @@ impl JobDraft {
             });
         }
         let mut task = TaskSpec {
+            params: Default::default(),
             namespace: self.namespace(),
             name: Some(self.name.clone()),
             labels: BTreeMap::from([(IMPORT_LABEL.to_owned(), system.to_owned())]),

@@ -8,7 +8,7 @@ use sched_core::Rejection;
 use sched_core::access::NamespaceRules;
 use sched_core::task::{NotifyTarget, Policy, TaskSpec};
 use sched_proto::action::{Action, with_action_summary};
-use sched_proto::redact;
+use sched_proto::{params, redact};
 
 /// Checks a task before it is accepted.
 ///
@@ -17,6 +17,7 @@ use sched_proto::redact;
 pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Rejection> {
     let action = Action::decode(&spec.action.bytes)?;
     redact::check_not_redacted(&action, &spec.policy)?;
+    params::check_declarations(spec)?;
     with_action_summary(&action, |activity| rules.check(&spec.namespace, activity))?;
     // The recipients of the cluster's default are not the caller's choice.
     let stated = spec.policy.get("notify").and(Some(&policy.notify));

@@ -59,6 +59,14 @@ impl Action {
             Action::Container(action) => container::check(action)?,
             Action::Kubernetes(action) => kubernetes::check(action)?,
         }
+        self.encode_unchecked()
+    }
+
+    /// Encodes an action that was checked before its parameters were filled in.
+    ///
+    /// # Errors
+    /// It is too large.
+    pub fn encode_unchecked(self) -> Result<EncodedAction, Rejection> {
         let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
         let (queue, delivery, site) = match &self {
             Action::Worker(action) => (Some(action.queue.clone()), again, ExecutionLocation::Worker),

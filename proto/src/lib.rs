@@ -5,6 +5,7 @@ pub mod action;
 pub mod convert;
 pub mod limits;
 pub mod metadata;
+pub mod params;
 pub mod pattern;
 pub mod redact;
 pub mod rpc;

@@ -6,15 +6,29 @@ use regex::bytes::RegexBuilder;
 
 /// Memory of a compiled expression: a short text can ask for very much.
 const COMPILED_BYTES_MAX: usize = 1024 * 1024;
+/// The same for the pattern of a parameter, which the leader compiles at the start of a run.
+const VALUE_COMPILED_BYTES_MAX: usize = 128 * 1024;
 
 /// Compiles an expression. Matching takes time in proportion to the searched text, whatever the expression is.
 ///
 /// # Errors
 /// Describes the problem, and what would be accepted.
 pub fn compile_pattern(text: &str) -> Result<Regex, String> {
-    let compiled = RegexBuilder::new(text)
-        .size_limit(COMPILED_BYTES_MAX)
-        .dfa_size_limit(COMPILED_BYTES_MAX)
+    compile(text, text, COMPILED_BYTES_MAX)
+}
+
+/// Compiles an expression that matches whole values. Classes such as `\d` are those of ASCII, unless it begins with `(?u)`.
+pub(crate) fn compile_value_pattern(text: &str) -> Result<Regex, String> {
+    // Alone first: `a)|(b` would escape from the anchors.
+    compile(text, &format!("(?-u){text}"), VALUE_COMPILED_BYTES_MAX)?;
+    compile(text, &format!(r"\A(?-u:{text})\z"), VALUE_COMPILED_BYTES_MAX)
+}
+
+/// Compiles `expression`. An error shows the `text` that the user wrote.
+fn compile(text: &str, expression: &str, bytes_max: usize) -> Result<Regex, String> {
+    let compiled = RegexBuilder::new(expression)
+        .size_limit(bytes_max)
+        .dfa_size_limit(bytes_max)
         .build();
     compiled.map_err(|error| {
         // The library draws a picture over several lines; its last one says what is wrong.

@@ -83,6 +83,7 @@ pub(crate) enum TokenVerb {
     after_help = "The token is shown once. The token of a user or a node works once, within an hour.\n\n\
                   Examples:\n  \
                   schedcli token create ann --role submitter -n shop\n  \
+                  schedcli token create support --role runner --tasks reindex\n  \
                   schedcli token create ci --role submitter -n shop --program\n  \
                   schedcli token create images --role worker --queues images,thumbnails\n  \
                   schedcli token create n4 --role node"
@@ -97,6 +98,9 @@ pub(crate) struct CreateToken {
     /// Only in these namespaces [default: the value of --namespace, or all]
     #[arg(long, short = 'n', value_name = "NS,…", value_delimiter = ',')]
     pub(crate) namespaces: Vec<String>,
+    /// For runners that see and run only these tasks, of the namespace `default` unless another is given
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub(crate) tasks: Vec<String>,
     /// For workers that serve only these queues
     #[arg(long, value_name = "Q,…", value_delimiter = ',')]
     pub(crate) queues: Vec<String>,
@@ -122,6 +126,8 @@ pub(crate) struct CreateToken {
 pub(crate) enum RoleArg {
     /// See tasks and runs
     Viewer,
+    /// Also start, retry and cancel runs
+    Runner,
     /// Also create and change tasks
     Submitter,
     /// Also manage secrets, workers and the scheduler

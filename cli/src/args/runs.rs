@@ -7,7 +7,7 @@ use sched_document::request;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Parameters reach the process as SCHED_PARAM_K.\n\nExample:\n  schedcli run report --param DAY=2027-03-01 --wait"
+    after_help = "The task declares its parameters; `schedcli get` shows them. They reach the process as SCHED_PARAM_K.\n\nExample:\n  schedcli run report --param DAY=2027-03-01 --wait"
 )]
 pub(crate) struct RunNow {
     /// The task

@@ -87,6 +87,7 @@ fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<
     validate_names("name", std::slice::from_ref(&args.name))?;
     for (flag, list) in [
         ("--namespaces", &args.namespaces),
+        ("--tasks", &args.tasks),
         ("--queues", &args.queues),
         ("--labels", &args.labels),
         ("--workers", &args.workers),
@@ -116,6 +117,7 @@ fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<
         name: args.name.clone(),
         role: role_name(args.role),
         namespaces: to_allow_list(&namespaces),
+        tasks: to_allow_list(&args.tasks),
         workers: to_allow_list(&args.workers),
         queues: to_allow_list(&args.queues),
         labels: to_allow_list(&args.labels),

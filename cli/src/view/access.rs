@@ -55,6 +55,7 @@ pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
     ]);
     for token in tokens {
         let lists = [
+            ("tasks", &token.tasks),
             ("workers", &token.workers),
             ("queues", &token.queues),
             ("labels", &token.labels),

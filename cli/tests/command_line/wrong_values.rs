@@ -129,6 +129,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     // Actions.
     enqueue_case("env", "-- ls", "nonsense", "KEY=VALUE"),
     missing_file_case("env", "-- ls", "K=@/no/such/file"),
+    enqueue_case("params", "-- ls", "nonsense", "LIMIT"),
     enqueue_case("secret-env", "-- ls", "nonsense", "PGPASSWORD=db-password"),
     enqueue_case("secret-input", "-- cat", "{}", "db-password"),
     missing_file_case("stdin", "-- cat", "@/no/such/file"),
@@ -288,6 +289,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_name_case("login", "name", "--data-dir /no/such/folder"),
     invalid_case("token create", "role", "ann", "boss", "submitter"),
     invalid_name_case("token create", "namespaces", "ann --role viewer"),
+    invalid_name_case("token create", "tasks", "ann --role runner"),
     invalid_name_case("token create", "queues", "w --role worker"),
     invalid_name_case("token create", "labels", "w --role worker"),
     invalid_name_case("token create", "workers", "w --role worker"),

@@ -62,7 +62,7 @@ def test_the_calls_of_the_original(cluster: Cluster) -> None:
 
 def test_tasks_are_triggered_paused_explained_and_listed(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as c:
-        task = c.enqueue({"schedule": {"manual": True}, "action": {"command": ["/bin/sh", "-c", "echo $SCHED_PARAM_A"]}})
+        task = c.enqueue({"schedule": {"manual": True}, "params": {"A": {}}, "action": {"command": ["/bin/sh", "-c", "echo $SCHED_PARAM_A"]}})
         run = c.run_task(task, {"A": "hello"})
         assert run is not None
         done = c.wait(run, timeout=30)

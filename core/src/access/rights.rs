@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// The role of a token. Each of the first four includes the ones before it. The numbers are part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+/// The role of a token. Each of viewer, runner, submitter, operator and admin includes the ones before it.
+/// The numbers are part of the disk format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Role {
     /// Reads tasks and runs, without the values of environments, headers, inputs and payloads, and without secret addresses.
     Viewer,
@@ -21,12 +22,15 @@ pub enum Role {
     Worker,
     /// Joins the cluster as a node, and nothing else.
     Node,
+    /// A viewer that also starts, retries and cancels runs, and reads their parameters.
+    Runner,
 }
 
 impl Role {
     /// All roles.
-    pub const ALL: [Role; 6] = [
+    pub const ALL: [Role; 7] = [
         Role::Viewer,
+        Role::Runner,
         Role::Submitter,
         Role::Operator,
         Role::Admin,
@@ -38,6 +42,7 @@ impl Role {
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Viewer => "viewer",
+            Role::Runner => "runner",
             Role::Submitter => "submitter",
             Role::Operator => "operator",
             Role::Admin => "admin",
@@ -50,8 +55,10 @@ impl Role {
     pub fn includes(self, other: Role) -> bool {
         match self {
             Role::Admin => true,
-            Role::Viewer | Role::Submitter | Role::Operator => other <= self,
-            Role::Worker | Role::Node => other == self,
+            Role::Operator => other == self || Role::Submitter.includes(other),
+            Role::Submitter => other == self || Role::Runner.includes(other),
+            Role::Runner => other == self || other == Role::Viewer,
+            Role::Viewer | Role::Worker | Role::Node => other == self,
         }
     }
 
@@ -86,6 +93,8 @@ pub struct Rights {
     pub role: Role,
     /// Namespaces.
     pub namespaces: AllowList,
+    /// Names of tasks in these namespaces, for a runner.
+    pub tasks: AllowList,
     /// Prefixes of worker names, for a worker.
     pub workers: AllowList,
     /// Queues, for a worker.
@@ -100,6 +109,7 @@ impl Rights {
         Self {
             role,
             namespaces: AllowList::ANY,
+            tasks: AllowList::ANY,
             workers: AllowList::ANY,
             queues: AllowList::ANY,
             labels: AllowList::ANY,
@@ -129,6 +139,18 @@ impl Rights {
             }
             list.check(field)?;
         }
+        if !self.tasks.is_any() && role != Role::Runner {
+            let problem = format!("only the role runner can be limited to tasks, and this is the role {role}");
+            return Err(Rejection::invalid("tasks", problem));
+        }
+        // So access to all namespaces always means access to all tasks.
+        if !self.tasks.is_any() && self.namespaces.is_any() {
+            return Err(Rejection::invalid(
+                "tasks",
+                "are names within namespaces; give these, too",
+            ));
+        }
+        self.tasks.check("tasks")?;
         self.namespaces.check("namespaces")
     }
 }

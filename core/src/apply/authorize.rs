@@ -62,10 +62,29 @@ pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWi
         // The context hides tasks and runs of other namespaces.
         _ => {}
     }
+    if !access.rights.tasks.is_any() {
+        hide_other_tasks(ctx, &item.command)?;
+    }
     if access.check_call(Call::Backup, None).is_err() && changes_node_queue_task(ctx, &item.command)? {
         return Err(node_queue_error("only admins can change or start its tasks and runs").into());
     }
     Ok(())
+}
+
+/// Answers a command for a task to which the caller has no access as if the task did not exist. The context cannot do this: the end of a
+/// run also changes the tasks that follow it.
+fn hide_other_tasks<V: View>(ctx: &ApplyContext<'_, V>, command: &Command) -> Result<(), HandlerError> {
+    let (id, missing) = match (command, command.task()) {
+        (Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. }, _) => {
+            (run.task, Rejection::not_found(format!("run {run}")))
+        }
+        (_, Some(task)) => (ctx.resolve_task_ref(task)?, Rejection::unknown_task(task)),
+        (_, None) => return Ok(()),
+    };
+    match ctx.find_status(id)? {
+        Some(status) if ctx.caller.can_access_task(&*ctx.staged, &status.namespace, id)? => Ok(()),
+        _ => Err(missing.into()),
+    }
 }
 
 /// Whether a command changes or starts a stored task of [`NODE_QUEUE`], or one of its runs. The handler refuses what is missing or hidden.

@@ -13,7 +13,7 @@ use crate::session::Session;
 use crate::tables::{Key, Table, View, decode_u64};
 use crate::task::{
     DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, RetentionCursor,
-    RunOutcome, ScheduleKind, TaskState, TaskStatus,
+    RunOutcome, ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
 };
 use crate::time::Timestamp;
 
@@ -49,8 +49,14 @@ impl<V: View> ApplyContext<'_, V> {
         } else if !status.has_regular_live_run() {
             status.held_up_at = (place == InitialRunState::Deferred).then(|| self.now());
         }
+        let mut params = new.params;
+        if status.has_params
+            && let Some(stored) = self.get::<Task>(&Key::Task(task), Kind::Task)?
+        {
+            params = with_param_defaults(&stored.spec.params, &params);
+        }
         let mut run = Run {
-            params: new.params,
+            params,
             inputs: new.inputs,
             state: RunState::Deferred,
             by: self.by.clone(),

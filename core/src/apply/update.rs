@@ -54,6 +54,7 @@ pub(super) fn update<V: View>(
     status.generation += 1;
     status.policy = policy.clone();
     status.is_named = spec.name.is_some();
+    status.has_params = !spec.params.is_empty();
     status.bounds = spec.bounds.clone();
     status.queue = spec.action.queue.clone();
     if (&old.policy.run, &old.queue) != (&status.policy.run, &status.queue) {

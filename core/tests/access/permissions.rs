@@ -81,13 +81,16 @@ fn the_documentation_names_the_calls_of_each_role() {
         for (column, names) in calls.into_iter().enumerate() {
             for name in names.split([' ', ',']).filter(|name| !name.is_empty()) {
                 let call = Call::from_name(name).unwrap_or_else(|| panic!("{name:?} is not a call"));
-                assert!(documented.insert((call, role, column == 1)), "{name} is named twice");
+                assert!(
+                    documented.insert((call, role.as_str(), column == 1)),
+                    "{name} is named twice"
+                );
             }
         }
     }
     let table = Call::ALL.iter().filter_map(|call| {
         let needed = call.permission()?;
-        Some((*call, needed.role, needed.everywhere))
+        Some((*call, needed.role.as_str(), needed.everywhere))
     });
     assert_eq!(documented, table.collect());
 }
@@ -140,7 +143,14 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
     };
     assert!(state.apply_one(CLUSTER_KEY, trigger).is_ok());
     let mut counts = BTreeMap::new();
-    for role in [Role::Viewer, Role::Submitter, Role::Operator, Role::Admin, Role::Worker] {
+    for role in [
+        Role::Viewer,
+        Role::Runner,
+        Role::Submitter,
+        Role::Operator,
+        Role::Admin,
+        Role::Worker,
+    ] {
         for namespaces in [
             AllowList::ANY,
             AllowList::from_names(["shop"]),

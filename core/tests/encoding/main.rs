@@ -103,6 +103,16 @@ fn spec() -> TaskSpec {
         labels: BTreeMap::from([("app".into(), "db".into())]),
         owner: "ops".into(),
         description: "nightly".into(),
+        params: [(
+            "SHOP".into(),
+            sched_core::task::ParamSpec {
+                help: "Shop".into(),
+                default: Some("eu".into()),
+                choices: vec!["eu".into()],
+                pattern: Some("e.".into()),
+            },
+        )]
+        .into(),
         policy: PolicySpec::parse(pairs).expect("acceptable"),
         bounds: bounds(),
         ..TaskSpec::new(schedule, action)
@@ -175,6 +185,7 @@ fn status() -> TaskStatus {
         ],
         outcome_records: 2,
         is_named: true,
+        has_params: true,
         failed_kept: 1,
         ledger_lines: 6,
         ended_at: None,
@@ -344,6 +355,7 @@ const EXCHANGE: TokenExchangeTerms = TokenExchangeTerms {
 fn rights() -> Rights {
     Rights {
         role: Role::Worker,
+        tasks: AllowList::from_names(["t"]),
         namespaces: AllowList::from_names(["default"]),
         workers: AllowList::from_names(["img-"]),
         queues: AllowList::from_names(["images"]),

@@ -133,6 +133,7 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
         name: name.into(),
         hash: [1; 32],
         rights: Rights {
+            tasks: AllowList::ANY,
             role,
             namespaces: parse_allow_list(line, "namespaces"),
             workers: parse_allow_list(line, "workers"),

@@ -17,8 +17,9 @@ pub struct TokenView {
     pub id: u64,
     pub name: String,
     pub role: String,
-    /// `null` means all, like in the next three.
+    /// `null` means all, like in the next four.
     pub namespaces: Option<Vec<String>>,
+    pub tasks: Option<Vec<String>>,
     /// Prefixes of worker names.
     pub workers: Option<Vec<String>>,
     pub queues: Option<Vec<String>>,
@@ -40,6 +41,7 @@ impl From<v1::AccessToken> for TokenView {
             name: token.name,
             role: token.role,
             namespaces: allowed_names(token.namespaces),
+            tasks: allowed_names(token.tasks),
             workers: allowed_names(token.workers),
             queues: allowed_names(token.queues),
             labels: allowed_names(token.labels),

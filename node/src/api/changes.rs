@@ -90,7 +90,32 @@ pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: Trigger
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::trigger_params(call.params);
     validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
+    if let Some(reply) = reply_for_repeated_request(&api.replica.view(), &asked, Call::Trigger)? {
+        return run_reply(&reply);
+    }
+    if check_params(api, caller, &task, &params).await.is_err() {
+        // A new leader may not have applied the newest definition yet.
+        reads::read_barrier(api).await?;
+        check_params(api, caller, &task, &params).await?;
+    }
     run_reply(&propose(api, &asked, Command::Trigger { task, params }).await?)
+}
+
+/// Checks values against the declarations of a task.
+async fn check_params(
+    api: &ApiContext,
+    caller: &Caller,
+    task: &TaskRef,
+    values: &[(String, String)],
+) -> Result<(), ApiError> {
+    let view = api.replica.view();
+    let (task, _) = task_and_status(&view, reads::resolve_task(&view, &caller.access, task)?)?;
+    if task.spec.params.is_empty() && values.is_empty() {
+        return Ok(());
+    }
+    let values = values.to_vec();
+    let check = move || sched_proto::params::check_request(&task.spec, &values);
+    Ok(api.auth.effort.run(caller.principal, check).await??)
 }
 
 pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, ApiError> {

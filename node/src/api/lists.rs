@@ -327,7 +327,8 @@ pub(super) async fn list_runs(
             ..super::reads::run_with_contact_note(&sessions, run, task)
         };
         access
-            .can_access_namespace(&run.namespace)
+            .can_access_task(&sessions, &run.namespace, run.id.task)
+            .or_stop()
             .then(|| redact::redact_run(&access, shown))
     };
     if let Some(parent) = parent {
@@ -527,7 +528,9 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
         let spec = state::task(view, op.action.task())?.map(|task| task.spec);
         // The namespace of a deleted task is unknown.
         if spec.as_ref().map_or(access.rights.namespaces.is_any(), |spec| {
-            access.can_access_namespace(&spec.namespace)
+            access
+                .can_access_task(view, &spec.namespace, op.action.task())
+                .or_stop()
         }) {
             let name = spec.and_then(|spec| spec.name);
             page.push(to_wire::spool_op(seq, &op, name.as_deref()));

@@ -56,7 +56,7 @@ pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) ->
     let found = state::resolve_task(view, task).or_stop();
     let sees = |id: &TaskId| {
         let status = state::read_task_status(view, *id).or_stop();
-        status.is_some_and(|status| access.can_access_namespace(&status.namespace))
+        status.is_some_and(|status| access.can_access_task(view, &status.namespace, *id).or_stop())
     };
     found
         .filter(sees)
@@ -91,7 +91,7 @@ pub(super) fn task_to_wire(
 /// Returns a run, or a "not found" error.
 pub(super) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<Run, Status> {
     let run = state::read_run(view, id).or_stop();
-    run.filter(|run| access.can_access_namespace(&run.namespace))
+    run.filter(|run| access.can_access_task(view, &run.namespace, id.task).or_stop())
         .ok_or_else(|| status::not_found(format!("run {id}")))
 }
 

@@ -1,6 +1,6 @@
 //! Hides from viewers the secret values of tasks, runs and calendars.
 
-use sched_core::access::Access;
+use sched_core::access::{Access, Role};
 use sched_proto::redact::{REDACTED_VALUE, redact, redact_text};
 use sched_proto::v1;
 
@@ -20,7 +20,7 @@ pub(super) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSp
 
 /// Returns a run as the caller may see it. Its parameters are inputs, too.
 pub(super) fn redact_run(access: &Access, mut run: v1::Run) -> v1::Run {
-    if !access.rights.role.can_read_sensitive_values() {
+    if !access.rights.role.includes(Role::Runner) {
         run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
     }
     run
@@ -46,7 +46,7 @@ pub(super) fn redact_source(access: &Access, mut source: v1::CalendarSource) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::access::{Principal, Rights, Role};
+    use sched_core::access::{Principal, Rights};
     use sched_core::task::PolicySpec;
     use sched_proto::action::{
         Action, CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction, WorkerAction,

@@ -452,7 +452,7 @@ fn read_page(
             ) else {
                 continue;
             };
-            if access.can_access_namespace(&status.namespace)
+            if access.can_access_task(view, &status.namespace, entry.task)?
                 && walk.includes(&entry, &status)
                 && wanted.matches(&task, &status)
             {

@@ -251,7 +251,7 @@ fn build_reply(
         let (Some(status), Some(task)) = (state::read_task_status(view, id)?, state::task(view, id)?) else {
             continue;
         };
-        if !access.can_access_namespace(&status.namespace) || !filter.matches(&task) {
+        if !access.can_access_task(view, &status.namespace, id)? || !filter.matches(&task) {
             continue;
         }
         let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;

@@ -206,7 +206,7 @@ impl Filter {
             };
             return gone(run);
         };
-        if !access.can_access_namespace(&status.namespace) || !self.tasks.matches(&task) {
+        if !access.can_access_task(view, &status.namespace, id).or_stop() || !self.tasks.matches(&task) {
             return None;
         }
         match change {

@@ -138,7 +138,13 @@ fn request_path_maps_to_its_call() {
 #[test]
 fn reads_are_authorized_against_current_tables_after_revocation() {
     let mut state = State::default();
-    for role in [Role::Viewer, Role::Submitter, Role::Operator, Role::Worker] {
+    for role in [
+        Role::Viewer,
+        Role::Runner,
+        Role::Submitter,
+        Role::Operator,
+        Role::Worker,
+    ] {
         let rights = Rights {
             namespaces: AllowList::from_names(["shop"]),
             ..Rights::from_role(role)

@@ -9,18 +9,20 @@ use crate::secrets::{self as sealed, SecretId};
 use crate::shared::SharedNodeState;
 use crate::state;
 use bytes::Bytes;
-use sched_core::StorageFault;
 use sched_core::access::{ActionSummary, NamespaceRules, Secret};
 use sched_core::codec::Kind as Record;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::tables::{Key, View, read_record};
-use sched_core::task::DeliveryGuarantee;
+use sched_core::task::{DeliveryGuarantee, TaskSpec, with_param_defaults};
+use sched_core::{Rejection, StorageFault};
 use sched_proto::action::{Action, secret_names, with_action_summary};
 use sched_proto::convert::access::rules_to_wire;
 use sched_proto::convert::to_wire::{run_id, trigger_params};
 use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, traceparent};
+use sched_proto::params::action_for_run;
+use sched_proto::v1::Param;
 use sched_proto::worker::Run;
 use std::collections::HashMap;
 
@@ -49,7 +51,7 @@ impl AssignedAttempt {
         let run =
             state::read_run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
         let Some(run) = run else { return Ok(None) };
-        let Some(task) = state::task(view, id.task)? else {
+        let Some(mut task) = state::task(view, id.task)? else {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
         };
         let Some(attempt) = run.attempts.iter().find(|attempt| attempt.token == token) else {
@@ -82,6 +84,13 @@ impl AssignedAttempt {
             .inputs
             .iter()
             .map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
+        let (action, params) = match fill_in_params(&mut task.spec, &whole.params) {
+            Ok(filled) => filled,
+            Err(refusal) => {
+                self.fail_without_start(shared, term, refusal.to_string());
+                return Ok(None);
+            }
+        };
         let trace = traces::attempt_trace_context(shared, &run, &task);
         Ok(Some(Run {
             attempt: Some(attempt_to_wire(id, token)),
@@ -89,10 +98,10 @@ impl AssignedAttempt {
             task_name: task.spec.name.unwrap_or_default(),
             scheduled_at_ms: run.occurrence_time().as_millis(),
             attempt_number: run.attempts_count,
-            action: task.spec.action.bytes.into(),
+            action: action.into(),
             // The policies at the time of the assignment: the task may have changed since.
             time_limit_ms: attempt.time_limit_ms,
-            params: trigger_params(&whole.params),
+            params,
             inputs: inputs.collect(),
             follows: run.followed_run().map(run_id),
             worker: run.required_worker().unwrap_or_default().to_owned(),
@@ -140,6 +149,18 @@ impl AssignedAttempt {
             item: CommandWithOrigin::from_leader(command),
         });
     }
+}
+
+/// Takes the encoded action of a task, with the values of a run in it. A parameter that is newer than the run has its default.
+fn fill_in_params(task: &mut TaskSpec, values: &[(String, String)]) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
+    if task.params.is_empty() {
+        return Ok((std::mem::take(&mut task.action.bytes), trigger_params(values)));
+    }
+    let values = with_param_defaults(&task.params, values);
+    Ok((
+        action_for_run(task, &values)?.encode_unchecked()?.bytes,
+        trigger_params(&values),
+    ))
 }
 
 /// Values of secrets, by name.

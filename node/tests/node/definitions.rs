@@ -134,6 +134,7 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
 async fn history_is_deleted_by_age_and_outcome() {
     let mut one = TestNode::start().await;
     let mut task = shell(manual(), "exit $SCHED_PARAM_CODE");
+    task.params.insert("CODE".to_owned(), Default::default());
     task.policy = vec![v1::Param::new("keep_finished", "10000")];
     let id = one.submit(task).await.unwrap().id;
     let mut last = v1::Run::default();

@@ -45,6 +45,7 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
     let mut one = TestNode::start().await;
     let (url, mut received) = start_webhook_server(["500 Broken", "200 OK", "204 No Content"]).await;
     let mut task = shell(manual(), "exit $SCHED_PARAM_CODE");
+    task.params.insert("CODE".to_owned(), Default::default());
     let notify = |event: &str| v1::Param::new("notify", format!("{event}={url}"));
     task.policy = vec![notify("failure"), notify("recovery")];
     let id = one.submit(task).await.unwrap().id;

@@ -83,6 +83,23 @@ pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Rejection> {
     })
 }
 
+/// Reads a role with its limits. Tasks without a namespace are those of `default`, as everywhere.
+fn rights_from_wire(
+    role: &str,
+    namespaces: Option<v1::AllowList>,
+    tasks: Option<v1::AllowList>,
+) -> Result<Rights, Rejection> {
+    let role: Role = role.parse().map_err(|problem| Rejection::invalid("role", problem))?;
+    Ok(Rights {
+        namespaces: match namespaces {
+            None if tasks.is_some() && role == Role::Runner => AllowList::from_names(["default"]),
+            namespaces => allow_list_from_wire("namespaces", namespaces)?,
+        },
+        tasks: allow_list_from_wire("tasks", tasks)?,
+        ..Rights::from_role(role)
+    })
+}
+
 /// Reads a token to create.
 ///
 /// # Errors
@@ -100,14 +117,10 @@ pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, 
         name: request.name,
         hash: secret_hash_from_wire(&request.secret_sha256)?,
         rights: Rights {
-            role: request
-                .role
-                .parse::<Role>()
-                .map_err(|problem| Rejection::invalid("role", problem))?,
-            namespaces: allow_list_from_wire("namespaces", request.namespaces)?,
             workers: allow_list_from_wire("workers", request.workers)?,
             queues: allow_list_from_wire("queues", request.queues)?,
             labels: allow_list_from_wire("labels", request.labels)?,
+            ..rights_from_wire(&request.role, request.namespaces, request.tasks)?
         },
         exchange,
         lifetime_ms: request.lifetime_ms,
@@ -123,6 +136,7 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
         name: token.name.clone(),
         role: rights.role.to_string(),
         namespaces: allow_list_to_wire(&rights.namespaces),
+        tasks: allow_list_to_wire(&rights.tasks),
         workers: allow_list_to_wire(&rights.workers),
         queues: allow_list_to_wire(&rights.queues),
         labels: allow_list_to_wire(&rights.labels),

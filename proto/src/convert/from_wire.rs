@@ -7,7 +7,7 @@ use sched_core::config::{Config, check_setting_key};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
-use sched_core::task::{NextRun, PolicySpec, TaskSpec, TaskState};
+use sched_core::task::{NextRun, ParamSpec, PolicySpec, TaskSpec, TaskState};
 use sched_core::{Rejection, Timestamp};
 
 /// The namespace and the zone that an empty text stands for.
@@ -64,7 +64,21 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
         policy: PolicySpec::parse(wire.policy.iter().map(|param| (&param.key, &param.value)))?,
         bounds: schedule_bounds(wire.bounds.unwrap_or_default())?,
         zone: wire.zone.filter(|zone| !zone.is_empty()),
+        params: wire
+            .params
+            .into_iter()
+            .map(|(name, spec)| (name, param_spec(spec)))
+            .collect(),
     })
+}
+
+fn param_spec(wire: v1::ParamSpec) -> ParamSpec {
+    ParamSpec {
+        help: wire.help,
+        default: wire.default,
+        choices: wire.choices,
+        pattern: wire.pattern,
+    }
 }
 
 /// The bounds of a task. The leader that accepts the task sets the seed of the jitter.

@@ -24,6 +24,16 @@ fn full_task_spec() -> TaskSpec {
         labels: BTreeMap::from([("team".into(), "a".into()), ("tier".into(), "1".into())]),
         owner: "ann".into(),
         description: "closes the books".into(),
+        params: [(
+            "SHOP".into(),
+            sched_core::task::ParamSpec {
+                help: "Shop".into(),
+                default: Some("eu".into()),
+                choices: vec!["eu".into()],
+                pattern: Some("e.".into()),
+            },
+        )]
+        .into(),
         schedule: schedules().remove(5),
         action: actions().remove(0).check_and_encode().expect("acceptable"),
         policy: PolicySpec::parse(POLICIES.iter().map(|policy| (policy.name, policy.example))).expect("acceptable"),

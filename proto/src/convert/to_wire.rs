@@ -17,7 +17,7 @@ use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
 };
 use sched_core::task::{
-    NextRun, OccurrenceOutcome, Policy, PolicyField, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
+    NextRun, OccurrenceOutcome, ParamSpec, Policy, PolicyField, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
 };
 
 /// A task's definition. An action that only a newer release knows is left out.
@@ -39,6 +39,20 @@ pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
             .collect(),
         bounds: (spec.bounds != Bounds::default()).then(|| schedule_bounds(&spec.bounds)),
         zone: spec.zone.clone(),
+        params: spec
+            .params
+            .iter()
+            .map(|(name, spec)| (name.clone(), param_spec(spec.clone())))
+            .collect(),
+    }
+}
+
+fn param_spec(spec: ParamSpec) -> v1::ParamSpec {
+    v1::ParamSpec {
+        help: spec.help,
+        default: spec.default,
+        choices: spec.choices,
+        pattern: spec.pattern,
     }
 }
 

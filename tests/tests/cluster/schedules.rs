@@ -110,7 +110,10 @@ fn time_zones_and_manual_tasks_work() {
         let reply = cluster.json(&[&["enqueue"], &nepal[..]].concat()).await?;
         ensure!(text(&reply, "next_run")?.ends_with("T18:45:00.000Z"), "{reply}");
 
-        let manual = cluster.enqueue(&["--manual", "--sample", "ok"]).await?.to_string();
+        let manual = cluster
+            .enqueue(&["--manual", "--params", r#"{"DAY": {}}"#, "--sample", "ok"])
+            .await?
+            .to_string();
         let task = cluster.json(&["get", &manual]).await?;
         ensure!(task["next_run"].is_null(), "{task}");
         let run = cluster.json(&["run", &manual, "--param", "DAY=monday"]).await?;

@@ -135,13 +135,21 @@ async fn check_public_pages(node: &Node, admin: &Token) -> Result<()> {
 #[test]
 fn token_role_limits_the_permitted_calls() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        for role in [Role::Viewer, Role::Submitter, Role::Operator, Role::Worker, Role::Node] {
+        for role in [
+            Role::Viewer,
+            Role::Runner,
+            Role::Submitter,
+            Role::Operator,
+            Role::Worker,
+            Role::Node,
+        ] {
             for is_limited in [false, true] {
                 if role == Role::Node && is_limited {
                     continue;
                 }
                 let token = token(cluster, role.as_str(), |request| {
                     request.namespaces = is_limited.then(|| allow_list(&["shop"])).flatten();
+                    request.tasks = allow_list(&["reindex"]).filter(|_| is_limited && role == Role::Runner);
                     request.uses = (role == Role::Node).then_some(1);
                 })
                 .await?;
@@ -199,7 +207,7 @@ fn tasks_of_other_namespaces_look_like_missing_ones() {
 }
 
 /// Uses a task and its run in every way, and returns the reasons for the refusals without their numbers.
-async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id: u64) -> Result<Vec<String>> {
+pub(crate) async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id: u64) -> Result<Vec<String>> {
     let by = Some(v1::task_ref::By::Id(id));
     let task = Some(v1::TaskRef { by });
     let run = Some(v1::RunId { task: id, number: 1 });
@@ -218,6 +226,10 @@ async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id: u64) -> R
         request: request(),
         run,
     };
+    let retry = v1::RetryRequest {
+        request: request(),
+        run,
+    };
     let logs = v1::LogsRequest {
         run,
         ..v1::LogsRequest::default()
@@ -228,11 +240,13 @@ async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id: u64) -> R
         api.dequeue(dequeue).await.map(drop),
         api.trigger(trigger).await.map(drop),
         api.cancel(cancel).await.map(drop),
+        api.retry(retry).await.map(drop),
         api.logs(logs).await.map(drop),
     ];
     let refusal = |outcome: Result<(), tonic::Status>| {
         let status = outcome.err().with_context(|| format!("task {id} was accepted"))?;
-        ensure!(status.code() == Code::NotFound, "{status:?}");
+        let lacks_role = status.message().contains("cannot dequeue");
+        ensure!(status.code() == Code::NotFound || lacks_role, "{status:?}");
         let message = status.message().replace(&format!("{id}:1"), "RUN");
         Ok(message.replace(&id.to_string(), "TASK"))
     };

@@ -17,6 +17,7 @@ mod requests;
 mod revocation;
 mod rotation;
 mod rules;
+mod runners;
 mod secrets;
 mod shares;
 mod webhooks;

@@ -44,6 +44,8 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
             "--name",
             "clean",
             "--manual",
+            "--params",
+            r#"{"WORD": {"default": ""}}"#,
             "--require",
             "role=web",
             "--each-worker",

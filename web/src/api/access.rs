@@ -68,10 +68,12 @@ struct CreateToken {
     /// Name of the token's user
     name: Option<String>,
     /// Role of the token
-    #[schemars(extend("enum" = ["viewer", "submitter", "operator", "admin", "worker"]))]
+    #[schemars(extend("enum" = ["viewer", "runner", "submitter", "operator", "admin", "worker"]))]
     role: String,
     /// Only these namespaces
     namespaces: Option<Vec<String>>,
+    /// Only the tasks with these names, for a runner; without `namespaces`, those of `default`
+    tasks: Option<Vec<String>>,
     /// Prefixes of worker names
     workers: Option<Vec<String>>,
     /// Queues that a worker may serve
@@ -95,6 +97,7 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
         secret_sha256: secret.hash().0.to_vec().into(),
         role: role.clone(),
         namespaces: read_allow_list(body.namespaces),
+        tasks: read_allow_list(body.tasks),
         workers: read_allow_list(body.workers),
         queues: read_allow_list(body.queues),
         labels: read_allow_list(body.labels),

@@ -303,7 +303,7 @@ async fn move_task(input: &ParsedRequest, request: MoveTask) -> HandlerResult {
 #[derive(Deserialize, JsonSchema, Default)]
 #[serde(default)]
 struct TriggerRunRequest {
-    /// Parameters, which the command gets as `SCHED_PARAM_*`
+    /// Values of the parameters that the task declares
     params: BTreeMap<String, String>,
 }
 

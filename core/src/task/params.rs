@@ -1,0 +1,29 @@
+//! Declared parameters: the values that a person may choose for one run. `sched-proto` checks them, because that needs regular expressions.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The declaration of a parameter. Its value is a text.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ParamSpec {
+    /// Explanation for the person who chooses the value.
+    pub help: String,
+    /// Value of runs that are given none. Without it, the parameter is required.
+    pub default: Option<String>,
+    /// Allowed values; empty for no such limit.
+    pub choices: Vec<String>,
+    /// Regular expression that must match the whole value.
+    pub pattern: Option<String>,
+}
+
+/// The parameters of a task, by name.
+pub type ParamSpecs = BTreeMap<String, ParamSpec>;
+
+/// Returns the values of the declared parameters: the given ones, or else the defaults.
+pub fn with_param_defaults(declared: &ParamSpecs, given: &[(String, String)]) -> Vec<(String, String)> {
+    let pair = |(name, spec): (&String, &ParamSpec)| {
+        let value = given.iter().find(|(key, _)| key == name).map(|(_, value)| value);
+        Some((name.clone(), value.or(spec.default.as_ref())?.clone()))
+    };
+    declared.iter().filter_map(pair).collect()
+}

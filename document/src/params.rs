@@ -1,0 +1,92 @@
+//! Declarations of parameters as people write them.
+
+use sched_core::Rejection;
+use sched_core::task::{ParamSpec, ParamSpecs};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(
+    default,
+    deny_unknown_fields,
+    expecting = "a mapping with help, default, and choices or pattern"
+)]
+pub(crate) struct Declaration {
+    /// Explanation for the person who chooses the value
+    #[serde(skip_serializing_if = "String::is_empty")]
+    help: String,
+    /// Value of runs that are given none; without it, the parameter is required
+    #[serde(skip_serializing_if = "Option::is_none")]
+    default: Option<String>,
+    /// Allowed values
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    choices: Vec<String>,
+    /// Regular expression that must match the whole value
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pattern: Option<String>,
+}
+
+/// The field `params`. `NAME:` without a mapping declares a required text.
+pub(crate) type Declarations = Option<BTreeMap<String, Option<Declaration>>>;
+
+/// Reads the field from its JSON text, which is empty if the field is absent.
+pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
+    if json.is_empty() {
+        return Ok(ParamSpecs::new());
+    }
+    let example = r#"for example {"LIMIT": {"default": "100"}}"#;
+    let json: serde_json::Value = serde_json::from_slice(json).map_err(|error| {
+        Rejection::invalid(
+            "params",
+            format!(
+                "{:.80} is not JSON ({error}); expected {example}",
+                String::from_utf8_lossy(json)
+            ),
+        )
+    })?;
+    let declared: Declarations = serde_path_to_error::deserialize(json).map_err(|error| {
+        let field = format!("params.{}", error.path());
+        Rejection::invalid(field.trim_end_matches('.'), format!("{}; {example}", error.inner()))
+    })?;
+    let specs = declared.into_iter().flatten().map(|(name, declared)| {
+        let Declaration {
+            help,
+            default,
+            choices,
+            pattern,
+        } = declared.unwrap_or_default();
+        (
+            name,
+            ParamSpec {
+                help,
+                default,
+                choices,
+                pattern,
+            },
+        )
+    });
+    Ok(specs.collect())
+}
+
+/// Writes the field as JSON, unless there are no parameters.
+pub(crate) fn write(specs: &ParamSpecs) -> Option<serde_json::Value> {
+    let declared = specs.iter().map(|(name, spec)| {
+        let ParamSpec {
+            help,
+            default,
+            choices,
+            pattern,
+        } = spec.clone();
+        (
+            name,
+            Declaration {
+                help,
+                default,
+                choices,
+                pattern,
+            },
+        )
+    });
+    (!specs.is_empty()).then(|| serde_json::json!(declared.collect::<BTreeMap<_, _>>()))
+}

@@ -1,0 +1,274 @@
+//! Parameters of tasks: their declarations, their values, and their places in an action.
+//!
+//! The placeholder `{param:NAME}` stands for one whole value, so there are no templates and no rules for quoting. It never stands for the
+//! program, image, user, folder, host, path or recipient: the rules of a namespace hold for all values.
+//!
+//! The leader checks the values when a run is asked for, and again when it fills in the action for a worker. The task may have changed in
+//! between, and a follower gets values that only another task has checked.
+
+use crate::action::Action;
+use crate::pattern::compile_value_pattern;
+use bytes::Bytes;
+use sched_core::Rejection;
+use sched_core::task::{ParamSpec, ParamSpecs, ScheduleKind, TaskSpec, with_param_defaults};
+use sched_core::text::{closest_match, truncate_for_message};
+use sched_core::validate::{validate_name, validate_text, validate_trigger_params};
+use std::sync::LazyLock;
+
+/// More choices do not fit a list in a form.
+const CHOICES_MAX: usize = 100;
+/// Each placeholder can grow to the size of a value.
+const PLACEHOLDERS_MAX: usize = 100;
+/// Programs whose first operand is code.
+const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "fish", "ksh", "zsh"];
+
+// The expression is constant, and tests use it.
+static PLACEHOLDER: LazyLock<regex::bytes::Regex> =
+    LazyLock::new(|| regex::bytes::Regex::new(r"(?-u)\{param: ?(\w{1,64})\}").expect("a valid expression"));
+
+/// Checks the declarations of a task, and the placeholders in its action.
+///
+/// # Errors
+/// Names the field of a task document, and what would be accepted.
+pub fn check_declarations(task: &TaskSpec) -> Result<(), Rejection> {
+    let defaults = task.params.iter();
+    let defaults = defaults.map(|(name, spec)| (name.clone(), spec.default.clone().unwrap_or_default()));
+    validate_trigger_params(&defaults.collect::<Vec<_>>())?;
+    let kind = ScheduleKind::from_schedule(&task.schedule);
+    for (name, spec) in &task.params {
+        let field = format!("params.{name}");
+        check_declaration(&field, spec)?;
+        if spec.default.is_none() && !matches!(kind, ScheduleKind::Manual | ScheduleKind::Chained) {
+            let problem = "needs a default, because the task starts by itself; add one, or use `schedule.manual`";
+            return Err(Rejection::invalid(field, problem));
+        }
+    }
+    if !PLACEHOLDER.is_match(&task.action.bytes) {
+        return Ok(());
+    }
+    let blanks = task.params.keys().map(|name| (name.clone(), String::new()));
+    let rest = fill(task, &blanks.collect::<Vec<_>>())?.encode_unchecked()?.bytes;
+    let names = PLACEHOLDER.captures_iter(&rest);
+    let mut names = names.map(|found| String::from_utf8_lossy(&found[1]).into_owned());
+    names.find(|name| task.params.contains_key(name)).map_or(Ok(()), |name| {
+        let problem = format!(
+            "{{param:{name}}} must be a whole argument, variable, header, query value, JSON string, input, subject or mail text; \
+             it cannot be the program, and a shell script reads \"$SCHED_PARAM_{name}\""
+        );
+        Err(Rejection::invalid("action", problem))
+    })
+}
+
+fn check_declaration(field: &str, spec: &ParamSpec) -> Result<(), Rejection> {
+    let invalid = |part: &str, problem: String| Rejection::invalid(format!("{field}.{part}"), problem);
+    validate_text(&format!("{field}.help"), &spec.help)?;
+    if spec.choices.len() > CHOICES_MAX {
+        return Err(invalid(
+            "choices",
+            format!("{} given, at most {CHOICES_MAX}", spec.choices.len()),
+        ));
+    }
+    for choice in &spec.choices {
+        validate_name(&format!("{field}.choices"), choice)?;
+    }
+    if let Some(pattern) = &spec.pattern {
+        if !spec.choices.is_empty() {
+            return Err(invalid(
+                "pattern",
+                "is given together with choices; leave one of them out".to_owned(),
+            ));
+        }
+        validate_name(&format!("{field}.pattern"), pattern)?;
+        compile_value_pattern(pattern).map_err(|problem| invalid("pattern", problem))?;
+    }
+    let checked = spec.default.as_ref().map_or(Ok(()), |value| check_value(spec, value));
+    checked.map_err(|problem| invalid("default", problem))
+}
+
+/// The error leaves out the value: it can become the reason of a run, which viewers read.
+fn check_value(spec: &ParamSpec, value: &String) -> Result<(), String> {
+    match (&spec.pattern, spec.choices.as_slice()) {
+        (Some(pattern), _) if !compile_value_pattern(pattern)?.is_match(value.as_bytes()) => {
+            Err(format!("the value does not match {pattern}"))
+        }
+        (None, []) if value.starts_with('-') => {
+            Err("the value begins with -, like an option; only choices or a pattern can allow that".to_owned())
+        }
+        (None, choices @ [_, ..]) if !choices.contains(value) => Err(format!(
+            "the value is not one of {}",
+            truncate_for_message(&choices.join(", "))
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the values with which a caller asks for a run.
+///
+/// # Errors
+/// Names the parameter that is unknown, missing or wrong.
+pub fn check_request(task: &TaskSpec, given: &[(String, String)]) -> Result<(), Rejection> {
+    for (index, (name, _)) in given.iter().enumerate() {
+        let field = format!("params.{name}");
+        if !task.params.contains_key(name) {
+            return Err(Rejection::invalid(field, describe_unknown(&task.params, name)));
+        }
+        if given[..index].iter().any(|(other, _)| other == name) {
+            return Err(Rejection::invalid(field, "is given twice"));
+        }
+    }
+    if task.params.is_empty() {
+        return Ok(());
+    }
+    let values = with_param_defaults(&task.params, given);
+    validate_trigger_params(&values)?;
+    action_for_run(task, &values)?.check_and_encode().map(drop)
+}
+
+/// Returns the action of a task with the values of a run.
+///
+/// # Errors
+/// The run lacks a value, or has one that the task does not allow.
+pub fn action_for_run(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejection> {
+    for (name, spec) in &task.params {
+        let checked = match values.iter().find(|(key, _)| key == name) {
+            None => Err("is required, and the run has no value for it".to_owned()),
+            Some((_, value)) if Some(value) == spec.default.as_ref() => Ok(()),
+            Some((_, value)) => check_value(spec, value),
+        };
+        checked.map_err(|problem| Rejection::invalid(format!("params.{name}"), problem))?;
+    }
+    fill(task, values)
+}
+
+fn describe_unknown(declared: &ParamSpecs, name: &str) -> String {
+    let known: Vec<&str> = declared.keys().map(String::as_str).collect();
+    match closest_match(name, &known) {
+        Some(meant) => format!("the task has no parameter {name}; did you mean {meant}?"),
+        None if known.is_empty() => format!("the task has no parameters; declare {name} under `params`"),
+        None => format!("the task has no parameter {name}; it has {}", known.join(", ")),
+    }
+}
+
+/// Replaces the placeholders that stand in allowed places.
+fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejection> {
+    let mut action = Action::decode(&task.action.bytes)?;
+    let mut filler = Filler {
+        values,
+        names: Vec::new(),
+    };
+    match &mut action {
+        Action::Command(command) => {
+            filler.fill_arguments(command.argv.iter_mut());
+            filler.fill_texts(command.env.values_mut());
+            filler.fill_content(&mut command.stdin);
+        }
+        Action::Container(container) => {
+            filler.fill_arguments(container.entrypoint.iter_mut().chain(&mut container.command));
+            filler.fill_texts(container.env.values_mut());
+        }
+        Action::Http(http) => {
+            filler.fill_query(&mut http.url);
+            let headers = http
+                .headers
+                .iter_mut()
+                .filter(|header| !header.name.eq_ignore_ascii_case("host"));
+            filler.fill_texts(headers.map(|header| &mut header.value));
+            filler.fill_content(&mut http.body);
+        }
+        Action::Mail(mail) => filler.fill_texts([&mut mail.subject, &mut mail.text]),
+        Action::Worker(worker) => filler.fill_content(&mut worker.payload),
+        Action::Sample(_) | Action::Kubernetes(_) => {}
+    }
+    if filler.names.len() > PLACEHOLDERS_MAX {
+        let problem = format!("has {} placeholders, at most {PLACEHOLDERS_MAX}", filler.names.len());
+        return Err(Rejection::invalid("action", problem));
+    }
+    match filler.names.iter().find(|name| !task.params.contains_key(*name)) {
+        Some(name) => Err(Rejection::invalid("action", describe_unknown(&task.params, name))),
+        None => Ok(action),
+    }
+}
+
+/// Replaces placeholders by values. It never reads a value again, so a value cannot act as a placeholder.
+struct Filler<'a> {
+    values: &'a [(String, String)],
+    /// The name in each placeholder so far.
+    names: Vec<String>,
+}
+
+impl<'a> Filler<'a> {
+    /// Returns the value for a text that is exactly one placeholder.
+    fn value_for(&mut self, text: &[u8]) -> Option<&'a str> {
+        let found = PLACEHOLDER
+            .captures(text)
+            .filter(|found| found[0].len() == text.len())?;
+        self.names.push(String::from_utf8_lossy(&found[1]).into_owned());
+        let (_, value) = self.values.iter().find(|(name, _)| name.as_bytes() == &found[1])?;
+        (self.names.len() <= PLACEHOLDERS_MAX).then_some(value)
+    }
+
+    fn fill_texts<'t>(&mut self, texts: impl IntoIterator<Item = &'t mut String>) {
+        for text in texts {
+            if let Some(value) = self.value_for(text.as_bytes()) {
+                value.clone_into(text);
+            }
+        }
+    }
+
+    /// Fills all words but the program and the script of a shell.
+    fn fill_arguments<'t>(&mut self, words: impl Iterator<Item = &'t mut String>) {
+        let (mut has_shell, mut awaits_script, mut is_option_value) = (false, false, false);
+        for (index, word) in words.enumerate() {
+            if awaits_script {
+                let is_option = word.starts_with(['-', '+']);
+                awaits_script = is_option || is_option_value;
+                // As in `-o pipefail`.
+                is_option_value = is_option && word.ends_with(['o', 'O']);
+            } else if !has_shell && word.rsplit('/').next().is_some_and(|name| SHELLS.contains(&name)) {
+                (has_shell, awaits_script) = (true, true);
+            } else if index > 0 {
+                self.fill_texts([word]);
+            }
+        }
+    }
+
+    fn fill_query(&mut self, url: &mut String) {
+        let Some((base, query)) = url.split_once('?') else {
+            return;
+        };
+        let pairs = query.split('&').map(|pair| {
+            let filled = pair.split_once('=').and_then(|(key, text)| {
+                let value = self.value_for(text.as_bytes())?;
+                let encoded: String = url::form_urlencoded::byte_serialize(value.as_bytes()).collect();
+                Some(format!("{key}={}", encoded.replace('+', "%20")))
+            });
+            filled.unwrap_or_else(|| pair.to_owned())
+        });
+        *url = format!("{base}?{}", pairs.collect::<Vec<_>>().join("&"));
+    }
+
+    /// Fills a whole content, or the strings of a JSON text. The rest of the text stays as it is, with its order and its numbers.
+    fn fill_content(&mut self, content: &mut Bytes) {
+        // The expression is constant, and tests use it.
+        static STRING: LazyLock<regex::bytes::Regex> = LazyLock::new(|| {
+            regex::bytes::Regex::new(r#"(?-u)"((?:[^"\\]|\\.)*)"(\s*:)?"#).expect("a valid expression")
+        });
+        if let Some(value) = self.value_for(content) {
+            *content = Bytes::copy_from_slice(value.as_bytes());
+        } else if PLACEHOLDER.is_match(content) && serde_json::from_slice::<serde_json::Value>(content).is_ok() {
+            let filled = STRING.replace_all(content, |found: &regex::bytes::Captures<'_>| {
+                let is_key = found.get(2).is_some();
+                let value = if is_key { None } else { self.value_for(&found[1]) };
+                value.map_or_else(
+                    || found[0].to_vec(),
+                    |value| serde_json::Value::from(value).to_string().into_bytes(),
+                )
+            });
+            *content = filled.into_owned().into();
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
+mod tests;
