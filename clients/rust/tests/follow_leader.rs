@@ -416,7 +416,7 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
             data,
             attempt: 1,
             end,
-            tail_only: false,
+            ..Default::default()
         });
         Ok(if end {
             vec![chunk]

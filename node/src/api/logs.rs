@@ -16,6 +16,7 @@ use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::LOGS_CHUNK_BYTES_MAX;
 use sched_proto::v1::{FailureKind, LogsChunk, LogsRequest};
 use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus};
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +138,7 @@ impl Reader {
                     // Without `follow`, an empty chunk means that all current output was read.
                     let end = chunk.end || (!self.follow && chunk.data.is_empty());
                     if end || !chunk.data.is_empty() {
-                        self.send(attempt, chunk.offset, chunk.data, end, false).await?;
+                        self.forward(attempt, chunk, end).await;
                     }
                     if end {
                         return Ok(());
@@ -157,25 +158,32 @@ impl Reader {
         }
     }
 
-    /// Sends the last bytes, then continues if following. It reads all output, because the worker does not tell its size.
+    /// Sends the last bytes, then continues if following. It jumps there if the worker tells the size; others keep little output.
     async fn send_tail(&self, bytes: u64) -> Result<(), Status> {
         let attempt = self.wait_for_attempt().await?;
-        let keep = usize::try_from(bytes).unwrap_or(usize::MAX);
-        let (mut offset, mut kept, mut ended) = (0, Vec::new(), attempt == 0);
+        let (mut offset, mut kept, mut ended) = (0, VecDeque::new(), attempt == 0);
+        let mut first_size = None;
         while !ended {
             match self.read(attempt, offset, false).await? {
                 OutputPiece::Chunk(chunk) => {
-                    offset = chunk.next_offset.max(chunk.offset + chunk.data.len() as u64);
+                    // Later sizes do not count, because a fast writer would never be caught up with.
+                    let size = *first_size.get_or_insert(chunk.size);
+                    let end = chunk.offset.max(offset).saturating_add(chunk.data.len() as u64);
+                    offset = chunk.next_offset.max(end).max(size.saturating_sub(bytes));
                     ended = chunk.end;
                     if chunk.data.is_empty() {
                         break;
                     }
-                    kept.extend_from_slice(&chunk.data);
-                    let over = kept.len().saturating_sub(keep);
-                    kept.drain(..over);
+                    kept.push_back(chunk);
+                    drop_output_before(&mut kept, offset.max(size).saturating_sub(bytes));
+                    if (1..=offset).contains(&size) {
+                        break;
+                    }
                 }
                 OutputPiece::Record { output, tail_only } => {
-                    let from = output.len().saturating_sub(keep);
+                    let from = output
+                        .len()
+                        .saturating_sub(usize::try_from(bytes).unwrap_or(usize::MAX));
                     let offset = if tail_only { 0 } else { from as u64 };
                     return self.send(attempt, offset, output.slice(from..), true, tail_only).await;
                 }
@@ -183,21 +191,32 @@ impl Reader {
             }
         }
         let ended = ended || !self.follow;
-        let start = offset.saturating_sub(kept.len() as u64);
-        let mut rest = Bytes::from(kept);
-        let mut at = start;
-        while rest.len() > LOGS_CHUNK_BYTES_MAX {
-            let part = rest.split_to(LOGS_CHUNK_BYTES_MAX);
-            let next = at + part.len() as u64;
-            self.send(attempt, at, part, false, false).await?;
-            at = next;
+        if kept.is_empty() {
+            self.send(attempt, offset, Bytes::new(), ended, false).await?;
         }
-        self.send(attempt, at, rest, ended, false).await?;
+        while let Some(chunk) = kept.pop_front() {
+            self.forward(attempt, chunk, ended && kept.is_empty()).await;
+        }
         if ended {
             Ok(())
         } else {
             self.send_from_offset(offset).await
         }
+    }
+
+    /// Passes a worker's chunk on to the reader.
+    async fn forward(&self, attempt: u32, chunk: OutputChunk, end: bool) {
+        let chunk = LogsChunk {
+            offset: chunk.offset,
+            data: chunk.data,
+            attempt,
+            end,
+            tail_only: false,
+            line: chunk.line,
+            times: chunk.times,
+        };
+        // The caller notices when the reader is gone.
+        let _ = self.tx.send(Ok(chunk)).await;
     }
 
     async fn send(&self, attempt: u32, offset: u64, data: Bytes, end: bool, tail_only: bool) -> Result<(), Status> {
@@ -207,6 +226,8 @@ impl Reader {
             attempt,
             end,
             tail_only,
+            line: (offset == 0 && !tail_only).into(),
+            times: Vec::new(),
         };
         // The caller notices when the reader is gone.
         let _ = self.tx.send(Ok(chunk)).await;
@@ -324,7 +345,23 @@ impl Reader {
             chunk.next_offset = chunk.offset + chunk.data.len() as u64;
             chunk.end = false;
         }
+        if chunk.offset == 0 {
+            chunk.line = 1;
+        }
         Ok(chunk)
+    }
+}
+
+/// Removes the bytes before an offset from ascending chunks.
+fn drop_output_before(chunks: &mut VecDeque<OutputChunk>, offset: u64) {
+    chunks.retain(|chunk| chunk.offset.saturating_add(chunk.data.len() as u64) > offset);
+    if let Some(first) = chunks.front_mut().filter(|first| first.offset < offset) {
+        let dropped = first.data.split_to((offset - first.offset) as usize);
+        first.offset = offset;
+        if first.line > 0 {
+            let lines = dropped.iter().filter(|byte| **byte == b'\n').count();
+            first.line = first.line.saturating_add(lines as u64);
+        }
     }
 }
 

@@ -120,7 +120,7 @@ fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
 }
 
 /// When a file was last written; files whose age is not known are the first to go.
-fn modified_at(meta: &Metadata) -> Timestamp {
+pub(super) fn modified_at(meta: &Metadata) -> Timestamp {
     let since = meta
         .modified()
         .ok()

@@ -3,6 +3,7 @@
 //! ```text
 //! output/<task>/<run>.<attempt>.log           the first half of what an attempt may keep
 //! output/<task>/<run>.<attempt>.more/<start>  later pieces, each named by the offset it begins at; the two newest are kept
+//! output/<task>/<run>.<attempt>.marks/<start> line numbers and times of each of these files
 //! ```
 //!
 //! An attempt that writes nothing has no file. One that writes too much keeps its beginning and its end: the beginning says what it was
@@ -11,6 +12,7 @@
 //! Values of secrets are replaced before anything is written or reported.
 
 mod index;
+mod marks;
 mod read;
 mod store;
 mod writer;
@@ -81,6 +83,14 @@ impl OutputId {
     fn rotated_files_dir(self, root: &Path) -> PathBuf {
         self.task_dir(root)
             .join(format!("{}.{}.more", self.run.number, self.attempt))
+    }
+
+    fn marks_dir(self, root: &Path) -> PathBuf {
+        self.head_path(root).with_extension("marks")
+    }
+
+    fn marks_path(self, root: &Path, start: u64) -> PathBuf {
+        self.marks_dir(root).join(start.to_string())
     }
 
     fn rotated_file_path(self, root: &Path, start: u64) -> PathBuf {

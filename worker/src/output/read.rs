@@ -1,7 +1,8 @@
 //! Reads a piece of an attempt's output, from the files.
 
-use super::OutputId;
+use super::{OutputId, marks};
 use bytes::Bytes;
+use sched_proto::v1::OutputTime;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -19,6 +20,12 @@ pub struct OutputChunk {
     pub next_offset: u64,
     /// The attempt has ended and nothing follows.
     pub end: bool,
+    /// Bytes written so far, dropped ones included; 0 if unknown.
+    pub size: u64,
+    /// Number of the line in which it begins, from 1; 0 if unknown.
+    pub line: u64,
+    /// When it was written.
+    pub times: Vec<OutputTime>,
 }
 
 /// Why there is no piece.
@@ -52,11 +59,15 @@ fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)
 }
 
 /// What was read.
+#[derive(Default)]
 pub(super) struct FileChunk {
     pub(super) from: u64,
     pub(super) data: Vec<u8>,
     /// Nothing on disk follows.
     pub(super) last: bool,
+    pub(super) size: u64,
+    pub(super) line: u64,
+    pub(super) times: Vec<OutputTime>,
 }
 
 /// Reads up to `limit` bytes from `offset`, not past `len` (of an attempt under way) and not across a gap. `None` means that nothing
@@ -86,9 +97,23 @@ pub(super) fn read(
         file.seek(SeekFrom::Start(from - start))?;
         // Bounded by `limit`, which the caller bounds.
         let mut data = Vec::with_capacity(usize::try_from(take).unwrap_or(0));
+        // Output without its marks is still worth reading.
+        let (line, times) =
+            marks::locate(&id.marks_path(root, start), (&file, start), (from, from + take)).unwrap_or_default();
         file.take(take).read_to_end(&mut data)?;
         let last = from + take == end && files.peek().is_none();
-        return Ok(Some(FileChunk { from, data, last }));
+        let newest_end = files
+            .next_back()
+            .and_then(|(start, path)| Some(start + path.metadata().ok()?.len()));
+        let size = len.or(newest_end).unwrap_or(end);
+        return Ok(Some(FileChunk {
+            from,
+            data,
+            last,
+            size,
+            line,
+            times,
+        }));
     }
     Ok(None)
 }
@@ -101,6 +126,7 @@ pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
     };
     // The head last: what has no head is not found again by the next start.
     absent_is_fine(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
+    absent_is_fine(std::fs::remove_dir_all(id.marks_dir(root)))?;
     absent_is_fine(std::fs::remove_file(id.head_path(root)))?;
     // Fails while others are in it, as it should.
     let _ = std::fs::remove_dir(id.task_dir(root));

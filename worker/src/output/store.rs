@@ -73,6 +73,10 @@ impl OutputStore {
         &self.root
     }
 
+    pub(super) fn now(&self) -> Timestamp {
+        self.clock.wall_clock_time()
+    }
+
     pub(super) fn limits(&self) -> &OutputLimits {
         &self.limits
     }
@@ -133,8 +137,8 @@ impl OutputStore {
         // Without anything: not yet written, or nothing left.
         let found = found.unwrap_or(read::FileChunk {
             from: offset,
-            data: Vec::new(),
             last: true,
+            ..Default::default()
         });
         Ok(OutputChunk {
             attempt: id.attempt,
@@ -142,6 +146,9 @@ impl OutputStore {
             next_offset: found.from + found.data.len() as u64,
             data: Bytes::from(found.data),
             end: found.last && len.is_none(),
+            size: found.size,
+            line: found.line,
+            times: found.times,
         })
     }
 

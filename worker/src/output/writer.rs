@@ -1,5 +1,6 @@
 //! Writes the output of one attempt.
 
+use super::marks::{MARK_DISTANCE_BYTES, Mark, MarkWriter, count_line_ends};
 use super::store::OutputStore;
 use super::{OutputId, OutputLimits, SecretRedactor};
 use sched_core::RunId;
@@ -35,6 +36,12 @@ pub struct OutputWriter {
     kept: u64,
     /// Starts of the pieces after the head that are still there, with their sizes.
     pieces: VecDeque<(u64, u64)>,
+    /// The marks of the open file.
+    marks: MarkWriter,
+    /// Line ends written in all.
+    lines: u64,
+    /// The bytes come again after a restart of the worker, so their times are unknown.
+    is_replaying: bool,
     tail: ReportedOutput,
     failed: bool,
     /// Replaces secrets.
@@ -58,6 +65,9 @@ impl OutputWriter {
             kept: 0,
             pieces: VecDeque::new(),
             tail: ReportedOutput::default(),
+            marks: MarkWriter::default(),
+            lines: 0,
+            is_replaying: false,
             failed: false,
             mask: None,
             is_detached: false,
@@ -78,12 +88,18 @@ impl OutputWriter {
     }
 
     /// Deletes what an earlier life of the worker has written of this attempt, because all of it comes again.
-    pub(crate) async fn delete_previous_output(&self) {
+    pub(crate) async fn delete_previous_output(&mut self) {
+        self.is_replaying = true;
         let (store, id) = (self.store.clone(), self.id);
         let deleted = tokio::task::spawn_blocking(move || super::read::delete(store.root(), id)).await;
         if let Ok(Err(e)) = deleted {
             tracing::warn!(run = %id.run, attempt = id.attempt, error = %e, "the earlier output of an attempt cannot be deleted");
         }
+    }
+
+    /// Notes that all earlier output has come again, so that further lines get their times.
+    pub(crate) fn end_replay(&mut self) {
+        self.is_replaying = false;
     }
 
     /// Leaves out bytes that are lost, so that later ones keep their offsets.
@@ -151,12 +167,20 @@ impl OutputWriter {
             if self.file.as_ref().is_none_or(|(_, end)| *end == self.len) {
                 let opened = self.next_file().await?;
                 self.file = Some(opened);
+                self.marks = MarkWriter::new(self.id.marks_path(self.store.root(), self.len));
             }
             let Some((file, end)) = &mut self.file else {
                 return Ok(());
             };
-            let room = usize::try_from(*end - self.len).unwrap_or(usize::MAX);
+            let room = usize::try_from((*end - self.len).min(MARK_DISTANCE_BYTES)).unwrap_or(usize::MAX);
             let (now, rest) = bytes.split_at(room.min(bytes.len()));
+            let mark = Mark {
+                offset: self.len,
+                lines_before: self.lines,
+                unix_ms: (!self.is_replaying).then(|| self.store.now().as_millis()),
+            };
+            self.marks.write_if_due(mark).await?;
+            self.lines += count_line_ends(now);
             file.write_all(now).await?;
             // The file type buffers; without this a reader would see less than `len`.
             file.flush().await?;
@@ -181,6 +205,7 @@ impl OutputWriter {
             && let Some((start, size)) = self.pieces.pop_front()
         {
             tokio::fs::remove_file(self.id.rotated_file_path(root, start)).await?;
+            tokio::fs::remove_file(self.id.marks_path(root, start)).await?;
             self.kept -= size;
         }
         let file = create(self.id.rotated_file_path(root, self.len)).await?;
@@ -201,7 +226,7 @@ impl Drop for OutputWriter {
 }
 
 /// Creates a file with its folder. The folder may be pruned between the two steps, so there are two tries.
-async fn create(path: PathBuf) -> std::io::Result<File> {
+pub(super) async fn create(path: PathBuf) -> std::io::Result<File> {
     match File::create(&path).await {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
         other => return other,

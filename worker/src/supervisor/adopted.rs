@@ -75,7 +75,10 @@ impl SupervisorManager {
                     offset = from + bytes.len() as u64;
                     Duration::ZERO
                 }
-                _ if is_supervised => ATTEMPT_FILE_POLL_INTERVAL,
+                _ if is_supervised => {
+                    output.end_replay();
+                    ATTEMPT_FILE_POLL_INTERVAL
+                }
                 Ok(None) => break,
                 Err(e) => {
                     let note = format!("sched: the rest of the output cannot be read: {e}\n");

@@ -57,7 +57,7 @@ async fn write(store: &Arc<OutputStore>, run: RunId, attempt: u32, bytes: &[u8])
     writer.finish().await
 }
 
-/// All files below a folder. What is deleted meanwhile is not among them.
+/// All files with output below a folder. What is deleted meanwhile is not among them.
 fn files(dir: &Path) -> Vec<String> {
     let mut names = Vec::new();
     let entries = match std::fs::read_dir(dir) {
@@ -66,6 +66,7 @@ fn files(dir: &Path) -> Vec<String> {
     };
     for entry in entries.map(Result::unwrap) {
         match entry.file_type().unwrap().is_dir() {
+            true if entry.path().extension().is_some_and(|ending| ending == "marks") => {}
             true => names.extend(files(&entry.path())),
             false => names.push(entry.path().display().to_string()),
         }
@@ -98,6 +99,24 @@ async fn oversized_output_keeps_its_beginning_and_its_end() {
     );
     assert_eq!(store.bytes_kept(), 4000 + 2500);
     assert_eq!(files(dir.path()).len(), 3);
+}
+
+#[tokio::test]
+async fn any_offset_has_its_line_number_also_after_dropped_output() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(dir.path(), limits(800_000));
+    let all: String = (1..=200_000).map(|line| format!("{line:09}\n")).collect();
+    write(&store, run(1, 1), 1, all.as_bytes()).await;
+    for offset in (0..2_000_000).step_by(33_333) {
+        let chunk = read(&store, run(1, 1), 1, offset).await;
+        assert_eq!(
+            (chunk.line, chunk.size),
+            (chunk.offset / 10 + 1, 2_000_000),
+            "at {offset}"
+        );
+    }
+    let marks = files(&dir.path().join("output/1/1.1.marks"));
+    assert_eq!(marks.len(), 3, "marks are dropped with their file");
 }
 
 #[tokio::test]

@@ -363,7 +363,7 @@ impl AttemptOutput {
                     next_offset: piece.next_offset,
                     end: piece.end,
                     attempt_number,
-                    reason: String::new(),
+                    ..Default::default()
                 };
             }
             written.set(self.written.notified());

@@ -1,0 +1,186 @@
+//! Line numbers and times of an output file, kept beside it, so that a reader can begin anywhere.
+//!
+//! A mark says how many lines precede an offset, and when the bytes from there to the next mark were written. Most attempts write a little
+//! within one second. Their file gets no marks: it begins with line 1, and its own time is that of all lines.
+
+use super::index::modified_at;
+use super::writer::create;
+use sched_proto::v1::OutputTime;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use tokio::io::AsyncWriteExt;
+
+/// Bytes after which a mark is due. A reader counts the lines from the last mark on.
+pub(super) const MARK_DISTANCE_BYTES: u64 = 64 * 1024;
+/// Precision of times.
+const MARK_DISTANCE_MS: u64 = 1000;
+/// Marks with a time for each file: 1.5 MiB, or a line every second for 18 hours. Later lines of that file have no time.
+const TIMED_MARKS_MAX: u32 = 65_536;
+/// Times in one chunk, so that they add less than 100 KiB to a message.
+const CHUNK_TIMES_MAX: usize = 4096;
+const MARK_BYTES: u64 = 24;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mark {
+    pub(super) offset: u64,
+    pub(super) lines_before: u64,
+    pub(super) unix_ms: Option<i64>,
+}
+
+impl Mark {
+    fn encode(self) -> impl Iterator<Item = u8> {
+        let numbers = [
+            self.offset,
+            self.lines_before,
+            self.unix_ms.unwrap_or(0).cast_unsigned(),
+        ];
+        numbers.into_iter().flat_map(u64::to_le_bytes)
+    }
+
+    fn read(file: &File, index: u64) -> io::Result<Self> {
+        let mut numbers = [[0; 8]; 3];
+        file.read_exact_at(numbers.as_flattened_mut(), index * MARK_BYTES)?;
+        let [offset, lines_before, unix_ms] = numbers.map(u64::from_le_bytes);
+        Ok(Self {
+            offset,
+            lines_before,
+            unix_ms: (unix_ms > 0).then_some(unix_ms.cast_signed()),
+        })
+    }
+}
+
+/// Writes the marks of one output file.
+#[derive(Default)]
+pub(super) struct MarkWriter {
+    path: PathBuf,
+    file: Option<tokio::fs::File>,
+    last: Option<Mark>,
+    count: u32,
+}
+
+impl MarkWriter {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self {
+            path,
+            ..Self::default()
+        }
+    }
+
+    /// Writes a mark for the bytes that follow, if one is due.
+    pub(super) async fn write_if_due(&mut self, mut mark: Mark) -> io::Result<()> {
+        mark.unix_ms = mark.unix_ms.filter(|_| self.count < TIMED_MARKS_MAX);
+        let is_near = |last: Mark| {
+            mark.offset - last.offset < MARK_DISTANCE_BYTES
+                && mark.unix_ms.unwrap_or(0).abs_diff(last.unix_ms.unwrap_or(0)) < MARK_DISTANCE_MS
+        };
+        if self.last.is_some_and(is_near) {
+            return Ok(());
+        }
+        let unwritten = self.last.replace(mark).filter(|_| self.file.is_none());
+        self.count += 1;
+        if mark.offset == 0 && mark.unix_ms.is_some() {
+            return Ok(());
+        }
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(create(self.path.clone()).await?),
+        };
+        let bytes: Vec<u8> = unwritten.into_iter().chain([mark]).flat_map(Mark::encode).collect();
+        file.write_all(&bytes).await?;
+        file.flush().await
+    }
+}
+
+pub(super) fn count_line_ends(bytes: &[u8]) -> u64 {
+    memchr::memchr_iter(b'\n', bytes).count() as u64
+}
+
+/// Returns the number of the line at `from`, and the times up to `to`. `output` is the file that begins at `start`.
+///
+/// # Errors
+/// The marks are missing or damaged.
+pub(super) fn locate(
+    marks: &Path,
+    (output, start): (&File, u64),
+    (from, to): (u64, u64),
+) -> io::Result<(u64, Vec<OutputTime>)> {
+    let marks = match File::open(marks) {
+        Ok(file) if file.metadata()?.len() > 0 => read_range(&file, from, to)?,
+        _ => vec![Mark {
+            offset: 0,
+            lines_before: 0,
+            unix_ms: Some(modified_at(&output.metadata()?).as_millis()),
+        }],
+    };
+    let nearby = start.max(from.saturating_sub(2 * MARK_DISTANCE_BYTES))..=from;
+    let first = marks.first().filter(|mark| nearby.contains(&mark.offset));
+    let first = first.ok_or(io::ErrorKind::InvalidData)?;
+    let mut between = vec![0; (from - first.offset) as usize];
+    output.read_exact_at(&mut between, first.offset - start)?;
+    let line = first.lines_before.saturating_add(count_line_ends(&between) + 1);
+    let times = marks.iter().map(|mark| OutputTime {
+        offset: mark.offset,
+        unix_ms: mark.unix_ms,
+    });
+    Ok((line, times.collect()))
+}
+
+/// Reads the last mark at or before `from`, and those that follow it before `to`.
+fn read_range(file: &File, from: u64, to: u64) -> io::Result<Vec<Mark>> {
+    let count = file.metadata()?.len() / MARK_BYTES;
+    let (mut first, mut above) = (0, count);
+    while first + 1 < above {
+        let middle = first.midpoint(above);
+        match Mark::read(file, middle)?.offset <= from {
+            true => first = middle,
+            false => above = middle,
+        }
+    }
+    let mut marks = Vec::new();
+    for index in first..count {
+        let mark = Mark::read(file, index)?;
+        if mark.offset >= to {
+            break;
+        }
+        if marks.len() == CHUNK_TIMES_MAX {
+            marks.push(Mark { unix_ms: None, ..mark });
+            break;
+        }
+        marks.push(mark);
+    }
+    Ok(marks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_offset_has_the_time_of_its_write_and_damaged_marks_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (marks, output) = (dir.path().join("marks"), dir.path().join("output"));
+        std::fs::write(&output, "a\nb\nc\nd\n").unwrap();
+        let mut writer = MarkWriter::new(marks.clone());
+        for (lines_before, unix_ms) in (0..).zip([Some(5000), Some(5999), Some(9000), None]) {
+            assert_eq!(marks.exists(), lines_before > 2, "the first second needs no file");
+            let mark = Mark {
+                offset: 2 * lines_before,
+                lines_before,
+                unix_ms,
+            };
+            writer.write_if_due(mark).await.unwrap();
+        }
+        let output = File::open(output).unwrap();
+        let at = |from| {
+            locate(&marks, (&output, 0), (from, 8))
+                .ok()
+                .map(|(line, times)| (line, times[0].unix_ms))
+        };
+        let expected = [(1, Some(5000)), (2, Some(5000)), (3, Some(9000)), (4, None)];
+        assert_eq!([0, 3, 4, 7].map(at), expected.map(Some));
+        std::fs::write(&marks, [0xff; 50]).unwrap();
+        assert_eq!(at(3), None);
+    }
+}
