@@ -34,6 +34,8 @@ const SAMPLE_SIZE: u64 = 2000;
 const SAMPLE_PASSES: usize = 16;
 /// Time for looking at tasks. The rest is estimated.
 const FORECAST_TIME_MAX: Duration = Duration::from_millis(200);
+/// Starts that a full scan counts however long it takes, so that a busy machine does not turn the figures of few tasks into estimates.
+const COUNTED_STARTS_MIN: usize = 200_000;
 /// Starts of one task that are counted one by one. Denser ones are assumed to go on at the same rate.
 const COUNTED_STARTS_PER_TASK_MAX: usize = 1500;
 /// How long the expected starts are kept.
@@ -148,10 +150,10 @@ fn compute_expected_starts(
     let all = state::read_counters_and_flags(view)?.tasks;
     let tasks = sample_tasks(view, all)?;
     let mut calendars = CalendarCache::default();
-    let (mut starts, mut seen) = (BTreeMap::new(), 0u64);
+    let (mut starts, mut seen, mut counted) = (BTreeMap::new(), 0u64, 0);
     for pass in 0..SAMPLE_PASSES {
         for (id, status) in tasks.iter().skip(pass).step_by(SAMPLE_PASSES) {
-            if clock.since_boot() > look_until {
+            if (all > FULL_SCAN_TASKS_MAX || counted >= COUNTED_STARTS_MIN) && clock.since_boot() > look_until {
                 break;
             }
             seen += 1;
@@ -163,6 +165,7 @@ fn compute_expected_starts(
             let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
             let (found, more) =
                 upcoming_occurrences(zones, &closed, (&task, status), (now, to), COUNTED_STARTS_PER_TASK_MAX);
+            counted += found.len();
             for at in &found {
                 *starts.entry(start_of_minute(*at)).or_default() += 1;
             }
@@ -232,6 +235,7 @@ mod tests {
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     fn minute(n: i64) -> Timestamp {
         Timestamp::from_millis(n * MINUTE_MS)
@@ -259,7 +263,13 @@ mod tests {
             apply(&mut tables, index, 1, submit(spec(Schedule::At(minute(minutes)))));
         }
         let zones = SystemZones::open();
-        let ahead = compute_expected_starts(&tables, &zones, &Clock::default(), (minute(0), minute(30))).unwrap();
+        // On this busy machine, a second passes between any two looks at the clock.
+        let looks = AtomicU64::new(0);
+        let clock = Clock::new(
+            move || Duration::from_secs(looks.fetch_add(1, Ordering::Relaxed)),
+            || minute(0),
+        );
+        let ahead = compute_expected_starts(&tables, &zones, &clock, (minute(0), minute(30))).unwrap();
         assert!(!ahead.estimated);
         assert_eq!(ahead.starts, BTreeMap::from([(minute(10), 2)]));
         let mut starts = BTreeMap::new();
