@@ -6,6 +6,8 @@
 
 // Delay before a request that failed is sent again.
 const RETRY_MS = 3000;
+// Pause in typing after which the editor asks for the next starts.
+const TYPING_MS = 300;
 
 if (typeof SharedWorkerGlobalScope !== 'undefined') {
   const ports = new Set();
@@ -50,7 +52,8 @@ function page() {
       if (old.data !== now.data) old.data = now.data;
       return;
     }
-    if (old.dataset.own !== undefined || old.isEqualNode(now)) return;
+    // The stream owns the output until the run has ended. Then the page has its last lines.
+    if ((old.dataset.own !== undefined && old.parentNode.dataset.follow) || old.isEqualNode(now)) return;
     const kept = old.nodeName === 'DETAILS' ? ['open'] : [];
     for (const { name } of [...old.attributes]) {
       if (!now.hasAttribute(name) && !kept.includes(name)) old.removeAttribute(name);
@@ -111,7 +114,8 @@ function page() {
     morph($('nav'), $('nav', next));
     const forms = $$('header form', next);
     $$('header form').forEach((form, index) => forms[index] && form.setAttribute('action', forms[index].getAttribute('action')));
-    $$('body > .note').forEach(note => note.remove());
+    // The result of an action stays until the user does something else.
+    $$(mayHold ? 'body > .note:not(.result)' : 'body > .note').forEach(note => note.remove());
     $('main').before(...$$('body > .note', next));
     morph($('main'), $('main', next));
     // Forms in the header have a key of their own.
@@ -119,6 +123,7 @@ function page() {
     $$('header input[type=hidden]').forEach((field, index) => fresh[index] && (field.value = fresh[index].value));
     const zone = $('#you summary', next).textContent;
     if ($('#you summary').textContent !== zone) $('#you summary').textContent = $('#you input[name=tz]').value = zone;
+    $$('[data-all]').forEach(box => (box.hidden = false));
     rememberZone();
     follow();
   }
@@ -137,14 +142,14 @@ function page() {
     const typed = $$('main input:not([type=checkbox]):not([type=hidden]), main textarea').some(f => f.value !== f.defaultValue);
     const ticked = $$('main input[type=checkbox]').some(box => box.checked !== box.defaultChecked);
     const selected = !getSelection().isCollapsed && $('main').contains(getSelection().anchorNode);
-    const open = [...opened].some(part => part.isConnected && part.open);
+    const open = [...opened].some(part => part.isConnected && part.open) || !!$('main :popover-open');
     return isPaused || typed || ticked || selected || open;
   }
 
   function mark() {
     const isBusy = busy();
     live.hidden = false;
-    live.textContent = isOffline ? 'offline' : isBusy ? (isMissing ? 'paused, something changed' : 'paused') : 'live';
+    live.textContent = isOffline ? 'offline' : isBusy ? 'updates paused' : 'live';
     live.classList.toggle('paused', isOffline || isBusy);
     if (!isBusy && isMissing) refresh();
   }
@@ -208,16 +213,18 @@ function page() {
     const output = $('pre[data-follow]');
     const from = output?.dataset.follow;
     if (!from || document.hidden) return stream?.abort();
-    if (stream && !stream.signal.aborted && stream.run === from.split('?')[0]) return;
+    if (stream && !stream.signal.aborted && stream.output === output) return;
     stream?.abort();
     const mine = (stream = new AbortController());
-    mine.run = from.split('?')[0];
+    mine.output = output;
     const code = $('code', output);
     // From now on, only the stream changes the text.
     code.dataset.own = '';
-    let place = code.dataset.place || new URLSearchParams(from.split('?')[1]).get('from');
+    const url = new URL(from, location);
+    if (code.dataset.place) url.searchParams.set('from', code.dataset.place);
+    if (/[^\n]$/.test(code.textContent)) url.searchParams.set('within', 1);
     try {
-      const response = await fetch(`${mine.run}?lines=1&from=${place}`, { signal: mine.signal });
+      const response = await fetch(url, { signal: mine.signal });
       const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
       for (let rest = ''; ; ) {
         const { value, done } = await reader.read();
@@ -247,7 +254,7 @@ function page() {
 
   document.addEventListener('submit', async event => {
     const form = event.target;
-    if (form.method !== 'post' || form.action.endsWith('/logout')) return;
+    if (form.method !== 'post' || form.action.endsWith('/logout') || form.matches('.edit')) return;
     event.preventDefault();
     if (form.dataset.sent) return;
     form.dataset.sent = '1';
@@ -256,6 +263,7 @@ function page() {
       const response = await fetch(form.action, { method: 'POST', body });
       const html = await response.text();
       opened.clear();
+      $('main :popover-open')?.hidePopover();
       const old = location.href.split('#')[0];
       const url = response.url.split('#')[0];
       if (url !== old) history.pushState(null, '', url);
@@ -271,6 +279,20 @@ function page() {
     }
   });
 
+  // The editor shows the next starts of what has been typed so far.
+  let typing;
+  document.addEventListener('input', ({ target: { form } }) => {
+    if (!form || !$('#preview', form)) return;
+    clearTimeout(typing);
+    const mine = (typing = setTimeout(async () => {
+      const sent = fetch(form.action, { method: 'POST', body: new URLSearchParams(new FormData(form)) });
+      const html = await sent.then(response => response.text()).catch(() => '');
+      const next = $('#preview', new DOMParser().parseFromString(html, 'text/html'));
+      if (next && mine === typing) morph($('#preview'), next);
+    }, TYPING_MS));
+  });
+
+  document.addEventListener('toggle', mark, true);
   document.addEventListener('change', event => {
     if (event.target.dataset.all !== undefined) {
       $$('input[name=item]', event.target.form).forEach(box => (box.checked = event.target.checked));
@@ -298,10 +320,10 @@ function page() {
 
   // ---- keys ----
 
-  const pages = { n: 'now', t: 'tasks', r: 'runs', l: 'timeline', c: 'cluster' };
+  const pages = { n: 'now', t: 'tasks', r: 'runs', l: 'timeline', w: 'workers', c: 'cluster' };
   const help = [
-    ['/', 'find'], ['g then n t r l c', 'Now, Tasks, Runs, Timeline, Cluster'], ['j k', 'next and previous row'], ['x', 'select the row'],
-    ['Enter', 'open it'], ['o', 'its output'], ['r', 'retry'], ['.', 'pause updates'], ['?', 'this help'],
+    ['/', 'find'], ['g then n t r l w c', 'Now, Tasks, Runs, Timeline, Workers, Cluster'], ['j k', 'next and previous row'],
+    ['x', 'select the row'], ['Enter', 'open it'], ['o', 'its output'], ['r', 'retry'], ['.', 'pause updates'], ['?', 'this help'],
   ];
   let isGoing = false;
 
@@ -371,10 +393,9 @@ function page() {
   if (isNew && own) {
     document.cookie = `sched-zone=${encodeURIComponent(own)}; path=/; max-age=31536000; samesite=lax`;
   }
-  $('#you').addEventListener('toggle', () => {
-    const zones = $('#zones');
-    if (!zones.children.length) zones.append(...Intl.supportedValuesOf('timeZone').map(name => new Option(name)));
-  });
+  const listZones = list => list?.replaceChildren(...['UTC', ...Intl.supportedValuesOf('timeZone')].map(name => new Option(name)));
+  $('#you').addEventListener('toggle', () => listZones($('#zones')), { once: true });
+  listZones($('#choices-zone'));
   $('#keys').checked = localStorage.getItem('keys') !== 'off';
   $$('[data-all]').forEach(box => (box.hidden = false));
   const isKept = document.cookie.includes('sched-zone=');

@@ -26,7 +26,7 @@ impl ViewerClock {
         Some(at.to_zoned(self.zone.clone()))
     }
 
-    fn format_with(&self, unix_ms: i64, format: &str) -> String {
+    pub(super) fn format_with(&self, unix_ms: i64, format: &str) -> String {
         self.to_zoned(unix_ms)
             .map_or_else(|| "?".to_owned(), |at| at.strftime(format).to_string())
     }
@@ -69,9 +69,23 @@ impl ViewerClock {
         self.time_element(unix_ms, &self.format_with(unix_ms, "%Y-%m-%d %H:%M:%S"))
     }
 
+    /// Returns a future start as HTML, with its weekday, and with its seconds unless they are 0.
+    pub(super) fn start_html(&self, unix_ms: i64) -> String {
+        let seconds = if unix_ms.unsigned_abs() % MINUTE_MS < SECOND_MS {
+            ""
+        } else {
+            ":%S"
+        };
+        self.time_element(
+            unix_ms,
+            &self.format_with(unix_ms, &format!("%a %-d %b %Y, %H:%M{seconds}")),
+        )
+    }
+
     /// Returns as HTML how far a time is from now.
     pub(super) fn relative_html(&self, unix_ms: i64) -> String {
-        let away = format_duration(unix_ms.abs_diff(self.now));
+        let ms = unix_ms.abs_diff(self.now).max(SECOND_MS);
+        let away = format_duration(ms - ms % if ms < MINUTE_MS { SECOND_MS } else { MINUTE_MS });
         let text = if unix_ms >= self.now {
             format!("in {away}")
         } else {
@@ -101,6 +115,7 @@ pub(super) fn format_duration(ms: u64) -> String {
     };
     match ms {
         0..SECOND_MS => format!("{ms} ms"),
+        SECOND_MS..10_000 if ms % SECOND_MS >= 100 => format!("{}.{} s", ms / SECOND_MS, ms % SECOND_MS / 100),
         SECOND_MS..MINUTE_MS => format!("{} s", ms / SECOND_MS),
         // Seconds do not matter in a long time.
         MINUTE_MS..HOUR_MS if ms < 10 * MINUTE_MS => two(ms / MINUTE_MS, "min", ms % MINUTE_MS / SECOND_MS, "s"),
@@ -150,6 +165,18 @@ pub(super) fn link(to: &str, text: &str) -> String {
     format!("<a href=\"{}\">{}</a>", escape(to), escape(text))
 }
 
+/// Returns a text as HTML in which web addresses are links.
+pub(super) fn link_addresses(text: &str) -> String {
+    let word_to_html = |word: &str| {
+        if !word.starts_with("https://") && !word.starts_with("http://") {
+            return escape(word);
+        }
+        let address = word.trim_end().trim_end_matches(['.', ',', ';', ')']);
+        link(address, address) + &word[address.len()..]
+    };
+    text.split_inclusive(char::is_whitespace).map(word_to_html).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -159,6 +186,7 @@ mod tests {
         for (ms, text) in [
             (0, "0 ms"),
             (999, "999 ms"),
+            (1_590, "1.5 s"),
             (59_999, "59 s"),
             (257_000, "4 min 17 s"),
             (60_000, "1 min"),
@@ -203,6 +231,14 @@ mod tests {
         assert_eq!(
             clock("2027-03-01T02:18:00Z").localize_instants(text),
             "due at 2027-03-01 03:30:00, not 2027-07-01 04:30:05; 20270301T023000Z, 日Z"
+        );
+    }
+
+    #[test]
+    fn only_web_addresses_become_links() {
+        assert_eq!(
+            link_addresses("<b> javascript:x https://a/\". Ok"),
+            "&lt;b&gt; javascript:x <a href=\"https://a/&quot;\">https://a/&quot;</a>. Ok"
         );
     }
 

@@ -1,70 +1,194 @@
-//! The output of runs: windows of it in pages, new lines while a run is in progress, and the whole file as text.
+//! The output of runs: windows of it and search results in pages, new lines while a run is in progress, and the whole file as text.
 
 use super::DashboardState;
-use super::text::AnsiRenderer;
+use super::fields::Fields;
+use super::format::{ViewerClock, format_count};
+use super::text::{AnsiRenderer, Line, split_lines};
 use super::visit::PageRequest;
 use crate::problem::Problem;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
 use sched_core::ids::RunId;
 use sched_proto::convert::to_wire;
 use sched_proto::v1::{self, FailureKind, LogsChunk, LogsRequest};
+use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 /// Output in one page. Lines without an end are cut, so that browsers stay fast.
-pub(super) const EXCERPT_BYTES: u64 = 32 * 1024;
-/// How long a page waits for the worker that has the output.
-const TIMEOUT: Duration = Duration::from_millis(800);
-/// Maximum distance to search for the line that begins a window.
-const LINE_BYTES_MAX: usize = 4096;
+const EXCERPT_BYTES: u64 = 32 * 1024;
+/// Lines in one page. Each costs a link.
+const EXCERPT_LINES: usize = 500;
+/// Output before the line that a link names. It is less than [`EXCERPT_LINES`], so that the line is always on the page.
+const CONTEXT_BYTES: u64 = 400;
+/// How long a page waits for the worker that has the output. A search then shows what it has found.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Bytes that a search result shows on each side of the match in a long line.
+const MATCH_CONTEXT_BYTES: usize = 300;
+
+/// The part of an output that a page shows.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) enum Window {
+    #[default]
+    End,
+    From(u64),
+    Before(u64),
+    Around(u64),
+    /// Lines from an offset on that contain a text, which has its ASCII letters in lower case.
+    Search(u64, String),
+}
+
+impl Window {
+    pub(super) fn from_query(query: &Fields) -> Self {
+        let [from, before, at] = ["from", "before", "at"].map(|name| query.get(name).parse().ok());
+        match query.get("find") {
+            "" => from
+                .map(Self::From)
+                .or(before.map(Self::Before))
+                .or(at.map(Self::Around))
+                .unwrap_or_default(),
+            text => Self::Search(from.unwrap_or(0), text.to_ascii_lowercase()),
+        }
+    }
+
+    fn first_offset(&self) -> u64 {
+        match self {
+            Self::End => 0,
+            Self::From(offset) | Self::Search(offset, _) => *offset,
+            Self::Before(offset) => offset.saturating_sub(EXCERPT_BYTES),
+            Self::Around(offset) => offset.saturating_sub(CONTEXT_BYTES),
+        }
+    }
+}
 
 /// A part of the output of one attempt.
 #[derive(Clone, Default, Debug)]
 pub(super) struct OutputExcerpt {
-    pub(super) data: Vec<u8>,
-    pub(super) from: u64,
+    pub(super) window: Window,
+    pub(super) lines: VecDeque<Line>,
+    /// Where reading continues.
+    pub(super) end_offset: u64,
     /// More output follows it.
     pub(super) has_more: bool,
     /// The rest is gone or out of reach.
     pub(super) is_tail: bool,
+    /// Size of `lines`.
+    bytes: u64,
+    /// For a search: the end of a line that continues in the next chunk.
+    unfinished: Option<Line>,
 }
 
 impl OutputExcerpt {
-    pub(super) fn end_offset(&self) -> u64 {
-        self.from + self.data.len() as u64
-    }
-
-    /// Returns the window as HTML.
-    pub(super) fn to_html(&self) -> String {
-        AnsiRenderer::default().render(&self.data, self.from)
-    }
-
-    fn append_chunk(&mut self, chunk: &LogsChunk) {
-        if self.data.is_empty() {
-            self.from = chunk.offset;
+    fn new(window: Window) -> Self {
+        Self {
+            end_offset: window.first_offset(),
+            window,
+            ..Self::default()
         }
-        self.is_tail |= chunk.tail_only;
-        self.data.extend_from_slice(&chunk.data);
     }
 
-    /// Cuts the window to its size, and to the beginning of a line.
+    /// Returns the end of the output that a run's record has.
+    pub(super) fn from_record(data: Bytes) -> Self {
+        let mut excerpt = Self::default();
+        excerpt.append_chunk(&LogsChunk {
+            data,
+            tail_only: true,
+            ..LogsChunk::default()
+        });
+        excerpt
+    }
+
+    pub(super) fn to_html(&self, attempt: u32, clock: &ViewerClock) -> String {
+        let (mut html, mut painter) = (String::new(), AnsiRenderer::new(attempt, ""));
+        let mut expected = match self.window {
+            Window::From(offset) => offset,
+            _ => u64::MAX,
+        };
+        for line in &self.lines {
+            let is_search = matches!(self.window, Window::Search(..));
+            if (is_search || line.offset > expected) && std::mem::take(&mut painter.is_within) {
+                html.push('\n');
+            }
+            if let Window::Search(_, wanted) = &self.window {
+                painter = AnsiRenderer::new(attempt, wanted);
+            } else if line.offset > expected {
+                let dropped = format_count(line.offset - expected, "byte");
+                html.push_str(&format!("<i>The worker has dropped {dropped} here.</i>\n"));
+            }
+            painter.render(line, clock, &mut html);
+            expected = line.end_offset();
+        }
+        html
+    }
+
+    /// Adds the lines that belong to the window. Sets `has_more` at the first one after it.
+    fn append_chunk(&mut self, chunk: &LogsChunk) {
+        self.is_tail |= chunk.tail_only;
+        for mut line in split_lines(chunk) {
+            let room = match self.window {
+                Window::End => u64::MAX,
+                Window::Before(end) => end.saturating_sub(line.offset),
+                _ if self.lines.len() == EXCERPT_LINES => 0,
+                _ => EXCERPT_BYTES.saturating_sub(self.bytes),
+            };
+            let is_search = matches!(self.window, Window::Search(..));
+            self.has_more = room == 0 || (!is_search && line.text.len() as u64 > room);
+            if self.has_more {
+                // Only a line that fills most of a page is cut.
+                if room < EXCERPT_BYTES / 2 {
+                    return;
+                }
+                line.text.truncate(room as usize);
+            }
+            self.end_offset = line.end_offset();
+            if let Some(line) = self.keep_if_wanted(line) {
+                self.bytes += line.text.len() as u64;
+                self.lines.push_back(line);
+            }
+            if self.lines.len() > EXCERPT_LINES {
+                self.lines.pop_front();
+            }
+            if self.has_more {
+                return;
+            }
+        }
+    }
+
+    /// Returns a line, unless a search does not find its text there.
+    fn keep_if_wanted(&mut self, mut line: Line) -> Option<Line> {
+        let Window::Search(_, wanted) = &self.window else {
+            return Some(line);
+        };
+        if let Some(mut start) = self.unfinished.take().filter(|start| start.end_offset() == line.offset) {
+            start.text.append(&mut line.text);
+            line = start;
+        }
+        let found = memchr::memmem::find(&line.text.to_ascii_lowercase(), wanted.as_bytes());
+        let at = found.unwrap_or(line.text.len().saturating_sub(wanted.len()));
+        let skipped = at.saturating_sub(MATCH_CONTEXT_BYTES);
+        line.text.truncate(at + wanted.len() + MATCH_CONTEXT_BYTES);
+        line.text.drain(..skipped);
+        line.offset = line.offset.saturating_add(skipped as u64);
+        if found.is_none() {
+            self.unfinished = Some(line).filter(|line| !line.is_complete());
+            return None;
+        }
+        Some(line)
+    }
+
+    /// Drops the first line of a window that begins at an arbitrary byte, because it may be the rest of one.
     fn trim(&mut self) {
-        let most = usize::try_from(EXCERPT_BYTES).unwrap_or(usize::MAX);
-        self.has_more |= self.data.len() > most;
-        self.data.truncate(most);
-        if self.from > 0 {
-            let beginning = &self.data[..self.data.len().min(LINE_BYTES_MAX)];
-            let line = beginning
-                .iter()
-                .position(|byte| *byte == b'\n')
-                .map_or(0, |end| end + 1);
-            self.data.drain(..line);
-            self.from += line as u64;
+        let is_arbitrary = !matches!(self.window, Window::From(_) | Window::Search(..));
+        let is_rest = |line: &Line| {
+            let is_linked = matches!(self.window, Window::Around(at) if at < line.end_offset());
+            line.offset > 0 && !is_linked && (line.text.len() as u64) < EXCERPT_BYTES / 2
+        };
+        if is_arbitrary && self.lines.len() > 1 && self.lines.front().is_some_and(is_rest) {
+            self.lines.pop_front();
         }
     }
 }
@@ -81,43 +205,40 @@ pub(super) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
     run.map(to_wire::run_id).map_err(unknown)
 }
 
-/// Reads the output from a place on, or its end. Returns `None` if the worker that has it does not answer soon.
+/// Reads a part of the output. Returns `None` if the worker that has it does not answer soon.
 pub(super) async fn fetch_output_excerpt(
     visit: &PageRequest,
     run: v1::RunId,
     attempt: u32,
-    from: Option<u64>,
+    window: Window,
 ) -> Option<OutputExcerpt> {
+    let offset = window.first_offset();
     let request = LogsRequest {
         run: Some(run),
         attempt,
-        offset: from.unwrap_or(0),
+        offset,
         follow: false,
-        tail: from.is_none().then_some(EXCERPT_BYTES),
+        tail: (window == Window::End).then_some(EXCERPT_BYTES),
     };
+    let mut excerpt = OutputExcerpt::new(window);
     let read = async {
-        let mut chunks = visit.grpc_client().logs(request).await.ok()?.into_inner();
-        let mut window = OutputExcerpt {
-            from: from.unwrap_or(0),
-            ..OutputExcerpt::default()
-        };
-        while let Some(chunk) = chunks.message().await.ok()? {
-            window.append_chunk(&chunk);
-            if window.data.len() as u64 > EXCERPT_BYTES {
-                break;
-            }
+        let mut chunks = visit.grpc_client().logs(request).await?.into_inner();
+        while !excerpt.has_more
+            && let Some(chunk) = chunks.message().await?
+        {
+            excerpt.append_chunk(&chunk);
         }
-        if from.is_some() {
-            // A link leads to the beginning of a line.
-            let from = std::mem::take(&mut window.from);
-            window.trim();
-            window.from = from;
-        } else {
-            window.trim();
-        }
-        Some(window)
+        Ok::<_, Status>(())
     };
-    timeout(TIMEOUT, read).await.ok()?
+    let is_complete = matches!(timeout(TIMEOUT, read).await, Ok(Ok(())));
+    excerpt.has_more |= !is_complete;
+    excerpt.trim();
+    let has_answered = is_complete || excerpt.end_offset > offset;
+    // A search continues with the line that it has not seen whole.
+    if let Some(line) = excerpt.unfinished.take() {
+        excerpt.end_offset = line.offset;
+    }
+    has_answered.then_some(excerpt)
 }
 
 /// Sends output: the whole file as text, or with `lines` the new lines, as HTML for the script.
@@ -129,16 +250,22 @@ pub(super) async fn serve_run_output(
     let visit = PageRequest::authenticate(ui, request.into_parts().0).await?;
     let is_html = !visit.query.get("lines").is_empty();
     let number = |name: &str| visit.query.get(name).parse::<u64>().unwrap_or(0);
+    let (run, attempt) = (parse_run_id(&run)?, u32::try_from(number("attempt")).unwrap_or(0));
     let request = LogsRequest {
-        run: Some(parse_run_id(&run)?),
-        attempt: u32::try_from(number("attempt")).unwrap_or(0),
+        run: Some(run),
+        attempt,
         offset: number("from"),
         follow: is_html,
         tail: None,
     };
     let chunks = visit.grpc_client().logs(request).await?.into_inner();
     let (kind, body) = match is_html {
-        true => ("application/x-ndjson", Body::from_stream(to_json_lines(chunks))),
+        true => {
+            let (mut painter, clock) = (AnsiRenderer::new(attempt, ""), visit.clock.clone());
+            painter.is_within = number("within") == 1;
+            let lines = chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut painter, &clock)));
+            ("application/x-ndjson", Body::from_stream(lines))
+        }
         false => {
             let data = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
             ("text/plain; charset=utf-8", Body::from_stream(data))
@@ -148,53 +275,85 @@ pub(super) async fn serve_run_output(
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    let file = format!("attachment; filename=\"run-{}-{}.log\"", run.task, run.number);
+    if number("download") == 1
+        && let Ok(file) = HeaderValue::try_from(file)
+    {
+        headers.insert(header::CONTENT_DISPOSITION, file);
+    }
     Ok(response)
 }
 
-/// Turns chunks into lines of JSON: `[where the output continues, HTML]`.
-fn to_json_lines(chunks: Streaming<LogsChunk>) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {
-    let mut painter = AnsiRenderer::default();
-    chunks.map(move |chunk| {
-        let chunk = chunk?;
-        let to = chunk.offset + chunk.data.len() as u64;
-        let line = serde_json::json!([to, painter.render(&chunk.data, chunk.offset)]);
-        Ok(format!("{line}\n").into())
-    })
+/// Turns a chunk into a line of JSON: `[where the output continues, HTML]`.
+fn to_json_line(chunk: &LogsChunk, painter: &mut AnsiRenderer, clock: &ViewerClock) -> String {
+    let mut html = String::new();
+    split_lines(chunk).for_each(|line| painter.render(&line, clock, &mut html));
+    let to = chunk.offset.saturating_add(chunk.data.len() as u64);
+    format!("{}\n", serde_json::json!([to, html]))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Reads a window of a text that arrives in chunks of a size.
+    fn read(text: &str, window: Window, size: usize) -> OutputExcerpt {
+        let first = window.first_offset();
+        let mut excerpt = OutputExcerpt::new(window);
+        for (data, offset) in text.as_bytes()[first as usize..]
+            .chunks(size)
+            .zip((first..).step_by(size))
+        {
+            if !excerpt.has_more {
+                excerpt.append_chunk(&LogsChunk {
+                    offset,
+                    data: data.to_vec().into(),
+                    ..LogsChunk::default()
+                });
+            }
+        }
+        excerpt.trim();
+        excerpt
+    }
+
+    fn text_of(excerpt: &OutputExcerpt) -> String {
+        excerpt
+            .lines
+            .iter()
+            .map(|line| String::from_utf8_lossy(&line.text))
+            .collect()
+    }
+
     #[test]
-    fn output_excerpt_starts_at_a_line_boundary() {
-        let window = |from: u64, text: &str| {
-            let mut window = OutputExcerpt::default();
-            let chunk = LogsChunk {
-                offset: from,
-                data: text.as_bytes().to_vec().into(),
-                ..LogsChunk::default()
-            };
-            window.append_chunk(&chunk);
-            window.trim();
-            window
-        };
-        let first = window(0, "one\ntwo");
-        assert_eq!(
-            (first.from, first.data.as_slice(), first.has_more),
-            (0, &b"one\ntwo"[..], false)
-        );
-        let second = window(10, "ne\ntwo");
-        assert_eq!(
-            (second.from, second.data.as_slice(), second.end_offset()),
-            (13, &b"two"[..], 16)
-        );
-        // A line of megabytes is shown in pieces.
-        let endless = window(10, &"x".repeat(40_000));
-        assert_eq!(
-            (endless.from, endless.data.len() as u64, endless.has_more),
-            (10, EXCERPT_BYTES, true)
-        );
+    fn paging_in_either_direction_shows_each_byte_once() {
+        let numbers: String = (0..3000).map(|line| format!("{line}\n")).collect();
+        let text = format!("{numbers}{}\n{numbers}end", "x".repeat(100_000));
+        let (mut forwards, mut backwards) = (String::new(), String::new());
+        while forwards.len() < text.len() {
+            let page = text_of(&read(&text, Window::From(forwards.len() as u64), 65_536));
+            assert!((1..=EXCERPT_BYTES).contains(&(page.len() as u64)));
+            forwards.push_str(&page);
+        }
+        while backwards.len() < text.len() {
+            let page = text_of(&read(
+                &text,
+                Window::Before((text.len() - backwards.len()) as u64),
+                65_536,
+            ));
+            assert!((1..=EXCERPT_BYTES).contains(&(page.len() as u64)));
+            backwards.insert_str(0, &page);
+        }
+        assert!(forwards == text && backwards == text);
+    }
+
+    #[test]
+    fn search_finds_a_text_that_spans_chunks() {
+        let text = format!("one\nDisk full\ndisk\n full\n{}disk FULL", "x".repeat(5000));
+        for size in [1, 7, 65_536] {
+            let found = read(&text, Window::Search(0, "disk full".to_owned()), size);
+            assert_eq!((found.lines.len(), found.lines[0].offset), (2, 4), "by {size}");
+            assert!(found.lines[1].text.ends_with(b"xdisk FULL") && found.bytes < 1000);
+        }
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! One run: why it failed, the end of its output, and how it differs from the last one that finished.
 
+use super::fields::Fields;
 use super::format::{escape, format_count, format_duration, link};
-use super::items::{display_name, format_lateness, run_duration_ms, run_state_class, task_ref_by_id};
+use super::items::{
+    display_name, format_lateness, run_duration_ms, run_state_class,  task_ref_by_id,
+};
 use super::now::format_progress;
-use super::output::{EXCERPT_BYTES, OutputExcerpt, fetch_output_excerpt, parse_run_id};
+use super::output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id};
 use super::task::explain;
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
@@ -33,6 +36,12 @@ struct Page {
     lines: Vec<String>,
     buttons: Vec<Button>,
     neighbours: String,
+    attempt: u32,
+    /// Text to find in the output.
+    find: String,
+    /// Address of the whole output.
+    file: String,
+    output_note: String,
     output_links: String,
     has_output: bool,
     is_end: bool,
@@ -78,23 +87,23 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
     let state = run.state();
     let is_over = matches!(state, RunState::Finished | RunState::Failed | RunState::Terminated);
     let query = &visit.query;
-    let attempt: u32 = query.get("attempt").parse().unwrap_or(0);
-    let from: Option<u64> = query.get("from").parse().ok();
-    let read = match run.attempts_count {
-        0 => None,
-        _ => fetch_output_excerpt(visit, id, attempt, from).await,
+    let attempt = query
+        .get("attempt")
+        .parse()
+        .ok()
+        .filter(|attempt| *attempt > 0)
+        .unwrap_or(run.attempts_count);
+    let is_newest = attempt == run.attempts_count;
+    // Output comes through the leader.
+    let read = match run.attempts_count > 0 && visit.is_confirmed {
+        true => fetch_output_excerpt(visit, id, attempt, Window::from_query(query)).await,
+        false => None,
     };
     let has_worker = read.is_some();
-    let output = read.unwrap_or_else(|| OutputExcerpt {
-        // The record keeps the end of the newest attempt.
-        data: if attempt == 0 {
-            reply.output_tail.to_vec()
-        } else {
-            Vec::new()
-        },
-        is_tail: true,
-        ..OutputExcerpt::default()
-    });
+    // The record keeps the end of the newest attempt.
+    let output = read
+        .or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail)))
+        .unwrap_or_default();
     let success = success
         .into_iter()
         .find(|success| success.id != run.id && run.parent.is_none());
@@ -103,7 +112,8 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
         .map(|success| diff_with_last_success(visit, &run, success))
         .unwrap_or_default();
     let result = String::from_utf8_lossy(&reply.result).into_owned();
-    let file = format!("{}runs/{}/output", visit.up, format_run_id(id));
+    let file = format!("{}runs/{}/output?attempt={attempt}", visit.up, format_run_id(id));
+    let is_followed = !is_over && has_worker && is_newest && output.window == Window::End;
     let text = format_run_id(id);
     let page = Page {
         up: visit.up.clone(),
@@ -127,18 +137,24 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
             None if run.children.is_some() => String::new(),
             None => neighbour_links(visit, id, newest.first(), success.as_ref()),
         },
-        output_links: output_links(&run, attempt, &output, &file),
-        has_output: !output.data.is_empty() || (!is_over && has_worker),
-        is_end: from.is_none(),
-        follow: match !is_over && has_worker && attempt == 0 && !output.has_more {
-            true => format!("{file}?lines=1&from={}", output.end_offset()),
+        attempt,
+        find: query.get("find").to_owned(),
+        output_note: describe_excerpt(&output, has_worker),
+        output_links: output_links(&run, attempt, &output),
+        has_output: !output.lines.is_empty() || is_followed,
+        is_end: matches!(output.window, Window::End | Window::Before(_)),
+        follow: match is_followed {
+            true => format!("{file}&lines=1&from={}", output.end_offset),
             false => String::new(),
         },
-        output: output.to_html(),
-        no_output: match run.attempts_count {
-            0 => "It has not started yet.",
-            _ if has_worker => "It wrote nothing.",
-            _ => "The worker that has the output does not answer.",
+        file,
+        output: output.to_html(attempt, &visit.clock),
+        no_output: match output.window {
+            _ if run.attempts_count == 0 => "It has not started yet.",
+            _ if !has_worker => "The worker that has the output does not answer.",
+            Window::End => "There is no output.",
+            Window::Search(..) => "",
+            _ => "The worker has dropped this part of the output.",
         },
         facts: build_detail_rows(visit, &run),
         children: fetch_child_rows(visit, &run).await?,
@@ -176,7 +192,7 @@ async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<Deta
             let state = format!(
                 "<span class=\"state {}\">{}</span>",
                 run_state_class(state),
-                State(state)
+                State(state).to_string()
             );
             detail_row(&child.worker, format!("{link} {state} {}", escape(&child.reason)))
         }));
@@ -230,7 +246,7 @@ fn describe_other_failures(visit: &PageRequest, run: &v1::Run, failed: &[v1::Run
 }
 
 fn summary(visit: &PageRequest, run: &v1::Run) -> String {
-    let mut parts = vec![format!("due {}", visit.clock.format_short(run.scheduled_at_unix_ms))];
+    let mut parts = vec![format!("Due {}", visit.clock.format_short(run.scheduled_at_unix_ms))];
     if run.attempts_count > 0 {
         parts.push(format_count(run.attempts_count.into(), "attempt"));
     }
@@ -272,49 +288,68 @@ fn neighbour_links(visit: &PageRequest, run: v1::RunId, newest: Option<&v1::Run>
     let of = |number: u64| format!("{}runs/{}:{number}", visit.up, run.task);
     let mut links = Vec::new();
     if run.number > 1 {
-        links.push(link(&of(run.number - 1), &format!("‹ run {}", run.number - 1)));
+        links.push(link(&of(run.number - 1), &format!("‹ Run {}", run.number - 1)));
     }
     let last = newest.and_then(|newest| newest.id).map_or(0, |newest| newest.number);
     if run.number < last {
-        links.push(link(&of(run.number + 1), &format!("run {} ›", run.number + 1)));
+        links.push(link(&of(run.number + 1), &format!("Run {} ›", run.number + 1)));
     }
     if let Some(success) = success.and_then(|success| success.id) {
         links.push(link(
             &of(success.number),
-            &format!("last success: run {}", success.number),
+            &format!("Last success: run {}", success.number),
         ));
     }
     links.join(" ")
 }
 
-fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt, file: &str) -> String {
+/// Says what a search has found, and why a page has only the end of the output.
+fn describe_excerpt(output: &OutputExcerpt, has_worker: bool) -> String {
+    let found = format_count(output.lines.len() as u64, "matching line");
+    match output.window {
+        Window::Search(..) if output.is_tail => format!("{found} in the end of the output. The rest is out of reach."),
+        Window::Search(..) if output.has_more => format!("{found} so far."),
+        Window::Search(..) => format!("{found}."),
+        _ if !output.is_tail || output.lines.is_empty() => String::new(),
+        _ if has_worker => {
+            "This is the end of the output. Its worker is not connected, or has deleted the rest.".to_owned()
+        }
+        _ => "This is the end of the output. Its worker did not answer in time; reload to ask again.".to_owned(),
+    }
+}
+
+fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt) -> String {
     let newest = run.attempts_count;
-    let shown = if attempt == 0 { newest } else { attempt };
     let mut parts = Vec::new();
     if newest > 1 {
-        let attempts = (newest.saturating_sub(ATTEMPTS_MAX) + 1..=newest).map(|number| match number == shown {
+        let attempts = (newest.saturating_sub(ATTEMPTS_MAX) + 1..=newest).map(|number| match number == attempt {
             true => format!("<b>{number}</b>"),
             false => link(&format!("?attempt={number}"), &number.to_string()),
         });
-        parts.push(format!("attempt {}", attempts.collect::<Vec<_>>().join(" ")));
+        parts.push(format!("Attempt {}", attempts.collect::<Vec<_>>().join(" ")));
     }
-    if output.from > 0 && !output.is_tail {
-        let from = output.from.saturating_sub(EXCERPT_BYTES);
-        parts.push(link(&format!("?attempt={attempt}&from={from}"), "earlier"));
+    let query = Fields::default().with("attempt", &attempt.to_string());
+    let onward = query.with("from", &output.end_offset.to_string());
+    let mut add = |query: &Fields, text: &str| parts.push(link(&query.to_url(""), text));
+    if let Window::Search(_, text) = &output.window {
+        if output.has_more {
+            add(&onward.with("find", text), "Continue the search");
+        }
+        add(&query, "All lines");
+    } else if !output.is_tail {
+        let first = output.lines.front().map_or(output.end_offset, |line| line.offset);
+        if first > 0 {
+            add(&query.with("from", "0"), "Start");
+            add(&query.with("before", &first.to_string()), "Earlier");
+        }
+        if output.has_more {
+            add(&onward, "Later");
+        }
+        if output.window != Window::End {
+            add(&query, "End");
+        }
     }
-    if output.has_more {
-        parts.push(link(
-            &format!("?attempt={attempt}&from={}", output.end_offset()),
-            "later",
-        ));
-        parts.push(link(&format!("?attempt={attempt}"), "end"));
-    }
-    if output.is_tail {
-        parts.push("only the end is left".to_owned());
-    } else if newest > 0 {
-        parts.push(link(&format!("{file}?attempt={attempt}"), "whole file"));
-    }
-    parts.join(" · ")
+    parts.join(" ")
 }
 
 fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
@@ -329,7 +364,7 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     time("Ended", run.ended_at_unix_ms);
     time("Waits until", run.delayed_until_unix_ms);
     let origin = match run.origin() {
-        v1::RunOrigin::Manual => "hand",
+        v1::RunOrigin::Manual => "a request",
         v1::RunOrigin::CatchUp => "a catch-up",
         v1::RunOrigin::Backfill => "a backfill",
         v1::RunOrigin::Unspecified | v1::RunOrigin::Schedule | v1::RunOrigin::After => "",
@@ -344,7 +379,7 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         ),
         ("Progress", format_progress(run)),
         ("Queue", escape(run.queue.as_deref().unwrap_or_default())),
-        ("Started by", origin.to_owned()),
+        ("Caused by", origin.to_owned()),
         ("Follows", run.follows.map(format_run_id).unwrap_or_default()),
         ("Usually", run.usual_ms.map(format_duration).unwrap_or_default()),
         ("Definition", format!("generation {}", run.generation)),

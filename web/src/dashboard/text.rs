@@ -1,36 +1,116 @@
-//! The output of runs as HTML: each line with its place, which is a link, and the terminal's colours as classes. All else is plain text.
+//! The output of runs as HTML: each line with its number, which is a link, its time, and the terminal's colours as classes. All else is plain text.
 
-use super::format::escape;
+use super::format::{ViewerClock, escape};
 use sched_core::text::is_safe_to_display;
+use sched_proto::v1::LogsChunk;
 use std::fmt::Write as _;
 
 /// Longest escape sequence that is recognized. What is longer is shown as text.
 const SEQUENCE_BYTES_MAX: usize = 64;
 
-/// Turns output into HTML, piece by piece.
-#[derive(Clone, Copy, Default, Debug)]
+/// A line of output, or the part of it that is in one chunk.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct Line {
+    pub(super) offset: u64,
+    /// From 1; 0 if unknown.
+    pub(super) number: u64,
+    pub(super) unix_ms: Option<i64>,
+    pub(super) text: Vec<u8>,
+}
+
+impl Line {
+    pub(super) fn end_offset(&self) -> u64 {
+        self.offset.saturating_add(self.text.len() as u64)
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.text.ends_with(b"\n")
+    }
+}
+
+/// Splits a chunk into lines.
+pub(super) fn split_lines(chunk: &LogsChunk) -> impl Iterator<Item = Line> {
+    let mut offset = chunk.offset;
+    chunk
+        .data
+        .split_inclusive(|byte| *byte == b'\n')
+        .zip(0..)
+        .map(move |(text, index)| {
+            let earlier = &chunk.times[..chunk.times.partition_point(|time| time.offset <= offset)];
+            let line = Line {
+                offset,
+                number: if chunk.line == 0 {
+                    0
+                } else {
+                    chunk.line.saturating_add(index)
+                },
+                unix_ms: earlier.last().and_then(|time| time.unix_ms),
+                text: text.to_vec(),
+            };
+            offset = line.end_offset();
+            line
+        })
+}
+
+/// Turns output into HTML, line by line.
+#[derive(Clone, Default, Debug)]
 pub(super) struct AnsiRenderer {
+    /// The attempt that links name.
+    attempt: u32,
+    /// Text to highlight, with ASCII letters in lower case.
+    wanted: String,
     /// Foreground colour, 0 to 7.
     colour: Option<u8>,
     is_bold: bool,
     /// The last piece ended within a line.
-    is_within: bool,
+    pub(super) is_within: bool,
 }
 
 impl AnsiRenderer {
-    /// Returns a piece of output as HTML. `offset` is its place in the whole output.
-    pub(super) fn render(&mut self, piece: &[u8], offset: u64) -> String {
-        let mut html = String::with_capacity(piece.len() * 2);
-        let mut at = offset;
-        for line in piece.split_inclusive(|byte| *byte == b'\n') {
-            if !self.is_within {
-                let _ = write!(html, "<a id=\"o{at}\" href=\"?from={at}#o{at}\">{at}</a>");
-            }
-            self.render_line(line, &mut html);
-            self.is_within = !line.ends_with(b"\n");
-            at += line.len() as u64;
+    pub(super) fn new(attempt: u32, wanted: &str) -> Self {
+        Self {
+            attempt,
+            wanted: wanted.to_ascii_lowercase(),
+            ..Self::default()
         }
-        html
+    }
+
+    /// Appends a line. Its time is an attribute, so that a copy of the text is without it.
+    pub(super) fn render(&mut self, line: &Line, clock: &ViewerClock, html: &mut String) {
+        if !self.is_within {
+            let (at, attempt) = (line.offset, self.attempt);
+            let _ = write!(
+                html,
+                "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\""
+            );
+            if let Some(time) = line.unix_ms {
+                let _ = write!(html, " data-at=\"{}\"", clock.format_with(time, "%H:%M:%S"));
+            }
+            let _ = match line.number {
+                0 => write!(html, ">#</a>"),
+                number => write!(html, ">{number}</a>"),
+            };
+        }
+        self.render_line(&line.text, html);
+        self.is_within = !line.is_complete();
+    }
+
+    /// Escapes a text, and marks the wanted parts.
+    fn highlight(&self, text: &str) -> String {
+        let (mut html, mut done) = (String::new(), 0);
+        if !self.wanted.is_empty() {
+            for (at, found) in text.to_ascii_lowercase().match_indices(&self.wanted) {
+                let end = at + found.len();
+                let _ = write!(
+                    html,
+                    "{}<mark>{}</mark>",
+                    escape(&text[done..at]),
+                    escape(&text[at..end])
+                );
+                done = end;
+            }
+        }
+        html + &escape(&text[done..])
     }
 
     fn render_line(&mut self, line: &[u8], html: &mut String) {
@@ -63,7 +143,7 @@ impl AnsiRenderer {
                 '\u{fffd}'
             }
         };
-        let text = escape(&text.chars().map(shown).collect::<String>());
+        let text = self.highlight(&text.chars().map(shown).collect::<String>());
         let colour = self.colour.map(|colour| format!("<span class=\"c{colour}\">"));
         let bold = if self.is_bold { ("<b>", "</b>") } else { ("", "") };
         let end = if colour.is_some() { "</span>" } else { "" };
@@ -91,6 +171,17 @@ impl AnsiRenderer {
     }
 }
 
+/// Returns a line of output without the terminal's colours and other escape sequences.
+pub(super) fn strip_escape_sequences(line: &str) -> String {
+    let (mut rest, mut plain) = (line.as_bytes(), Vec::new());
+    while let Some(byte) = rest.first() {
+        let sequence = parse_escape_sequence(rest);
+        plain.extend(sequence.is_none().then_some(byte));
+        rest = &rest[sequence.map_or(1, |(_, length)| length)..];
+    }
+    String::from_utf8_lossy(&plain).into_owned()
+}
+
 /// Returns the escape sequence at the beginning of a text without its first character, and its whole length.
 fn parse_escape_sequence(text: &[u8]) -> Option<(&[u8], usize)> {
     let after = text.strip_prefix(b"\x1b")?;
@@ -111,8 +202,30 @@ fn parse_escape_sequence(text: &[u8]) -> Option<(&[u8], usize)> {
 mod tests {
     use super::*;
 
+    fn render(painter: &mut AnsiRenderer, data: &[u8], offset: u64, line: u64) -> String {
+        let clock = ViewerClock {
+            zone: jiff::tz::TimeZone::UTC,
+            name: "UTC".to_owned(),
+            now: 0,
+        };
+        let times = vec![sched_proto::v1::OutputTime {
+            offset: 104,
+            unix_ms: Some(61_000),
+        }];
+        let chunk = LogsChunk {
+            offset,
+            line,
+            times,
+            data: data.to_vec().into(),
+            ..LogsChunk::default()
+        };
+        let mut html = String::new();
+        split_lines(&chunk).for_each(|line| painter.render(&line, &clock, &mut html));
+        html
+    }
+
     fn render_without_anchor(text: &str) -> String {
-        let html = AnsiRenderer::default().render(text.as_bytes(), 0);
+        let html = render(&mut AnsiRenderer::default(), text.as_bytes(), 0, 1);
         let end = html.find("</a>").map_or(0, |end| end + 4);
         html[end..].to_owned()
     }
@@ -144,14 +257,29 @@ mod tests {
     }
 
     #[test]
-    fn each_line_gets_anchor_with_its_byte_offset() {
-        let mut painter = AnsiRenderer::default();
-        let first = painter.render(b"one\n\x1b[34mtw", 100);
-        let line = |at: u64| format!("<a id=\"o{at}\" href=\"?from={at}#o{at}\">{at}</a>");
-        let blue = "<span class=\"c4\">";
-        assert_eq!(first, format!("{}one\n{}{blue}tw</span>", line(100), line(104)));
-        let second = painter.render(b"o\nthree", 111);
-        assert_eq!(second, format!("{blue}o\n</span>{}{blue}three</span>", line(113)));
+    fn each_line_gets_its_number_and_its_time() {
+        let mut painter = AnsiRenderer::new(2, "ON");
+        let first = render(&mut painter, b"One\n\x1b[34mtw", 100, 7);
+        let link = |at: u64| format!("<a id=\"o{at}\" href=\"?attempt=2&amp;at={at}#o{at}\" tabindex=\"-1\"");
+        let (blue, time) = ("<span class=\"c4\">", "data-at=\"00:01:01\"");
+        assert_eq!(
+            first,
+            format!(
+                "{}>7</a><mark>On</mark>e\n{} {time}>8</a>{blue}tw</span>",
+                link(100),
+                link(104)
+            )
+        );
+        let second = render(&mut painter, b"o\nthree", 111, 8);
+        assert_eq!(
+            second,
+            format!("{blue}o\n</span>{} {time}>9</a>{blue}three</span>", link(113))
+        );
+    }
+
+    #[test]
+    fn quoted_lines_lose_their_colours() {
+        assert_eq!(strip_escape_sequences("\x1b[1;31mä\x1b[0m [b]"), "ä [b]");
     }
 
     #[test]
@@ -172,10 +300,19 @@ mod tests {
             b"\x07",
             b"a",
         ];
-        let tags = ["<a id=\"o", "</a>", "<span class=\"c", "</span>", "<b>", "</b>"];
+        let tags = [
+            "<a id=\"o",
+            "</a>",
+            "<span class=\"c",
+            "</span>",
+            "<b>",
+            "</b>",
+            "<mark>",
+            "</mark>",
+        ];
         let mut random = 1_u64;
         for _ in 0..20_000 {
-            let mut painter = AnsiRenderer::default();
+            let mut painter = AnsiRenderer::new(1, "<B");
             let mut offset = 0;
             for _ in 0..3 {
                 let mut output = Vec::new();
@@ -183,7 +320,7 @@ mod tests {
                     random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     output.extend_from_slice(pieces[(random >> 33) as usize % pieces.len()]);
                 }
-                let html = painter.render(&output, offset);
+                let html = render(&mut painter, &output, offset, 1);
                 offset += output.len() as u64;
                 for (at, _) in html.match_indices('<') {
                     let is_own = tags.iter().any(|tag| html[at..].starts_with(tag));
