@@ -18,6 +18,7 @@ mod upcoming;
 mod workers;
 
 pub use access::{AuditLineView, ClusterKeyView, NamespaceView, SecretView, TokenView, TrustView};
+pub use action::{format_action, shell_quote};
 pub use calendar::{
     CalendarSummary, CalendarView, ChangedCalendarView, IntervalView, SourceView, format_epoch_day, parse_epoch_day,
 };

@@ -7,7 +7,7 @@ use sched_proto::action::Action;
 const PREVIEW_CHARS_MAX: usize = 60;
 
 /// Writes an action in one line, without the passwords of its addresses.
-pub(super) fn format_action(action: &Action) -> String {
+pub fn format_action(action: &Action) -> String {
     match action {
         Action::Command(command) => format_command(&command.argv),
         Action::Container(container) => {
@@ -49,7 +49,7 @@ fn format_command(words: &[String]) -> String {
 }
 
 /// Quotes an argument as a shell would need it.
-fn shell_quote(arg: &str) -> String {
+pub fn shell_quote(arg: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:=@%+,".contains(c);
     if !arg.is_empty() && arg.chars().all(plain) {
         arg.to_owned()

@@ -1,0 +1,52 @@
+//! A field of a form, with its label, help and error.
+
+use askama::Template;
+use sched_proto::v1::Failure;
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) enum InputKind {
+    /// One line; the choices are suggestions.
+    #[default]
+    Line,
+    Lines,
+    /// One of the choices, or none if there is a placeholder for that.
+    Select,
+    /// The help says where the value is.
+    Absent,
+}
+
+#[derive(Template, Default, Debug)]
+#[template(path = "input.html")]
+pub(super) struct Input {
+    pub(super) kind: InputKind,
+    pub(super) name: String,
+    pub(super) label: String,
+    pub(super) value: String,
+    pub(super) placeholder: &'static str,
+    pub(super) help: String,
+    pub(super) error: String,
+    pub(super) choices: Vec<String>,
+}
+
+impl Input {
+    /// Shows a refusal, with the label in place of the field's name in documents.
+    pub(super) fn set_error(&mut self, failure: &Failure) {
+        self.error = match failure.message.strip_prefix(&format!("{}: ", failure.field)) {
+            Some(problem) if problem.starts_with("is ") => format!("{} {problem}", self.label),
+            problem => problem.unwrap_or(&failure.message).to_owned(),
+        };
+    }
+
+    pub(super) fn with_kind(self, kind: InputKind) -> Self {
+        Self { kind, ..self }
+    }
+
+    pub(super) fn with_placeholder(self, placeholder: &'static str) -> Self {
+        Self { placeholder, ..self }
+    }
+
+    pub(super) fn with_choices(self, choices: impl IntoIterator<Item = impl ToString>) -> Self {
+        let choices = choices.into_iter().map(|choice| choice.to_string()).collect();
+        Self { choices, ..self }
+    }
+}
