@@ -1,6 +1,6 @@
 //! Charts, drawn as SVG with one path for each kind of mark. Shapes differ as well as colours, so they can be read in greyscale.
 
-use super::format::{ViewerClock, escape, format_count, format_number};
+use super::format::{ViewerClock, escape, format_count, format_duration, format_number};
 use sched_proto::v1::{self, Mark};
 use std::fmt::Write as _;
 
@@ -101,7 +101,7 @@ struct BarTotals {
 
 const MINUTE_MS: i64 = 60_000;
 /// Maximum number of bars in a chart.
-const BARS_MAX: u64 = 288;
+const BARS_MAX: u64 = 96;
 
 /// Draws starts and failures of each few minutes, and after now the expected starts. Minutes without a leader are bars of full height.
 pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &ViewerClock, up: &str) -> String {
@@ -142,7 +142,7 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
         .iter()
         .map(|bar| bar.started.max(bar.failed).max(bar.expected))
         .max();
-    let most = most.unwrap_or(0).max(1);
+    let most = 2 * round_up(most.unwrap_or(0).div_ceil(2));
     let height = |value: u64| {
         // The smallest value can still be seen.
         i64::try_from(value.saturating_mul(HEIGHT).div_ceil(most)).unwrap_or(0)
@@ -180,20 +180,66 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     if all_expected > 0 {
         words.push(format!("{} expected", format_count(all_expected, "start")));
     }
-    let width = steps * 4;
+    let kinds = [
+        (started, "ok", "started"),
+        (failed, "no", "failed"),
+        (gaps, "out", "no leader"),
+        (expected, "ahead", "planned"),
+    ];
+    let marks: String = kinds.iter().map(|(path, class, _)| path.to_svg(class)).collect();
+    let drawn = kinds.iter().filter(|(path, ..)| !path.0.is_empty());
+    let unit = if per_step == 1 {
+        "minute".to_owned()
+    } else {
+        format!("{per_step} minutes")
+    };
     format!(
-        "<svg class=\"chart\" viewBox=\"0 0 {width} {HEIGHT}\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"{}\">{}{}{}{}</svg>{}",
+        "<figure class=\"starts\"><svg class=\"chart\" role=\"img\" aria-label=\"Starts: {}\">{}<svg viewBox=\"0 0 {} {HEIGHT}\" preserveAspectRatio=\"none\">{marks}</svg></svg>{}{}</figure>",
         words.join("; "),
-        started.to_svg("ok"),
-        failed.to_svg("no"),
-        gaps.to_svg("out"),
-        expected.to_svg("ahead"),
-        draw_time_axis(range, clock, up)
+        draw_value_axis(most, format_number),
+        steps * 4,
+        draw_time_axis(range, clock, up),
+        draw_legend(
+            &format!("Runs per {unit}"),
+            drawn.map(|(_, class, word)| (*class, *word))
+        )
     )
 }
 
+/// Returns the next number that is easy to read on an axis.
+fn round_up(value: u64) -> u64 {
+    let unit = 10_u64.pow(value.max(1).ilog10());
+    match value <= unit.saturating_add(unit / 2) && value > unit {
+        true => unit + unit / 2,
+        false => value.max(1).div_ceil(unit).saturating_mul(unit),
+    }
+}
+
+/// Draws lines at 0, at half of `top`, and at `top`, each with its value at the left.
+fn draw_value_axis(top: u64, format: fn(u64) -> String) -> String {
+    let line = |(y, label): (u8, String)| {
+        format!("<line x2=\"100%\" y1=\"{y}%\" y2=\"{y}%\"/><text x=\"-8\" y=\"{y}%\" dy=\"4\">{label}</text>")
+    };
+    [(0, format(top)), (50, format(top / 2)), (100, "0".to_owned())]
+        .map(line)
+        .concat()
+}
+
+/// Says what a chart shows, and what each class of marks means.
+fn draw_legend<'a>(subject: &str, kinds: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+    let keys: String = kinds
+        .map(|(class, word)| format!("<span class=\"{class}\">{word}</span>"))
+        .collect();
+    format!("<figcaption class=\"legend\">{subject}{keys}</figcaption>")
+}
+
+/// Draws runs that are too many to tell apart as fine stripes, so that they do not look like one long run.
+fn draw_dense_band(class: &str, (x, width): (i64, i64)) -> String {
+    format!("<path class=\"dense {class}\" d=\"M{x} 13h{width}\"/>")
+}
+
 /// Draws the times below a chart. Each links to the timeline of its part of the range.
-fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> String {
+pub(super) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> String {
     let minutes = range.length() / MINUTE_MS;
     let step = LABEL_STEP_MINUTES.into_iter().find(|step| minutes / step <= LABELS_MAX);
     let step = step.unwrap_or(2880) * MINUTE_MS;
@@ -203,7 +249,12 @@ fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> String {
     let mut labels = String::new();
     while at < range.to {
         let (x, start, end) = (range.x_position(at), at, at.saturating_add(step));
-        let format = if step < 1440 * MINUTE_MS { "%H:%M" } else { "%-d %b" };
+        let is_midnight = clock.format_with(at, "%H%M") == "0000";
+        let format = if step < 1440 * MINUTE_MS && !is_midnight {
+            "%H:%M"
+        } else {
+            "%-d %b"
+        };
         let text = clock
             .to_zoned(at)
             .map_or_else(String::new, |at| at.strftime(format).to_string());
@@ -224,19 +275,19 @@ fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> String {
 
 /// Draws the past and future runs of a task in a range.
 pub(super) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64, up: &str) -> String {
-    let [mut finished, mut alive, mut expected] = [(); 3].map(|()| Path::default());
-    let mut failed = String::new();
+    let [mut finished, mut alive, mut cancelled, mut expected] = [(); 4].map(|()| Path::default());
+    let (mut failed, mut dense) = (String::new(), String::new());
     let usual = i64::try_from(task.usual_ms.unwrap_or(0)).unwrap_or(0);
     let part = |from: i64, to: i64| {
         let x = range.x_position(from);
-        (x, (range.x_position(to) - x).max(2))
+        (x, (range.x_position(to) - x).max(3))
     };
     let shown = u32::try_from(task.runs.len()).unwrap_or(u32::MAX);
     if task.ended > shown {
         // Too many to tell them apart: a band up to the first one that is drawn.
         let first = task.runs.last().map_or(now, |run| run.scheduled_at_unix_ms);
         let (x, width) = part(range.from, first);
-        finished.add_rectangle((x, 12), (width, 2));
+        dense += &draw_dense_band("past", (x, width));
     }
     for run in &task.runs {
         let from = run.scheduled_at_unix_ms;
@@ -254,6 +305,7 @@ pub(super) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64,
                     path.to_svg("no")
                 );
             }
+            v1::RunState::Terminated => cancelled.add_rectangle((x, 8), (width, 10)),
             _ => alive.add_rectangle((x, 10), (width, 6)),
         }
     }
@@ -264,16 +316,17 @@ pub(super) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64,
     if task.more_ahead {
         let last = task.ahead_unix_ms.last().copied().unwrap_or(now);
         let (x, width) = part(last, range.to);
-        expected.add_rectangle((x, 12), (width, 1));
+        dense += &draw_dense_band("future", (x, width));
     }
     let line = match range.from < now && now < range.to {
         true => format!("<path class=\"now\" d=\"M{} 0v26\"/>", range.x_position(now)),
         false => String::new(),
     };
     format!(
-        "<svg viewBox=\"0 0 {WIDTH} 26\" preserveAspectRatio=\"none\" aria-hidden=\"true\">{}{}{failed}{}{line}</svg>",
+        "<svg viewBox=\"0 0 {WIDTH} 26\" preserveAspectRatio=\"none\" aria-hidden=\"true\">{dense}{}{}{}{failed}{}{line}</svg>",
         finished.to_svg("ok"),
-        alive.to_svg("ok"),
+        alive.to_svg("alive"),
+        cancelled.to_svg("open"),
         expected.to_svg("ahead")
     )
 }
@@ -283,38 +336,78 @@ pub(super) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64,
 pub(super) struct Occurrence {
     /// Class of its mark.
     pub(super) class: &'static str,
-    /// How long it took, or usually takes.
+    pub(super) due: i64,
+    /// How long it took.
     pub(super) ms: u64,
     pub(super) link: String,
     pub(super) title: String,
 }
 
-/// Draws the occurrences of one task, oldest first, with heights that show their duration.
-pub(super) fn draw_occurrences(all: &[Occurrence]) -> String {
-    let longest = all.iter().map(|one| one.ms).max().unwrap_or(0).max(1);
-    let mut marks = String::new();
-    for (one, x) in all.iter().zip((0..).step_by(12)) {
-        let mut path = Path::default();
-        match one.class {
-            "out" => path.add_rectangle((x, 40), (8, 8)),
-            "skip-mark" => path.add_rectangle((x, 44), (8, 3)),
-            _ => {
-                let height = 6 + i64::try_from(u128::from(one.ms) * 42 / u128::from(longest)).unwrap_or(0);
-                path.add_rectangle((x, 48 - height), (8, height));
-            }
-        }
+/// Places for bars in the chart of durations, so that few runs do not get wide bars.
+const DURATION_SLOTS_MIN: usize = 10;
+/// Dates below the chart of durations.
+const DURATION_DATES_MAX: usize = 6;
+
+/// Draws the durations of one task's occurrences, given oldest first. Returns nothing if there are none.
+pub(super) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String {
+    let Some(half) = all.iter().map(|one| one.ms.div_ceil(2)).max() else {
+        return String::new();
+    };
+    let unit = [3_600_000, 60_000, 1000]
+        .into_iter()
+        .find(|unit| half >= *unit)
+        .unwrap_or(1);
+    let top = round_up(half.div_ceil(unit)).saturating_mul(2 * unit);
+    let slots = all.len().max(DURATION_SLOTS_MIN);
+    // All lengths are in percent of the chart.
+    let slot = 100.0 / slots as f64;
+    let (mut bars, mut dates) = (String::new(), String::new());
+    for (index, one) in all.iter().enumerate() {
+        let (middle, height) = (
+            (index as f64 + 0.5) * slot,
+            (one.ms as f64 * 100.0 / top as f64).max(3.0),
+        );
+        let cross = match one.class {
+            "no" => format!(
+                "<text x=\"{middle:.1}%\" y=\"{:.0}%\" dy=\"-3\">×</text>",
+                100.0 - height
+            ),
+            _ => String::new(),
+        };
         let _ = write!(
-            marks,
-            "<a href=\"{}\" tabindex=\"-1\"><title>{}</title>{}</a>",
+            bars,
+            "<a href=\"{}\" tabindex=\"-1\"><title>{}</title><rect class=\"{}\" x=\"{:.2}%\" y=\"{:.1}%\" width=\"{:.2}%\" height=\"{height:.1}%\" rx=\"2\"/>{cross}</a>",
             escape(&one.link),
             escape(&one.title),
-            path.to_svg(one.class)
+            one.class,
+            middle - 0.3 * slot,
+            100.0 - height,
+            0.6 * slot
         );
+        if index.is_multiple_of(slots.div_ceil(DURATION_DATES_MAX)) {
+            let _ = write!(
+                dates,
+                "<text x=\"{middle:.1}%\" y=\"12\">{}</text>",
+                clock.format_with(one.due, "%-d %b %H:%M")
+            );
+        }
     }
-    // The same are in the list below, with words.
-    let width = (all.len() * 12).max(480);
+    let kinds = [
+        ("ok", "finished"),
+        ("no", "failed"),
+        ("alive", "under way"),
+        ("open", "cancelled"),
+        ("out", "missed"),
+        ("skip-mark", "skipped"),
+    ];
+    let drawn = kinds
+        .into_iter()
+        .filter(|(class, _)| all.iter().any(|one| one.class == *class));
+    // The list of runs has the same in words.
     format!(
-        "<svg class=\"chart low\" viewBox=\"0 0 {width} 50\" preserveAspectRatio=\"none\" aria-hidden=\"true\">{marks}</svg>"
+        "<figure aria-hidden=\"true\"><svg class=\"chart\">{}{bars}</svg><svg class=\"hours\">{dates}</svg>{}</figure>",
+        draw_value_axis(top, format_duration),
+        draw_legend("Each bar links to its run", drawn)
     )
 }
 
@@ -365,6 +458,7 @@ mod tests {
         let drawn = draw_starts_chart(&reply, range, &clock(15 * MINUTE_MS), "");
         let words = "6 starts, 1 failed; 2 minutes without a leader; 8 starts expected";
         assert!(drawn.contains(words), "{drawn}");
+        assert!(drawn.contains(">8</text>") && drawn.contains(">4</text>"), "{drawn}");
         assert!(
             drawn.contains("class=\"out\" d=\"M48 0h4v60h-4zM52 0h4v60h-4z\""),
             "{drawn}"
@@ -400,9 +494,28 @@ mod tests {
             drawn.contains("runs/42:2\" tabindex=\"-1\"><path class=\"no\" d=\"M250 4h125v18h-125z\""),
             "{drawn}"
         );
-        assert!(drawn.contains("class=\"ok\" d=\"M0 8h2v10h-2z\""), "{drawn}");
+        assert!(drawn.contains("class=\"ok\" d=\"M0 8h3v10h-3z\""), "{drawn}");
         assert!(drawn.contains("class=\"ahead\" d=\"M750 8h250v10h-250z\""), "{drawn}");
         assert!(drawn.contains("class=\"now\" d=\"M500 0v26\""), "{drawn}");
+    }
+
+    #[test]
+    fn durations_have_a_round_scale_and_dates() {
+        let run = |due, ms| Occurrence {
+            class: "ok",
+            due,
+            ms,
+            link: String::new(),
+            title: String::new(),
+        };
+        let drawn = draw_durations(
+            &[run(0, 11_000), run(24 * HOUR, 22_000), run(48 * HOUR, 0)],
+            &clock(100 * HOUR),
+        );
+        for label in [">30 s<", ">15 s<", ">1 Jan 00:00<", ">3 Jan 00:00<"] {
+            assert!(drawn.contains(label), "{label}: {drawn}");
+        }
+        draw_durations(&[run(i64::MIN, u64::MAX)], &clock(0));
     }
 
     #[test]

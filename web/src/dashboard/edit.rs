@@ -4,7 +4,7 @@ use super::error_page_response;
 use super::format::format_number;
 use super::items::{task_name, task_ref_by_id};
 use super::session::CsrfToken;
-use super::task::{definition_yaml, fetch_task};
+use super::task::{fetch_task, to_document, to_yaml};
 use super::timeline::fetch_minutes;
 use super::visit::{PageContent, PageRequest, read_form};
 use crate::backend::{InProcessTransport, run_blocking_with_result};
@@ -105,7 +105,7 @@ pub(super) async fn show(visit: PageRequest) -> Response {
     let shown = async {
         let stored = fetch_stored_task(&visit).await?;
         let (document, generation) = match &stored {
-            Some(task) => (definition_yaml(task)?, task.generation),
+            Some(task) => (to_yaml(&to_document(task)?)?, task.generation),
             None => (EXAMPLE.replace("ZONE", &visit.clock.name), 0),
         };
         let page = build_page(&visit, &stored, document, generation);

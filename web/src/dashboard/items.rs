@@ -1,11 +1,14 @@
 //! Tasks and runs as rows of tables.
 
 use super::charts::draw_history_strip;
+use super::fields::Fields;
 use super::format::{escape, format_duration};
+use super::schedule_words::format_interval;
+use super::text::strip_escape_sequences;
 use super::visit::PageRequest;
 use sched_core::call::Call;
-use sched_core::schedule::explain;
-use sched_core::task::catch_panic;
+use sched_core::schedule::{Schedule, explain};
+use sched_core::task::{TaskSpec, catch_panic};
 use sched_document::view::{State, decode_task_spec, format_run_id};
 use sched_proto::v1::{self, Mark, RunState, TaskState, next_run::Next};
 
@@ -39,42 +42,99 @@ pub(super) fn task_name(task: &v1::Task) -> String {
     display_name(task.spec.as_ref().and_then(|spec| spec.name.as_deref()), task.id)
 }
 
-/// Returns the state of a task as people see it, and its class.
-pub(super) fn state_label_and_class(task: &v1::Task) -> (String, &'static str) {
-    let is_failing = task.failing_since_unix_ms.is_some();
-    match task.state() {
-        _ if task.pause.is_some() => ("PAUSED".to_owned(), INACTIVE_CLASS),
-        _ if is_failing => ("FAILING".to_owned(), ATTENTION_CLASS),
-        TaskState::Running if task.waiting => ("WAITING".to_owned(), ""),
-        TaskState::Failed => (State(task.state()).to_string(), ATTENTION_CLASS),
-        state @ (TaskState::Finished | TaskState::Terminated) => (State(state).to_string(), INACTIVE_CLASS),
-        state => (State(state).to_string(), ""),
+/// The state of a task as people see it. Those that need attention come first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Condition {
+    Failing,
+    Waiting,
+    Running,
+    Paused,
+    Ok,
+    /// It has not run yet.
+    New,
+    Failed,
+    Finished,
+    Dequeued,
+}
+
+impl Condition {
+    pub(super) fn of(task: &v1::Task) -> Self {
+        match task.state() {
+            _ if task.pause.is_some() => Self::Paused,
+            _ if task.failing_since_unix_ms.is_some() => Self::Failing,
+            TaskState::Running if !task.waiting => Self::Running,
+            TaskState::Running | TaskState::Spooled => Self::Waiting,
+            TaskState::Failed => Self::Failed,
+            TaskState::Finished => Self::Finished,
+            TaskState::Terminated => Self::Dequeued,
+            _ if task.runs_created == 0 => Self::New,
+            TaskState::Queued | TaskState::Unspecified => Self::Ok,
+        }
+    }
+
+    pub(super) fn label_and_class(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Failing => ("FAILING", ATTENTION_CLASS),
+            Self::Waiting => ("WAITING", "waiting"),
+            Self::Running => ("RUNNING", "running"),
+            Self::Paused => ("PAUSED", "paused"),
+            Self::Ok => ("OK", "well"),
+            Self::New => ("NEW", INACTIVE_CLASS),
+            Self::Failed => ("FAILED", ATTENTION_CLASS),
+            Self::Finished => ("FINISHED", INACTIVE_CLASS),
+            Self::Dequeued => ("DEQUEUED", INACTIVE_CLASS),
+        }
     }
 }
 
-/// Returns when a task starts next, as HTML.
-pub(super) fn format_next_start(visit: &PageRequest, task: &v1::Task) -> String {
-    let clock = &visit.clock;
-    let next = task.next_run.as_ref().and_then(|next| next.next.as_ref());
-    match (next, task.next_open_unix_ms) {
-        // A calendar closes the time in between.
-        (_, Some(open)) => clock.relative_html(open),
-        (Some(Next::AtUnixMs(at)), None) if task.closed_by.is_none() => clock.relative_html(*at),
-        _ => String::new(),
+/// Returns when a task starts next. A calendar may close the time in between.
+pub(super) fn next_start(task: &v1::Task) -> Option<i64> {
+    match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
+        Some(Next::AtUnixMs(at)) if task.closed_by.is_none() => Some(*at),
+        _ => task.next_open_unix_ms,
     }
 }
 
-/// Returns the schedule of a task in words.
-pub(super) fn describe_schedule(visit: &PageRequest, task: &v1::Task) -> String {
-    let Some(spec) = decode_task_spec(task) else {
-        return String::new();
-    };
-    let text = spec.schedule.to_string();
-    let key = spec.name.as_deref().unwrap_or(&text);
-    let zones = &*visit.ui.node.time_zones();
-    catch_panic(|| explain(&spec.schedule, key, zones).ok())
-        .flatten()
-        .unwrap_or(text)
+/// Returns when a run of a task last finished or failed.
+pub(super) fn last_end(task: &v1::Task) -> Option<i64> {
+    task.finished_at_unix_ms.max(task.failed_at_unix_ms)
+}
+
+/// Returns a schedule in words. It names its zone unless that is the viewer's.
+pub(super) fn describe_schedule_of(visit: &PageRequest, spec: &TaskSpec) -> String {
+    match &spec.schedule {
+        Schedule::Now => "once".to_owned(),
+        Schedule::Manual => "on request".to_owned(),
+        Schedule::Every { every_ms, .. } => format_interval(*every_ms),
+        schedule => {
+            let text = schedule.to_string();
+            let (key, zones) = (spec.name.as_deref().unwrap_or(&text), &*visit.ui.node.time_zones());
+            let words = catch_panic(|| explain(schedule, key, zones).ok())
+                .flatten()
+                .unwrap_or(text);
+            visit
+                .clock
+                .localize_instants(words.trim_end_matches(&format!(", {}", visit.clock.name)))
+        }
+    }
+}
+
+/// Returns the reason of a run's state, with words for the one that is a code for programs.
+pub(super) fn describe_reason(reason: &str) -> String {
+    match reason {
+        "worker_lost" => "its worker was lost too often".to_owned(),
+        reason => reason.to_owned(),
+    }
+}
+
+/// Returns the last line of a run's output, unless the reason has it.
+pub(super) fn last_line_beside_reason(run: &v1::Run) -> String {
+    let line = strip_escape_sequences(&run.last_line);
+    if run.reason.contains(&line) {
+        String::new()
+    } else {
+        line
+    }
 }
 
 /// Returns how many of the newest runs failed in a row.
@@ -94,21 +154,36 @@ pub(super) struct TaskRow {
     pub(super) strip: String,
     pub(super) schedule: String,
     pub(super) next: String,
+    pub(super) last: String,
+    /// Each with the address of the tasks that have it.
+    pub(super) labels: Vec<(String, String)>,
     pub(super) usual: String,
-    pub(super) state: String,
+    pub(super) state: &'static str,
     pub(super) kind: &'static str,
 }
 
 impl TaskRow {
     pub(super) fn new(visit: &PageRequest, task: &v1::Task) -> Self {
-        let (state, kind) = state_label_and_class(task);
+        let (state, kind) = Condition::of(task).label_and_class();
+        let relative = |at: Option<i64>| at.map(|at| visit.clock.relative_html(at)).unwrap_or_default();
+        let labels = task.spec.iter().flat_map(|spec| &spec.labels).map(|(key, value)| {
+            let label = format!("{key}={value}");
+            let others = Fields::default()
+                .with("q", &label)
+                .to_url(&format!("{}tasks", visit.up));
+            (label, others)
+        });
         Self {
             id: task.id,
             name: task_name(task),
             namespace: non_default_namespace(task),
             strip: draw_history_strip(&task.recent),
-            schedule: describe_schedule(visit, task),
-            next: format_next_start(visit, task),
+            schedule: decode_task_spec(task)
+                .map(|spec| describe_schedule_of(visit, &spec))
+                .unwrap_or_default(),
+            next: relative(next_start(task)),
+            last: relative(last_end(task)),
+            labels: labels.collect(),
             usual: task.usual_ms.map(format_duration).unwrap_or_default(),
             state,
             kind,
@@ -137,12 +212,23 @@ pub(super) struct RunRow {
     pub(super) label: &'static str,
 }
 
+/// Returns the state of a run in the words of the filters.
+pub(super) fn run_state_label(state: RunState) -> String {
+    match state {
+        RunState::Pending => "WAITING".to_owned(),
+        RunState::Terminated => "CANCELLED".to_owned(),
+        state => State(state).to_string(),
+    }
+}
+
 /// Returns the class of a run's state.
 pub(super) fn run_state_class(state: RunState) -> &'static str {
     match state {
-        RunState::Failed | RunState::Terminated | RunState::Lost => ATTENTION_CLASS,
-        RunState::Pending => INACTIVE_CLASS,
-        _ => "",
+        RunState::Failed | RunState::Lost => ATTENTION_CLASS,
+        RunState::Pending => "waiting",
+        RunState::Assigned | RunState::Running => "running",
+        RunState::Terminated | RunState::Unspecified => INACTIVE_CLASS,
+        RunState::Finished => "",
     }
 }
 
@@ -170,14 +256,18 @@ impl RunRow {
         Self {
             task: id.task,
             name: display_name(run.task_name.as_deref(), id.task),
-            state: State(state).to_string(),
+            state: run_state_label(state),
             kind: run_state_class(state),
             at: visit.clock.short_html(run.scheduled_at_unix_ms),
             late: format_lateness(run),
             ran: run_duration_ms(visit, run).map(format_duration).unwrap_or_default(),
             worker: run.worker.clone(),
-            reason: run.reason.clone(),
-            line: run.last_line.clone(),
+            reason: if state == RunState::Finished {
+                String::new()
+            } else {
+                describe_reason(&run.reason)
+            },
+            line: last_line_beside_reason(run),
             has_action: !action.is_empty() && visit.is_allowed(Call::Retry),
             action: format!("{action} {text}"),
             label,

@@ -3,7 +3,7 @@
 use super::fields::Fields;
 use super::format::{escape, format_count, format_duration, link};
 use super::items::{
-    display_name, format_lateness, run_duration_ms, run_state_class,  task_ref_by_id,
+    describe_reason, display_name, format_lateness, run_duration_ms, run_state_class, run_state_label, task_ref_by_id,
 };
 use super::now::format_progress;
 use super::output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id};
@@ -12,7 +12,7 @@ use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::{State, format_memory, format_run_id};
+use sched_document::view::{format_memory, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
 
@@ -119,10 +119,10 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
         up: visit.up.clone(),
         task: id.task,
         name: display_name(run.task_name.as_deref(), id.task),
-        state: State(state).to_string(),
+        state: run_state_label(state),
         kind: run_state_class(state),
         is_bad: matches!(state, RunState::Failed | RunState::Lost),
-        reason: run.reason.clone(),
+        reason: describe_reason(&run.reason),
         summary: summary(visit, &run),
         lines: match state {
             RunState::Failed => vec![describe_other_failures(visit, &run, &failed)],
@@ -192,7 +192,7 @@ async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<Deta
             let state = format!(
                 "<span class=\"state {}\">{}</span>",
                 run_state_class(state),
-                State(state).to_string()
+                run_state_label(state)
             );
             detail_row(&child.worker, format!("{link} {state} {}", escape(&child.reason)))
         }));

@@ -1,10 +1,14 @@
-//! Runs, grouped by what happened to them. So a task that runs every minute does not hide one that runs every night.
+//! The list of runs. Those that may need an action are grouped by what happened to them, so that a task that runs every minute does not
+//! hide one that runs every night.
 
 use super::fields::Fields;
 use super::format::{ViewerClock, format_count, format_number, link};
-use super::items::{RunRow, run_state_class};
+use super::items::{
+    RunRow, describe_reason, display_name, last_line_beside_reason, run_duration_ms, run_state_class, run_state_label,
+};
 use super::search::Search;
-use super::tasks::{SelectOption, build_select_options};
+use super::sorting::{ROWS_PER_PAGE, Sorting};
+use super::tasks::{FilterTab, build_filter_tabs};
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -12,7 +16,6 @@ use sched_core::call::Call;
 use sched_core::hash;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::parse_duration;
-use sched_document::view::State;
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState};
@@ -22,31 +25,37 @@ use std::collections::{BTreeSet, HashMap};
 const ROWS_MAX: usize = 10;
 /// Groups that are shown; the largest come first.
 const GROUPS_MAX: usize = 50;
-/// Runs that ended are shown this far back, unless the link says otherwise.
+/// Failed and cancelled runs are shown this far back, unless the link says otherwise.
 const DEFAULT_SINCE: &str = "24h";
 
-/// Which runs are shown. The first is the default.
+/// Groups that are open at first.
+const OPEN_GROUPS_MAX: usize = 3;
+/// Tasks that the line of a group names.
+const NAMED_TASKS_MAX: usize = 3;
+
+/// Which runs are shown.
 const STATE_FILTERS: [(&str, &str); 7] = [
-    ("failed", "failed"),
-    ("lost", "lost"),
-    ("running", "running"),
-    ("pending", "waiting"),
-    ("finished", "finished"),
-    ("terminated", "cancelled"),
-    ("all", "all"),
+    ("", "All"),
+    ("failed", "Failed"),
+    ("running", "Running"),
+    ("pending", "Waiting"),
+    ("finished", "Finished"),
+    ("terminated", "Cancelled"),
+    ("lost", "Lost"),
 ];
 
 #[derive(Template)]
 #[template(path = "runs.html")]
 struct Page {
-    choices: Vec<SelectOption>,
+    tabs: Vec<FilterTab>,
     since: String,
     until: String,
-    query: String,
-    task: String,
+    query: Fields,
+    sorting: Sorting,
     count: String,
-    limit: String,
     filter: String,
+    /// A page has either rows or groups.
+    rows: Vec<RunRow>,
     groups: Vec<RunsWithSameReason>,
     more: String,
 }
@@ -94,10 +103,7 @@ pub(super) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Res
 /// Returns the call behind the filters of a link.
 pub(super) fn build_list_request(fields: &Fields, clock: &ViewerClock) -> Result<v1::ListRunsRequest, Problem> {
     let search = Search::parse(fields.get("q"));
-    let state = match fields.get("state") {
-        "" => STATE_FILTERS[0].0,
-        state => state,
-    };
+    let state = fields.get("state");
     let states: &[RunState] = match state {
         "failed" => &[RunState::Failed],
         "lost" => &[RunState::Lost],
@@ -127,9 +133,7 @@ pub(super) fn build_list_request(fields: &Fields, clock: &ViewerClock) -> Result
 
 fn effective_since<'a>(fields: &'a Fields, state: &str) -> &'a str {
     match fields.get("since") {
-        "" if fields.get("task").is_empty() && ["failed", "finished", "terminated", "all"].contains(&state) => {
-            DEFAULT_SINCE
-        }
+        "" if fields.get("task").is_empty() && ["failed", "terminated"].contains(&state) => DEFAULT_SINCE,
         since => since,
     }
 }
@@ -137,10 +141,10 @@ fn effective_since<'a>(fields: &'a Fields, state: &str) -> &'a str {
 /// Returns what happened to a run, without numbers and ids that only this run has.
 pub(super) fn normalized_reason(run: &v1::Run) -> String {
     let line = match run.state() {
-        RunState::Failed => run.last_line.as_str(),
-        _ => "",
+        RunState::Failed => last_line_beside_reason(run),
+        _ => String::new(),
     };
-    let parts = [run.reason.as_str(), line].map(mask_variable_words);
+    let parts = [describe_reason(&run.reason).as_str(), &line].map(mask_variable_words);
     let parts = parts.iter().filter(|part| !part.is_empty());
     parts.map(String::as_str).collect::<Vec<_>>().join(": ")
 }
@@ -166,66 +170,85 @@ pub(super) fn group_hash(run: &v1::Run) -> String {
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (fields, clock) = (&visit.query, &visit.clock);
-    let request = build_list_request(fields, clock)?;
-    let (since_ms, is_first) = (request.since_unix_ms, request.cursor.is_empty());
-    let reply = visit.read_local(request).await?;
-    let chosen = fields.get("reason");
-    let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
-    for run in &reply.runs {
-        groups.entry(group_hash(run)).or_default().push(run);
+    let sorting = Sorting::new("runs", fields);
+    let mut request = build_list_request(fields, clock)?;
+    let is_grouped = request.states().any(|state| state != RunState::Finished);
+    if !is_grouped && sorting.column.is_empty() {
+        request.limit = ROWS_PER_PAGE;
     }
-    groups.retain(|hash, _| chosen.is_empty() || hash == chosen);
-    let runs: Vec<&v1::Run> = groups.values().flatten().copied().collect();
-    let state = match fields.get("state") {
-        "" => STATE_FILTERS[0].0,
-        state => state,
-    };
-    let word = STATE_FILTERS
-        .iter()
-        .find(|(value, _)| *value == state && state != "all")
-        .map_or("", |(_, word)| *word);
-    let reasons = groups.len() as u64;
-    let count_text = format!(
-        "{} of {}, {}",
-        format_count(runs.len() as u64, format!("{word} run").trim()),
-        format_count(count_distinct_tasks(&runs), "task"),
-        format_count(reasons, "reason")
-    );
-    let is_single = groups.len() == 1;
-    let mut groups: Vec<_> = groups.into_iter().collect();
-    // The hash decides between equals, so that nothing moves.
-    groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
-    groups.truncate(GROUPS_MAX);
-    let is_cut = !reply.cursor.is_empty();
-    let since_text = since_ms.map(|ms| ms.to_string()).unwrap_or_default();
-    let mut filter = fields.with("reason", "").with("since", &since_text);
+    let since = request.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
+    let mut filter = fields.with("reason", "").with("since", &since);
     if fields.get("until").is_empty() {
         // Newer runs are not included.
         filter = filter.with("until", &clock.now.to_string());
     }
-    let page = Page {
-        choices: build_select_options(&STATE_FILTERS, state),
-        since: format_time_filter(effective_since(fields, state), clock),
+    let v1::ListRunsReply { mut runs, cursor } = visit.read_local(request).await?;
+    match sorting.column.as_str() {
+        "task" => sorting.sort(&mut runs, |run| run.task_name.clone()),
+        "due" => sorting.sort(&mut runs, |run| Some(run.scheduled_at_unix_ms)),
+        "late" => sorting.sort(&mut runs, |run| run.late_ms),
+        "ran" => sorting.sort(&mut runs, |run| run_duration_ms(visit, run)),
+        _ => {}
+    }
+    let mut page = Page {
+        tabs: build_filter_tabs(fields, ("runs", "state"), &STATE_FILTERS),
+        since: format_time_filter(effective_since(fields, fields.get("state")), clock),
         until: format_time_filter(fields.get("until"), clock),
-        query: fields.get("q").to_owned(),
-        task: fields.get("task").to_owned(),
-        count: count_text,
-        limit: if is_cut || !is_first {
-            format!("in {} at a time", format_number(PAGE_ITEMS_MAX.into()))
-        } else {
-            String::new()
-        },
+        query: fields.clone(),
+        sorting,
+        count: String::new(),
         filter: filter.to_query(),
-        groups: groups
-            .iter()
-            .map(|(hash, runs)| build_group(visit, hash, runs, is_single))
-            .collect(),
-        more: match is_cut {
-            true => link(&fields.with("cursor", &reply.cursor).to_url("runs"), "Older runs"),
-            false => String::new(),
-        },
+        rows: Vec::new(),
+        groups: Vec::new(),
+        more: String::new(),
     };
+    if is_grouped {
+        (page.groups, page.count) = group_by_reason(visit, &runs);
+        if !cursor.is_empty() {
+            page.more = link(&fields.with("cursor", &cursor).to_url("runs"), "Older runs");
+        }
+    } else {
+        let (shown, more) = page.sorting.page(&runs, &cursor);
+        (page.rows, page.more) = (shown.iter().map(|run| RunRow::new(visit, run)).collect(), more);
+    }
+    let is_whole = cursor.is_empty() && fields.get("cursor").is_empty();
+    if !is_whole && (is_grouped || !page.sorting.column.is_empty()) {
+        let verb = if is_grouped { "grouped" } else { "sorted" };
+        page.count += &format!(
+            " Only {} runs are {verb} at a time.",
+            format_number(PAGE_ITEMS_MAX.into())
+        );
+    }
     PageContent::new("Runs", &page)
+}
+
+/// Returns the largest groups, and a sentence that counts all.
+fn group_by_reason(visit: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameReason>, String) {
+    let (chosen, state) = (visit.query.get("reason"), visit.query.get("state"));
+    let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
+    for run in runs {
+        groups.entry(group_hash(run)).or_default().push(run);
+    }
+    groups.retain(|hash, _| chosen.is_empty() || hash == chosen);
+    let runs: Vec<&v1::Run> = groups.values().flatten().copied().collect();
+    let word = STATE_FILTERS
+        .iter()
+        .find(|(value, _)| *value == state)
+        .map_or("", |(_, word)| *word);
+    let count = format!(
+        "{} of {}, {}.",
+        format_count(runs.len() as u64, &format!("{} run", word.to_lowercase())),
+        format_count(distinct_tasks(&runs).len() as u64, "task"),
+        format_count(groups.len() as u64, "reason")
+    );
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    // The hash decides between equals, so that nothing moves.
+    groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
+    let largest = groups
+        .iter()
+        .take(GROUPS_MAX)
+        .map(|(hash, runs)| build_group(visit, hash, runs, groups.len()));
+    (largest.collect(), count)
 }
 
 /// Returns a filter as people read it.
@@ -234,12 +257,26 @@ fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
         .map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
-fn count_distinct_tasks(runs: &[&v1::Run]) -> u64 {
-    let tasks: BTreeSet<u64> = runs.iter().filter_map(|run| Some(run.id?.task)).collect();
-    tasks.len() as u64
+fn distinct_tasks<'a>(runs: &[&'a v1::Run]) -> BTreeSet<(u64, Option<&'a str>)> {
+    runs.iter()
+        .filter_map(|run| Some((run.id?.task, run.task_name.as_deref())))
+        .collect()
 }
 
-fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], is_single: bool) -> RunsWithSameReason {
+fn name_tasks(runs: &[&v1::Run]) -> String {
+    let tasks = distinct_tasks(runs);
+    let names: Vec<String> = tasks
+        .iter()
+        .take(NAMED_TASKS_MAX)
+        .map(|(id, name)| display_name(*name, *id))
+        .collect();
+    match tasks.len() - names.len() {
+        0 => names.join(", "),
+        others => format!("{} and {others} more", names.join(", ")),
+    }
+}
+
+fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], group_count: usize) -> RunsWithSameReason {
     let clock = &visit.clock;
     let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
     let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
@@ -252,7 +289,7 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], is_single: bo
         RunState::Pending | RunState::Assigned | RunState::Running => ("all cancel", format!("Cancel {size}…")),
         _ => ("", String::new()),
     };
-    let shown = if is_single {
+    let shown = if visit.query.get("reason") == hash {
         runs.len()
     } else {
         ROWS_MAX.min(runs.len())
@@ -260,14 +297,14 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], is_single: bo
     let rest = (runs.len() - shown) as u64;
     RunsWithSameReason {
         hash: hash.to_owned(),
-        is_open: is_single,
+        is_open: group_count <= OPEN_GROUPS_MAX,
         count: size,
-        state: State(state).to_string(),
+        state: run_state_label(state),
         kind: run_state_class(state),
         reason: newest.map(normalized_reason).unwrap_or_default(),
-        tasks: format_count(count_distinct_tasks(runs), "task"),
+        tasks: name_tasks(runs),
         span: clock.range_html(first, last),
-        has_all: !all.is_empty() && visit.is_allowed(Call::Retry),
+        has_all: runs.len() > 1 && !all.is_empty() && visit.is_allowed(Call::Retry),
         all,
         all_label: label,
         runs: runs[..shown].iter().map(|run| RunRow::new(visit, run)).collect(),
@@ -342,11 +379,12 @@ mod tests {
             now: 100_000_000,
         };
         let of = |query: &str| build_list_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
-        let plain = of("");
+        assert!(of("").states.is_empty());
+        let plain = of("state=failed");
         assert_eq!(plain.states, [i32::from(RunState::Failed)]);
         assert_eq!(plain.since_unix_ms, Some(13_600_000));
         assert_eq!(of("state=running").since_unix_ms, None);
-        assert_eq!(of("task=42").since_unix_ms, None);
+        assert_eq!(of("state=failed&task=42").since_unix_ms, None);
         let found = of("state=all&q=team%3Dops+worker:w1&since=1000&until=2000");
         assert!(found.states.is_empty() && found.labels.contains_key("team") && found.worker == "w1");
         assert_eq!((found.since_unix_ms, found.until_unix_ms), (Some(1000), Some(2000)));

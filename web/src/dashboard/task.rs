@@ -1,12 +1,11 @@
-//! One task: its state and the reason, its history, its next occurrences, and its definition.
+//! One task: whether it is well, its last and next run, and what it does. Then its durations, history and definition.
 
-use super::charts::{Occurrence, draw_occurrences};
-use super::format::{ViewerClock, escape, format_duration};
-use super::items::{
-    RunRow, describe_schedule, non_default_namespace, run_duration_ms, run_link, state_label_and_class, task_name,
-    task_ref_by_id,
-};
+use super::charts::{Occurrence, draw_durations};
+use super::format::{ViewerClock, escape, format_duration, link_addresses};
+use super::items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id};
 use super::run::fetch_newest_runs;
+use super::task_form::shell_script;
+use super::text::strip_escape_sequences;
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -14,16 +13,29 @@ use sched_core::Timestamp;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
 use sched_core::task::{catch_panic, compile_schedule};
-use sched_document::view::{State, decode_task_spec, format_run_id};
-use sched_document::{Document, yaml};
+use sched_core::text::mask_passwords;
+use sched_document::view::{State, decode_task_spec, format_action, format_run_id};
+use sched_document::{Document, name, yaml};
+use sched_proto::action::Action;
 use sched_proto::convert::to_wire;
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState, ledger_line::Fact};
 
-/// Runs that are shown.
+/// Runs that are drawn.
 const RUNS_MAX: u32 = 50;
-/// Number of future occurrences to draw.
-const UPCOMING_DRAWN_MAX: usize = 10;
+/// Runs and lines of the ledger that are listed.
+const HISTORY_LINES_MAX: usize = 20;
+/// Runs under way that the top of the page names.
+const RUNS_UNDER_WAY_MAX: usize = 2;
+/// Fields of the definition that are shown beside the action.
+const SHOWN_FIELDS: [(&str, &str); 6] = [
+    ("Owner", name::OWNER),
+    ("User", name::ACTION_USER),
+    ("Worker", "policy.require"),
+    ("Tries", "policy.tries"),
+    ("Time limit", "policy.time_limit"),
+    ("Notifies", "policy.notify"),
+];
 /// Number of future occurrences to list.
 const UPCOMING_LISTED_MAX: usize = 5;
 const DAY_MS: i64 = 86_400_000;
@@ -36,21 +48,29 @@ const CLOCK_CHANGES_HORIZON_MS: i64 = 60 * DAY_MS;
 #[template(path = "task.html")]
 struct Page {
     up: String,
-    id: u64,
-    name: String,
-    namespace: String,
-    state: String,
-    kind: &'static str,
+    task: TaskRow,
+    may_run: bool,
     may_change: bool,
     may_delete: bool,
-    is_paused: bool,
-    is_failing: bool,
+    is_periodic: bool,
+    has_movable_start: bool,
+    condition: Condition,
+    /// Since when it is in this condition, as HTML.
+    since: String,
+    pause_note: String,
+    under_way: Vec<RunRow>,
+    /// The newest run that has ended.
+    last: Option<RunRow>,
+    /// HTML.
+    description: String,
+    action: String,
+    /// Its main policies, by their labels in the form.
+    policies: Vec<(&'static str, String)>,
     zone: String,
     lines: Vec<String>,
-    has_occurrences: bool,
-    occurrences: String,
-    schedule: String,
-    next: String,
+    durations: String,
+    /// HTML.
+    next: Vec<String>,
     clock_changes: Vec<String>,
     history: Vec<HistoryLine>,
     created: String,
@@ -88,41 +108,71 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
         fetch_upcoming(visit, &task),
         fetch_revisions(visit, task.id),
     )?;
-    let marks = build_chart_marks(visit, &runs, &ledger, (&task, &ahead));
-    let history = build_history(visit, task.id, &runs, ledger);
-    let name = task_name(&task);
-    let (state, kind) = state_label_and_class(&task);
-    let next = ahead
+    let (clock, document) = (&visit.clock, to_document(&task)?);
+    let marks = build_chart_marks(visit, &runs, &ledger);
+    let mut history = build_history(visit, task.id, &runs, ledger);
+    history.truncate(HISTORY_LINES_MAX);
+    let since = task
+        .pause
+        .as_ref()
+        .map(|pause| pause.since_unix_ms)
+        .or(task.failing_since_unix_ms);
+    let last = runs
         .iter()
-        .take(UPCOMING_LISTED_MAX)
-        .map(|at| visit.clock.short_html(*at));
+        .filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
+    let under_way = runs.iter().rev().filter(|run| run.ended_at_unix_ms.is_none());
+    let policies = SHOWN_FIELDS.into_iter().filter(|(_, field)| document.has(field));
     let page = Page {
         up: visit.up.clone(),
-        id: task.id,
-        namespace: non_default_namespace(&task),
-        state,
-        kind,
+        task: TaskRow::new(visit, &task),
+        may_run: visit.is_allowed(Call::Trigger),
         may_change: visit.is_allowed(Call::Pause),
         may_delete: visit.is_allowed(Call::DeleteHistory),
-        is_paused: task.pause.is_some(),
-        is_failing: task.failing_since_unix_ms.is_some(),
-        zone: visit.clock.name.clone(),
-        lines,
-        has_occurrences: !marks.is_empty(),
-        occurrences: draw_occurrences(&marks),
-        schedule: describe_schedule(visit, &task),
-        next: match next.collect::<Vec<_>>() {
-            next if next.is_empty() => "It has no further start.".to_owned(),
-            next => next.join(", "),
-        },
+        is_periodic: task.periodic,
+        has_movable_start: !document.has(name::SCHEDULE_CRON) && !document.has(name::SCHEDULE_MANUAL),
+        condition: Condition::of(&task),
+        pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
+        under_way: under_way
+            .take(RUNS_UNDER_WAY_MAX)
+            .map(|run| RunRow::new(visit, run))
+            .collect(),
+        since: since.map(|at| clock.short_html(at)).unwrap_or_default(),
+        last: last
+            .max_by_key(|run| run.ended_at_unix_ms)
+            .map(|run| RunRow::new(visit, run)),
+        description: link_addresses(document.text(name::DESCRIPTION).unwrap_or_default()),
+        action: describe_action(&task),
+        policies: policies
+            .map(|(label, field)| (label, document.list(field).join(", ")))
+            .collect(),
+        zone: clock.name.clone(),
+        // The first line has the name, the schedule and the state.
+        lines: lines.into_iter().skip(1).collect(),
+        durations: draw_durations(&marks, clock),
+        next: ahead
+            .iter()
+            .take(UPCOMING_LISTED_MAX)
+            .map(|at| clock.start_html(*at))
+            .collect(),
         clock_changes: describe_daylight_saving_effects(visit, &task),
         history,
-        created: format_creation_info(&visit.clock, &task),
-        definition: definition_yaml(&task)?,
+        created: format_creation_info(clock, &task),
+        definition: to_yaml(&document)?,
         revisions,
-        name: name.clone(),
     };
-    PageContent::new(&name, &page)
+    PageContent::new(&page.task.name, &page)
+}
+
+/// Returns what a task does: the script of a shell, or the action in one line.
+fn describe_action(task: &v1::Task) -> String {
+    let Some(action) = task.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()) else {
+        return String::new();
+    };
+    let script = match action {
+        Action::Command(command) => shell_script(&command.argv),
+        _ => None,
+    };
+    script.map_or_else(|| format_action(action), |script| mask_passwords(script).to_string())
 }
 
 fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
@@ -135,19 +185,29 @@ fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
     format!("created {at}{by}, generation {}", task.generation)
 }
 
-/// Returns the document that describes a task, as YAML.
-pub(super) fn definition_yaml(task: &v1::Task) -> Result<String, Problem> {
-    let unknown = |why: String| Problem::new(v1::FailureKind::Unsupported, why);
-    let spec =
-        decode_task_spec(task).ok_or_else(|| unknown("This release does not know this form of task.".to_owned()))?;
-    yaml::to_string(&Document::from_spec(&spec)).map_err(|error| unknown(error.to_string()))
+/// Returns the document that describes a task.
+pub(super) fn to_document(task: &v1::Task) -> Result<Document, Problem> {
+    let unknown = || {
+        Problem::new(
+            v1::FailureKind::Unsupported,
+            "This release does not know this form of task.",
+        )
+    };
+    Ok(Document::from_spec(&decode_task_spec(task).ok_or_else(unknown)?))
+}
+
+pub(super) fn to_yaml(document: &Document) -> Result<String, Problem> {
+    yaml::to_string(document).map_err(|error| Problem::new(v1::FailureKind::Unsupported, error.to_string()))
 }
 
 /// Explains a task or run, with times in the viewer's zone.
 pub(super) async fn explain(visit: &PageRequest, subject: Subject) -> Result<Vec<String>, Problem> {
     let request = v1::ExplainRequest { subject: Some(subject) };
     let lines = visit.read_local(request).await?.lines;
-    Ok(lines.iter().map(|line| visit.clock.localize_instants(line)).collect())
+    Ok(lines
+        .iter()
+        .map(|line| visit.clock.localize_instants(&strip_escape_sequences(line)))
+        .collect())
 }
 
 /// Returns the definitions that a task has had, each with its time as HTML.
@@ -179,11 +239,7 @@ async fn fetch_upcoming(visit: &PageRequest, task: &v1::Task) -> Result<Vec<i64>
     if !soon.is_empty() {
         return Ok(soon);
     }
-    let next = match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
-        Some(v1::next_run::Next::AtUnixMs(at)) if task.closed_by.is_none() => Some(*at),
-        _ => task.next_open_unix_ms,
-    };
-    Ok(next.into_iter().collect())
+    Ok(next_start(task).into_iter().collect())
 }
 
 /// Returns the effect of the next clock changes on the schedule.
@@ -200,22 +256,18 @@ fn describe_daylight_saving_effects(visit: &PageRequest, task: &v1::Task) -> Vec
 }
 
 /// Returns the marks to draw, oldest first.
-fn build_chart_marks(
-    visit: &PageRequest,
-    runs: &[v1::Run],
-    ledger: &[v1::LedgerLine],
-    (task, ahead): (&v1::Task, &[i64]),
-) -> Vec<Occurrence> {
+fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::LedgerLine]) -> Vec<Occurrence> {
     let clock = &visit.clock;
-    let mut marks: Vec<(i64, Occurrence)> = Vec::with_capacity(runs.len() + UPCOMING_DRAWN_MAX);
+    let mut marks = Vec::with_capacity(runs.len());
     for run in runs {
         let id = format_run_id(run.id.unwrap_or_default());
         let ms = run_duration_ms(visit, run).unwrap_or(0);
         let state = State(run.state()).to_string();
         let class = match run.state() {
-            RunState::Finished | RunState::Running | RunState::Assigned => "ok",
+            RunState::Finished => "ok",
+            RunState::Running | RunState::Assigned | RunState::Pending => "alive",
             RunState::Failed | RunState::Lost => "no",
-            RunState::Terminated | RunState::Pending | RunState::Unspecified => "open",
+            RunState::Terminated | RunState::Unspecified => "open",
         };
         let title = format!(
             "{id} {state}, {}, {}",
@@ -223,8 +275,13 @@ fn build_chart_marks(
             format_duration(ms)
         );
         let link = format!("{}runs/{id}", visit.up);
-        let mark = Occurrence { class, ms, link, title };
-        marks.push((run.scheduled_at_unix_ms, mark));
+        marks.push(Occurrence {
+            class,
+            due: run.scheduled_at_unix_ms,
+            ms,
+            link,
+            title,
+        });
     }
     // Older lines are about occurrences that are not drawn.
     let oldest = runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
@@ -237,26 +294,17 @@ fn build_chart_marks(
         };
         if at >= oldest {
             let (link, title) = ("#runs".to_owned(), format!("{title}, {}", clock.format_short(at)));
-            marks.push((
-                at,
-                Occurrence {
-                    class,
-                    ms: 0,
-                    link,
-                    title,
-                },
-            ));
+            marks.push(Occurrence {
+                class,
+                due: at,
+                ms: 0,
+                link,
+                title,
+            });
         }
     }
-    marks.sort_by_key(|(at, _)| *at);
-    let usual = task.usual_ms.unwrap_or(0);
-    let ahead = ahead.iter().take(UPCOMING_DRAWN_MAX).map(|at| Occurrence {
-        class: "ahead",
-        ms: usual,
-        link: "#next".to_owned(),
-        title: clock.format_short(*at),
-    });
-    marks.into_iter().map(|(_, mark)| mark).chain(ahead).collect()
+    marks.sort_by_key(|mark| mark.due);
+    marks
 }
 
 /// Returns runs and lines as one list, newest first.
@@ -341,7 +389,7 @@ fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> 
             reason,
             has_action,
             action: format!("backfill {task} {first} {last}"),
-            label: "Run them",
+            label: "Catch up",
             ..RunRow::default()
         },
     })

@@ -2,46 +2,54 @@
 
 use super::fields::Fields;
 use super::format::{format_count, format_number, link};
-use super::items::TaskRow;
+use super::items::{Condition, TaskRow, last_end, next_start, task_name};
 use super::search::Search;
+use super::sorting::{ROWS_PER_PAGE, Sorting};
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, TaskOrder, TaskState};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Rows of a page.
-const ROWS_PER_PAGE: u32 = 50;
-
-/// An entry of a selection.
-pub(super) struct SelectOption {
-    pub(super) value: &'static str,
+/// A link that selects the rows of a list.
+pub(super) struct FilterTab {
+    pub(super) link: String,
     pub(super) name: &'static str,
     pub(super) is_current: bool,
 }
 
-/// Returns the entries of a selection.
-pub(super) fn build_select_options(all: &[(&'static str, &'static str)], current: &str) -> Vec<SelectOption> {
-    let choice = |(value, name): &(&'static str, &'static str)| SelectOption {
-        value,
+/// Returns a link for each value of a field of the query.
+pub(super) fn build_filter_tabs(
+    query: &Fields,
+    (path, field): (&str, &str),
+    all: &[(&str, &'static str)],
+) -> Vec<FilterTab> {
+    let first_page = query
+        .with("cursor", "")
+        .with("skip", "")
+        .with("reason", "")
+        .with("sort", "");
+    let tab = |(value, name): &(&str, &'static str)| FilterTab {
+        link: first_page.with(field, value).to_url(path),
         name,
-        is_current: *value == current,
+        is_current: *value == query.get(field),
     };
-    all.iter().map(choice).collect()
+    all.iter().map(tab).collect()
 }
 
-/// Which tasks are shown.
+/// Which tasks are shown. The node has an index for each.
 const TASK_FILTERS: [(&str, &str); 9] = [
-    ("", "all, by name"),
-    ("failing", "failing"),
-    ("missed", "missed a start"),
-    ("paused", "paused"),
-    ("due", "due next"),
-    ("running", "running"),
-    ("failed", "ended: failed"),
-    ("finished", "ended: finished"),
-    ("terminated", "ended: dequeued"),
+    ("", "All"),
+    ("failing", "Failing"),
+    ("running", "Running or waiting"),
+    ("paused", "Paused"),
+    ("missed", "Missed a start"),
+    ("due", "Due next"),
+    ("finished", "Finished"),
+    ("failed", "Failed for good"),
+    ("terminated", "Dequeued"),
 ];
 
 #[derive(Template)]
@@ -49,9 +57,13 @@ const TASK_FILTERS: [(&str, &str); 9] = [
 struct Page {
     may_change: bool,
     may_submit: bool,
-    query: String,
-    choices: Vec<SelectOption>,
+    query: Fields,
+    tabs: Vec<FilterTab>,
+    namespaces: BTreeSet<String>,
+    sorting: Sorting,
     count: String,
+    /// Label, class and number of each condition, if all tasks of the list were read.
+    conditions: Vec<(&'static str, &'static str, usize)>,
     filter: String,
     rows: Vec<TaskRow>,
     all: String,
@@ -84,7 +96,9 @@ pub(super) fn build_list_request(fields: &Fields) -> v1::ListTasksRequest {
         false => (String::new(), search.text),
     };
     v1::ListTasksRequest {
-        namespace: search.namespace,
+        namespace: search
+            .namespace
+            .or_else(|| Some(fields.get("namespace").to_owned()).filter(|name| !name.is_empty())),
         labels: search.labels,
         states: state.into_iter().map(Into::into).collect(),
         order: order.into(),
@@ -98,46 +112,69 @@ pub(super) fn build_list_request(fields: &Fields) -> v1::ListTasksRequest {
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let mut fields = visit.query.clone();
-    let mut reply = visit.read_local(build_list_request(&fields)).await?;
+    let status = visit.read_local(v1::StatusRequest {}).await?;
+    let at_most = u64::from(PAGE_ITEMS_MAX);
+    // Few tasks are read whole, so that they can be counted.
+    let is_small = !status.counts_hidden && status.tasks <= at_most;
+    let limit = if is_small || !fields.get("sort").is_empty() {
+        PAGE_ITEMS_MAX
+    } else {
+        ROWS_PER_PAGE
+    };
+    let request = |fields: &Fields| v1::ListTasksRequest {
+        limit,
+        ..build_list_request(fields)
+    };
+    let mut reply = visit.read_local(request(&fields)).await?;
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
     let by_beginning = is_search && fields.get("show").is_empty() && fields.get("within").is_empty();
     if by_beginning && reply.tasks.is_empty() && reply.cursor.is_empty() {
         fields = fields.with("within", "1");
-        reply = visit.read_local(build_list_request(&fields)).await?;
+        reply = visit.read_local(request(&fields)).await?;
     }
-    let status = visit.read_local(v1::StatusRequest {}).await?;
-    let rows: Vec<_> = reply.tasks.iter().map(|task| TaskRow::new(visit, task)).collect();
-    let total = total_task_count(&fields, &status);
-    let is_whole = reply.cursor.is_empty() && fields.get("cursor").is_empty();
-    let all = total.or(is_whole.then_some(rows.len() as u64));
-    let at_most = u64::from(PAGE_ITEMS_MAX);
-    let mut more = String::new();
-    if !reply.cursor.is_empty() {
-        let next = fields.with("cursor", &reply.cursor).to_url("tasks");
-        // The node looked at many names and found few.
-        let name = if rows.len() < ROWS_PER_PAGE as usize {
-            "Continue the search"
-        } else {
-            "Next page"
-        };
-        more = link(&next, name);
-    } else if by_beginning && !rows.is_empty() {
-        let within = fields.with("within", "1").with("cursor", "").to_url("tasks");
-        more = link(&within, "Names that contain this text");
+    let sorting = Sorting::new("tasks", &fields);
+    sort_tasks(&sorting, &mut reply.tasks);
+    let (shown, mut more) = sorting.page(&reply.tasks, &reply.cursor);
+    let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(visit, task)).collect();
+    if by_beginning && reply.cursor.is_empty() && fields.get("within").is_empty() {
+        let within = fields
+            .with("within", "1")
+            .with("cursor", "")
+            .with("skip", "")
+            .to_url("tasks");
+        more += &link(&within, "Names that contain this text");
     }
+    let (read, is_whole) = (
+        reply.tasks.len() as u64,
+        reply.cursor.is_empty() && fields.get("cursor").is_empty(),
+    );
+    let all = is_whole.then_some(read).or(total_task_count(&fields, &status));
+    let namespaces = reply
+        .tasks
+        .iter()
+        .filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
+    let allowed = visit.access.rights.namespaces.names().into_iter().flatten().cloned();
     let page = Page {
         may_change: visit.is_allowed(Call::Pause),
         may_submit: visit.is_allowed(Call::Submit),
-        query: fields.get("q").to_owned(),
-        choices: build_select_options(&TASK_FILTERS, fields.get("show")),
-        count: match total {
-            Some(total) => format!(
-                "{} of {}",
-                format_number(rows.len() as u64),
-                format_count(total, "task")
+        query: fields.clone(),
+        tabs: build_filter_tabs(&fields, ("tasks", "show"), &TASK_FILTERS),
+        namespaces: namespaces.chain(allowed).chain(request(&fields).namespace).collect(),
+        count: match all {
+            _ if !is_whole && !sorting.column.is_empty() => format!(
+                "Sorted among {} only. Narrow the search to sort all.",
+                format_count(read, "task")
             ),
-            None => format_count(rows.len() as u64, "task"),
+            Some(all) => format_count(all, "task"),
+            None if status.counts_hidden => format!("{read} on this page"),
+            None => format!(
+                "{} on this page; the cluster has {}",
+                rows.len(),
+                format_count(status.tasks, "task")
+            ),
         },
+        conditions: count_conditions(if is_whole { &reply.tasks } else { &[] }),
+        sorting,
         // Newer tasks are not included.
         filter: fields
             .with("cursor", "")
@@ -154,9 +191,31 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     PageContent::new("Tasks", &page)
 }
 
+fn sort_tasks(sorting: &Sorting, tasks: &mut [v1::Task]) {
+    match sorting.column.as_str() {
+        "name" => sorting.sort(tasks, |task| Some(task_name(task))),
+        "state" => sorting.sort(tasks, |task| Some(Condition::of(task))),
+        "last" => sorting.sort(tasks, last_end),
+        "next" => sorting.sort(tasks, next_start),
+        "usual" => sorting.sort(tasks, |task| task.usual_ms),
+        _ => {}
+    }
+}
+
+fn count_conditions(tasks: &[v1::Task]) -> Vec<(&'static str, &'static str, usize)> {
+    let mut counts: BTreeMap<Condition, usize> = BTreeMap::new();
+    for task in tasks {
+        *counts.entry(Condition::of(task)).or_default() += 1;
+    }
+    let counts = counts
+        .into_iter()
+        .map(|(condition, count)| (condition.label_and_class(), count));
+    counts.map(|((label, class), count)| (label, class, count)).collect()
+}
+
 /// Returns how many tasks there are on all pages, if the cluster counts them.
 fn total_task_count(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
-    if status.counts_hidden || !fields.get("q").is_empty() {
+    if status.counts_hidden || !fields.get("q").is_empty() || !fields.get("namespace").is_empty() {
         return None;
     }
     match fields.get("show") {

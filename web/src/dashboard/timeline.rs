@@ -1,6 +1,6 @@
 //! Past and future runs in a range of time: all tasks on one scale.
 
-use super::charts::{Range, draw_starts_chart, draw_timeline_row};
+use super::charts::{Range, draw_starts_chart, draw_time_axis, draw_timeline_row};
 use super::format::{ViewerClock, format_count, format_duration, link};
 use super::items::display_name;
 use super::runs::parse_instant;
@@ -29,6 +29,7 @@ struct Page {
     query: String,
     ranges: String,
     minutes: String,
+    axis: String,
     rows: Vec<Row>,
     more: String,
     has_lateness: bool,
@@ -100,6 +101,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         query: fields.get("q").to_owned(),
         ranges: range_links(visit, range),
         minutes,
+        axis: draw_time_axis(range, clock, ""),
         rows: reply
             .tasks
             .iter()
@@ -170,10 +172,11 @@ fn range_links(visit: &PageRequest, range: Range) -> String {
     let length = range.to.saturating_sub(range.from);
     let (evening, morning) = night_range(&visit.clock);
     [
-        to("tonight", evening, morning),
-        to("last 24 h", now - DAY_MS, now),
-        to("‹ earlier", range.from.saturating_sub(length), range.from),
-        to("later ›", range.to, range.to.saturating_add(length)),
+        to("Tonight", evening, morning),
+        to("Last 24 hours", now - DAY_MS, now),
+        to("Last 7 days", now - 7 * DAY_MS, now),
+        to("‹ Earlier", range.from.saturating_sub(length), range.from),
+        to("Later ›", range.to, range.to.saturating_add(length)),
     ]
     .join(" ")
 }
