@@ -215,7 +215,7 @@ async fn process_action_form(visit: &PageRequest, body: Body) -> Result<Response
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_page = ["now", "tasks", "runs", "timeline", "cluster"].contains(&page);
+    let is_page = ["now", "tasks", "runs", "timeline", "workers", "cluster"].contains(&page);
     if is_page { back.to_owned() } else { "now".to_owned() }
 }
 

@@ -1,12 +1,12 @@
-//! The cluster page: problems, nodes, workers and settings.
+//! The cluster page: problems, nodes and settings.
 
-use super::format::{ViewerClock, escape, format_count, format_duration, format_number};
+use super::format::{ViewerClock, escape, format_count, format_number};
 use super::now::fetch_status;
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_proto::v1::{self, FailureKind, NodeRole, Severity, WorkerState};
+use sched_proto::v1::{self, FailureKind, NodeRole, Severity};
 
 /// Rows of each table. The command line has the rest.
 const ROWS_MAX: u32 = 100;
@@ -86,7 +86,6 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let clock = &visit.clock;
     let tables = [
         Some(nodes_table(&status)),
-        Some(workers_table(visit).await?),
         omit_if_denied(groups_table(visit).await)?,
         omit_if_denied(spool_table(visit).await)?,
         omit_if_denied(calendars_table(visit).await)?,
@@ -173,7 +172,7 @@ fn nodes_table(status: &v1::StatusReply) -> Table {
             String::new()
         };
         [
-            format!("{} {}", node.id, escape(&node.name)),
+            format!("<b>{}</b> <small>{}</small>", escape(&node.name), node.id),
             format!("{role} {reach} {disk}"),
             escape(&node.client_address),
             match node.lag_entries {
@@ -191,58 +190,6 @@ fn nodes_table(status: &v1::StatusReply) -> Table {
         escape(&status.version)
     );
     Table::new(("nodes", "Nodes"), columns, rows, "").with_note(note)
-}
-
-async fn workers_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let request = visit.leader_request(v1::WorkersRequest {
-        limit: ROWS_MAX,
-        ..v1::WorkersRequest::default()
-    });
-    let reply = visit.grpc_client().workers(request).await?.into_inner();
-    let (may, clock) = (visit.is_allowed(Call::DrainWorker), &visit.clock);
-    let rows = reply.workers.iter().map(|worker| {
-        let word = worker.state().as_str_name().trim_start_matches("WORKER_STATE_");
-        let kind = match worker.state() {
-            WorkerState::Connected => "",
-            WorkerState::Leaving | WorkerState::Gone => "off",
-            WorkerState::Disconnected | WorkerState::Faulty | WorkerState::Unspecified => "failed",
-        };
-        let labels = worker.labels.iter().map(|(label, value)| format!("{label}={value}"));
-        let labels: Vec<String> = labels
-            .chain(worker.queues.iter().map(|queue| format!("queue {queue}")))
-            .collect();
-        let drained = worker.drain.as_ref().map(|drain| {
-            let since = clock.short_html(drain.since_unix_ms);
-            format!(
-                "{} since {since} {}",
-                state_badge("DRAINED", "off"),
-                escape(&drain.note)
-            )
-        });
-        let action = match &worker.drain {
-            Some(_) => button(may, "undrain", &worker.name, "Give it runs again"),
-            None => button(may, "drain", &worker.name, "Drain"),
-        };
-        [
-            escape(&worker.name),
-            format!("{} {}", state_badge(word, kind), drained.unwrap_or_default()),
-            format!("{} of {}", worker.running, worker.slots),
-            escape(&labels.join(" ")),
-            worker
-                .last_contact_ms
-                .map(|ms| format!("{} ago", format_duration(ms)))
-                .unwrap_or_default(),
-            escape(&worker.fault),
-            action,
-        ]
-    });
-    let columns = ["Worker", "State", "Slots in use", "Labels", "Last contact", "Fault", ""];
-    Ok(Table::new(
-        ("workers", "Workers"),
-        columns,
-        rows,
-        "No worker is connected.",
-    ))
 }
 
 async fn groups_table(visit: &PageRequest) -> Result<Table, Problem> {

@@ -1,12 +1,17 @@
-//! The task editor: the document of `schedcli enqueue -f`, with errors, the next starts, and other starts at the same time.
+//! The task editor. It has two tabs for one document: a form ([`task_form`]), and the YAML of `schedcli enqueue -f`.
+//!
+//! The document travels with each request, so the node keeps no draft. Both tabs show the next starts before anything is saved.
 
-use super::error_page_response;
-use super::format::format_number;
-use super::items::{task_name, task_ref_by_id};
+use super::fields::Fields;
+use super::format::format_count;
+use super::input::{Input, InputKind};
+use super::items::{describe_schedule_of, task_name, task_ref_by_id};
 use super::session::CsrfToken;
 use super::task::{fetch_task, to_document, to_yaml};
 use super::timeline::fetch_minutes;
 use super::visit::{PageContent, PageRequest, read_form};
+use super::workers::fetch_workers;
+use super::{error_page_response, schedule_words, task_form};
 use crate::backend::{InProcessTransport, run_blocking_with_result};
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
@@ -16,50 +21,97 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use sched_core::call::Call;
 use sched_core::{Rejection, Timestamp};
-use sched_document::{Context, Task};
-use sched_proto::v1;
+use sched_document::{Context, Document, Task, name};
+use sched_proto::v1::{self, FailureKind};
+use std::collections::BTreeSet;
 
 /// Starts that are shown before a task is saved.
 const PREVIEW_STARTS_MAX: u32 = 5;
+/// Starts in one minute from which the preview mentions them.
+const CROWDED_STARTS_MIN: u64 = 10;
+/// Workers whose labels are suggested, and suggestions in all.
+const SUGGESTED_LABELS_MAX: u32 = 200;
 const MINUTE_MS: i64 = 60_000;
-/// Field of the whole document in messages.
-const DOCUMENT_FIELD: &str = "document";
-
-/// Initial text of the form for a new task.
-const EXAMPLE: &str = "\
-name: nightly
-schedule: {cron: \"H 3 * * *\", tz: ZONE}
-action: {command: [/usr/bin/backup, --all]}
-policy: {tries: 3, time_limit: 2h}
-";
+const DAY_MS: i64 = 86_400_000;
 
 #[derive(Template)]
 #[template(path = "edit.html")]
-struct Page {
+struct Page<'a> {
     heading: String,
     action: String,
-    document: String,
-    generation: u64,
-    save: &'static str,
     cancel: String,
-    has_problem: bool,
-    field: String,
+    draft: &'a Draft,
+    /// The fields of the form, under their headings.
+    groups: Vec<(&'static str, Vec<Input>)>,
+    /// An error that no field shows.
     problem: String,
-    has_preview: bool,
-    meaning: String,
-    starts: Vec<PreviewedStart>,
-    clock_changes: Vec<String>,
+    /// The next starts, or why there are none.
+    preview: Result<Preview, String>,
+    zone: &'a str,
 }
 
-struct PreviewedStart {
-    at: String,
-    others: String,
+struct Preview {
+    meaning: String,
+    /// Each as a time and as a distance, in HTML.
+    starts: Vec<(String, String)>,
+    notes: Vec<String>,
+}
+
+/// What the editor holds.
+#[derive(Clone)]
+struct Draft {
+    stored: StoredTask,
+    /// Generation of the stored task when editing began.
+    generation: u64,
+    yaml: String,
+    /// The texts of the form, which change `yaml`. Absent in the YAML tab.
+    form: Option<Fields>,
+}
+
+impl Draft {
+    fn read_yaml(&self) -> Result<Document, Problem> {
+        // YAML cannot hold contents that are not text.
+        if let Some(stored) = self.stored.as_ref().map(to_document).transpose()?
+            && to_yaml(&stored)? == self.yaml
+        {
+            return Ok(stored);
+        }
+        let invalid = |problem: &str| Problem::new(FailureKind::Invalid, problem.trim_start_matches("task.yaml: "));
+        let documents =
+            sched_document::read_without_aliases("task.yaml", &self.yaml).map_err(|problem| invalid(&problem))?;
+        let [document] = <[Document; 1]>::try_from(documents)
+            .map_err(|all| invalid(&format!("This describes {} tasks; expected one.", all.len())))?;
+        Ok(document)
+    }
+
+    /// Returns the document with the changes of the form, and whether the form can change its command.
+    async fn resolve(&self, visit: &PageRequest) -> Result<(Result<Document, Problem>, bool), Problem> {
+        let (draft, zone) = (self.clone(), visit.clock.name.clone());
+        let resolve = move || {
+            let document = draft.read_yaml();
+            let has_command = document.as_ref().is_ok_and(task_form::has_plain_command);
+            let changed = document.and_then(|mut document| {
+                task_form::write(&mut document, &draft.form.unwrap_or_default(), &zone)?;
+                Ok(document)
+            });
+            (changed, has_command)
+        };
+        run_blocking_with_result(&*visit.ui.node, visit.access.principal, resolve).await
+    }
+
+    /// Shows a document in one of the tabs.
+    fn open(&mut self, visit: &PageRequest, document: &Document, tab: &str) -> Result<(), Problem> {
+        self.yaml = to_yaml(document)?;
+        self.form = (tab != "yaml").then(|| task_form::read(document, &visit.clock.name));
+        Ok(())
+    }
 }
 
 /// The task that a form changes. Absent for a new one.
 type StoredTask = Option<v1::Task>;
 
 async fn fetch_stored_task(visit: &PageRequest) -> Result<StoredTask, Problem> {
+    visit.access.check_call(Call::Submit, None)?;
     let path = visit.parts.uri.path();
     let Some(task) = path
         .strip_prefix("/ui/tasks/")
@@ -70,46 +122,39 @@ async fn fetch_stored_task(visit: &PageRequest) -> Result<StoredTask, Problem> {
     Ok(fetch_task(visit, &super::decode_path_segment(task)).await?.task)
 }
 
-fn build_page(visit: &PageRequest, stored: &StoredTask, document: String, generation: u64) -> Page {
-    let up = &visit.up;
-    let (heading, action, cancel) = match stored {
-        Some(task) => {
-            let id = task.id;
-            (
-                format!("Edit {}", task_name(task)),
-                format!("{up}tasks/{id}/edit"),
-                format!("{up}tasks/{id}"),
-            )
-        }
-        None => ("New task".to_owned(), format!("{up}tasks/new"), format!("{up}tasks")),
-    };
-    Page {
-        heading,
-        action,
-        document,
-        generation,
-        save: if stored.is_some() { "Save" } else { "Create" },
-        cancel,
-        has_problem: false,
-        field: String::new(),
-        problem: String::new(),
-        has_preview: false,
-        meaning: String::new(),
-        starts: Vec::new(),
-        clock_changes: Vec::new(),
-    }
+/// Returns the document with which a new task begins.
+fn new_document(visit: &PageRequest) -> Result<Document, Problem> {
+    let namespace = visit
+        .access
+        .rights
+        .namespaces
+        .names()
+        .and_then(|names| names.iter().next());
+    let form = Fields::default()
+        .with("schedule", schedule_words::EXAMPLES[0])
+        .with("zone", &visit.clock.name);
+    let mut document = Document::default();
+    task_form::write(
+        &mut document,
+        &form.with("namespace", namespace.map_or("", String::as_str)),
+        "",
+    )?;
+    Ok(document)
 }
 
-/// Shows the form.
+/// Shows the editor.
 pub(super) async fn show(visit: PageRequest) -> Response {
     let shown = async {
         let stored = fetch_stored_task(&visit).await?;
-        let (document, generation) = match &stored {
-            Some(task) => (to_yaml(&to_document(task)?)?, task.generation),
-            None => (EXAMPLE.replace("ZONE", &visit.clock.name), 0),
+        let document = stored.as_ref().map_or_else(|| new_document(&visit), to_document)?;
+        let mut draft = Draft {
+            generation: stored.as_ref().map_or(0, |task| task.generation),
+            stored,
+            yaml: String::new(),
+            form: None,
         };
-        let page = build_page(&visit, &stored, document, generation);
-        PageContent::new(&page.heading, &page)
+        draft.open(&visit, &document, visit.query.get("tab"))?;
+        render(&visit, &draft, None).await
     };
     match shown.await {
         Ok(content) => visit.respond(&content),
@@ -126,60 +171,212 @@ pub(super) async fn save(visit: PageRequest, body: Body) -> Response {
 async fn process_task_form(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
     let form = read_form(body).await?;
     let key = CsrfToken::from_form(&visit.parts.headers, &form)?;
-    let stored = fetch_stored_task(visit).await?;
-    // Browsers end lines with CR LF.
-    let text = form.get(DOCUMENT_FIELD).replace("\r\n", "\n");
-    let generation = form.get("generation").parse().unwrap_or(0);
-    let mut page = build_page(visit, &stored, format!("{text}\n"), generation);
-    let outcome = match read_task(visit, &text).await {
-        Ok(task) if form.get("do") == "save" => save_task(visit, &key, &stored, task, generation).await.map(Some),
-        Ok(task) => add_start_preview(visit, task, &mut page).await.map(|()| None),
-        Err(problem) => Err(problem),
+    let mut draft = Draft {
+        stored: fetch_stored_task(visit).await?,
+        generation: form.get("generation").parse().unwrap_or(0),
+        yaml: task_form::normalize_line_ends(form.get_all("document").next().unwrap_or_default()),
+        form: (form.get("tab") == "form").then(|| form.clone()),
     };
-    match outcome {
-        Ok(Some((id, message))) => {
-            return Ok(visit.redirect(&format!("{}tasks/{id}", visit.up), true, &message));
+    let carry_out = async {
+        let document = draft.resolve(visit).await?.0?;
+        match form.get("do") {
+            tab @ ("form" | "yaml") => draft.open(visit, &document, tab).map(|()| None),
+            "save" => {
+                check_required_fields(&draft, &document)?;
+                let task = read_task(visit, document).await?;
+                save_task(visit, &key, &draft.stored, task, draft.generation)
+                    .await
+                    .map(Some)
+            }
+            _ => {
+                check_required_fields(&draft, &document)?;
+                read_task(visit, document).await.map(|_| None)
+            }
         }
-        Ok(None) => {}
-        Err(problem) => {
-            page.has_problem = true;
-            page.field = problem.failure.field;
-            page.problem = problem.failure.message;
-        }
-    }
-    let status = if page.has_problem {
-        StatusCode::UNPROCESSABLE_ENTITY
-    } else {
-        StatusCode::OK
     };
-    let content = PageContent::new(&page.heading, &page)?;
-    Ok(visit.respond_with(&PageContent { status, ..content }, &key, form.get("back")))
+    Ok(match carry_out.await {
+        Ok(Some(saved)) => {
+            let message = format!("{} {}", saved.message, saved.warnings.join(" "));
+            visit.redirect(
+                &format!("{}tasks/{}", visit.up, saved.id),
+                saved.warnings.is_empty(),
+                &message,
+            )
+        }
+        outcome => {
+            let problem = outcome.err();
+            // A change whose outcome is unknown is repeated under its key. After a refusal, the corrected task is another request.
+            let is_refused = problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
+            let key = if is_refused {
+                CsrfToken::new(&visit.parts.headers)
+            } else {
+                key
+            };
+            visit.respond_with(&render(visit, &draft, problem).await?, &key, form.get("back"))
+        }
+    })
 }
 
-/// Reads the document, which has to describe one task.
-async fn read_task(visit: &PageRequest, text: &str) -> Result<Task, Problem> {
+/// Refuses a form without a command, or without the name by which the list of tasks finds a new one.
+fn check_required_fields(draft: &Draft, document: &Document) -> Result<(), Rejection> {
+    if draft.form.is_none() {
+        return Ok(());
+    }
+    if draft.stored.is_none() && !document.has(name::NAME) {
+        return Err(Rejection::invalid(
+            name::NAME,
+            "is missing; expected for example nightly-backup",
+        ));
+    }
+    if lacks_action(document) {
+        return Err(Rejection::invalid(
+            name::ACTION_COMMAND,
+            "is missing; expected a line as for a shell",
+        ));
+    }
+    Ok(())
+}
+
+fn lacks_action(document: &Document) -> bool {
+    !sched_document::ACTION_FIELDS.iter().any(|kind| document.has(kind))
+}
+
+async fn read_task(visit: &PageRequest, document: Document) -> Result<Task, Problem> {
     let (zones, now) = (visit.ui.node.time_zones(), Timestamp::from_millis(visit.clock.now));
-    let text = text.to_owned();
-    let read = move || {
-        let documents = sched_document::read_without_aliases("task.yaml", &text)
-            .map_err(|problem| Rejection::invalid(DOCUMENT_FIELD, problem))?;
-        let [document] = documents.as_slice() else {
-            let problem = format!("has {} tasks; expected one", documents.len());
-            return Err(Rejection::invalid(DOCUMENT_FIELD, problem));
-        };
-        document.to_task(&Context::for_network_document(&*zones, now, "default"))
-    };
+    let read = move || document.to_task(&Context::for_network_document(&*zones, now, "default"));
     Ok(run_blocking_with_result(&*visit.ui.node, visit.access.principal, read).await??)
 }
 
-/// Stores the task, unless another one has its name or it has changed since the form was shown. Returns its id and what was done.
+async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) -> Result<PageContent, Problem> {
+    let (document, has_command) = draft.resolve(visit).await?;
+    let mut groups = match &draft.form {
+        Some(form) => build_groups(visit, form, has_command, draft.stored.is_none()).await,
+        None => Vec::new(),
+    };
+    let status = problem
+        .as_ref()
+        .map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
+    let failure = problem.map(|problem| problem.failure).unwrap_or_default();
+    let wrong = match failure.kind() {
+        FailureKind::NameTaken => Some("name"),
+        _ => task_form::field_at(&failure.field),
+    };
+    let mut inputs = groups.iter_mut().flat_map(|(_, inputs)| inputs);
+    let problem = match inputs.find(|input| Some(input.name.as_str()) == wrong) {
+        Some(input) => {
+            input.set_error(&failure);
+            String::new()
+        }
+        None => failure.message,
+    };
+    let up = &visit.up;
+    let (heading, action, cancel) = match &draft.stored {
+        Some(task) => (
+            format!("Edit {}", task_name(task)),
+            format!("{up}tasks/{}/edit", task.id),
+            format!("{up}tasks/{}", task.id),
+        ),
+        None => ("New task".to_owned(), format!("{up}tasks/new"), format!("{up}tasks")),
+    };
+    let preview = async { build_preview(visit, document?).await }
+        .await
+        .map_err(|problem| problem.failure.message);
+    let page = Page {
+        heading,
+        action: Fields::default().with("tz", &visit.clock.name).to_url(&action),
+        cancel,
+        draft,
+        groups,
+        problem,
+        preview,
+        zone: &visit.clock.name,
+    };
+    Ok(PageContent {
+        status,
+        ..PageContent::new(&page.heading, &page)?
+    })
+}
+
+async fn build_groups(
+    visit: &PageRequest,
+    form: &Fields,
+    has_command: bool,
+    is_new: bool,
+) -> Vec<(&'static str, Vec<Input>)> {
+    let input = |name: &str, label: &str, help: &str| Input {
+        name: name.to_owned(),
+        label: label.to_owned(),
+        help: help.to_owned(),
+        value: form.get(name).to_owned(),
+        ..Input::default()
+    };
+    // The form works without suggestions.
+    let workers = fetch_workers(visit, SUGGESTED_LABELS_MAX, "")
+        .await
+        .unwrap_or_default()
+        .workers;
+    let labels: BTreeSet<String> = workers
+        .iter()
+        .flat_map(|worker| &worker.labels)
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let mut what = vec![input("name", "Name", "")];
+    what.extend(is_new.then(|| input("namespace", "Namespace", "").with_placeholder("default")));
+    what.push(match has_command {
+        true => input(
+            "command",
+            "Command",
+            "As in a shell: pipes, variables and several lines work.",
+        )
+        .with_kind(InputKind::Lines),
+        false => {
+            input("command", "Command", "Change this kind of action in the YAML tab.").with_kind(InputKind::Absent)
+        }
+    });
+    what.push(
+        input(
+            "description",
+            "Description",
+            "What it is for, and what to do when it fails. Addresses become links.",
+        )
+        .with_kind(InputKind::Lines),
+    );
+    let schedule = "Such as “every weekday at 8:30”, “every 15 minutes”, “on request”, or cron.";
+    let when = vec![
+        input("schedule", "Schedule", schedule)
+            .with_placeholder("As in the YAML tab")
+            .with_choices(schedule_words::EXAMPLES),
+        input("zone", "Time zone", "").with_choices(BTreeSet::from([visit.clock.name.as_str(), "UTC"])),
+    ];
+    let how = vec![
+        input("worker", "Worker", "Labels that it must have, such as host=web1.")
+            .with_placeholder("Any")
+            .with_choices(labels.iter().take(SUGGESTED_LABELS_MAX as usize)),
+        input("limit", "Time limit", "A longer run is ended: 30m, 2h.").with_placeholder("Default"),
+        input("tries", "Tries", "With more than 1, a failed run is tried again.").with_placeholder("Default"),
+        input("channel", "Channel", "It hears of failures and of the recovery.")
+            .with_kind(InputKind::Select)
+            .with_placeholder("Default"),
+    ];
+    vec![("What it does", what), ("When it runs", when), ("How it runs", how)]
+}
+
+struct SavedTask {
+    id: u64,
+    /// What was done.
+    message: String,
+    /// Why its runs would fail.
+    warnings: Vec<String>,
+}
+
+/// Stores the task, unless another one has its name or it has changed since the form was shown.
 async fn save_task(
     visit: &PageRequest,
     key: &CsrfToken,
     stored: &StoredTask,
     task: Task,
     generation: u64,
-) -> Result<(u64, String), Problem> {
+) -> Result<SavedTask, Problem> {
     let Some(old) = stored else {
         let request = v1::SubmitRequest {
             request: key.step_request_key("create"),
@@ -189,7 +386,11 @@ async fn save_task(
         };
         let reply = visit.grpc_client().submit(request).await?.into_inner();
         let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));
-        return Ok((reply.id, format!("{name} was created.")));
+        return Ok(SavedTask {
+            id: reply.id,
+            message: format!("{name} was created."),
+            warnings: reply.warnings,
+        });
     };
     let request = v1::ApplyRequest {
         request: key.step_request_key("update"),
@@ -206,33 +407,61 @@ async fn save_task(
         _ if reply.changed.is_empty() => "Saved.".to_owned(),
         _ => format!("Changed: {}.", reply.changed.join(", ")),
     };
-    Ok((reply.task.unwrap_or_default().id, message))
+    Ok(SavedTask {
+        id: reply.task.unwrap_or_default().id,
+        message,
+        warnings: reply.warnings,
+    })
 }
 
-/// Adds the next starts to the page.
-async fn add_start_preview(visit: &PageRequest, task: Task, page: &mut Page) -> Result<(), Problem> {
-    visit.access.check_call(Call::Submit, Some(&task.spec.namespace))?;
-    let (node, now) = (&visit.ui.node, Timestamp::from_millis(visit.clock.now));
+async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Preview, Problem> {
+    // The starts are known before the command is.
+    if lacks_action(&document) {
+        task_form::set(&mut document, name::ACTION_COMMAND, vec!["true".to_owned()]);
+    }
+    let spec = read_task(visit, document).await?.spec;
+    visit.access.check_call(Call::Submit, Some(&spec.namespace))?;
+    let (node, clock) = (&visit.ui.node, &visit.clock);
+    let meaning = describe_schedule_of(visit, &spec);
     let caller = (visit.access.principal, InProcessTransport::new(node, &visit.parts));
-    let explained = explain_schedule(&**node, caller, task.spec, now, PREVIEW_STARTS_MAX).await?;
-    page.has_preview = true;
-    page.meaning = explained.meaning;
-    page.clock_changes = explained.clock_changes.into_iter().map(|change| change.text).collect();
-    for at in explained.times.iter().map(|at| at.0.as_millis()) {
-        page.starts.push(PreviewedStart {
-            at: visit.clock.exact_html(at),
-            others: count_starts_in_minute(visit, at).await?,
-        });
-    }
-    Ok(())
+    let explained = explain_schedule(
+        &**node,
+        caller,
+        spec,
+        Timestamp::from_millis(clock.now),
+        PREVIEW_STARTS_MAX,
+    )
+    .await?;
+    let times: Vec<i64> = explained.times.iter().map(|at| at.0.as_millis()).collect();
+    // One in spring and one in autumn.
+    let changes = explained.clock_changes.into_iter().take(2).map(|change| change.text);
+    Ok(Preview {
+        meaning,
+        starts: times
+            .iter()
+            .map(|at| (clock.start_html(*at), clock.relative_html(*at)))
+            .collect(),
+        notes: describe_crowded_minute(visit, &times)
+            .await
+            .into_iter()
+            .chain(changes)
+            .collect(),
+    })
 }
 
-/// Returns how many starts are expected in the same minute, if the caller may know.
-async fn count_starts_in_minute(visit: &PageRequest, at: i64) -> Result<String, Problem> {
-    if !visit.is_allowed(Call::Minutes) {
-        return Ok(String::new());
-    }
+/// Says if many tasks start together with the first of these times, within a day, and if the caller may know.
+async fn describe_crowded_minute(visit: &PageRequest, times: &[i64]) -> Option<String> {
+    let at = times
+        .first()
+        .filter(|at| **at < visit.clock.now + DAY_MS && visit.is_allowed(Call::Minutes))?;
     let from = at - at.rem_euclid(MINUTE_MS);
-    let reply = fetch_minutes(visit, from, from + MINUTE_MS).await?;
-    Ok(format_number(reply.ahead.iter().map(|minute| minute.starts).sum()))
+    let reply = fetch_minutes(visit, from, from + MINUTE_MS).await.ok()?;
+    let starts: u64 = reply.ahead.iter().map(|minute| minute.starts).sum();
+    let estimated = if reply.estimated { " (estimated)" } else { "" };
+    (starts >= CROWDED_STARTS_MIN).then(|| {
+        format!(
+            "The minute of the first start has {} already{estimated}.",
+            format_count(starts, "start")
+        )
+    })
 }

@@ -37,6 +37,7 @@ mod tasks;
 mod text;
 mod timeline;
 mod visit;
+mod workers;
 
 use crate::backend::Backend;
 use crate::problem::Problem;
@@ -195,6 +196,7 @@ async fn render(visit: &PageRequest) -> Result<Arc<PageContent>, Problem> {
         ["tasks", task] => task::show(visit, task).await,
         ["runs"] => runs::show(visit).await,
         ["runs", run] => run::show(visit, run).await,
+        ["workers"] => workers::show(visit).await,
         ["timeline"] => timeline::show(visit).await,
         ["cluster"] => cluster::show(visit).await,
         _ => Err(Problem::new(FailureKind::NotFound, "There is no such page.")),

@@ -99,13 +99,29 @@ struct Tab {
     is_current: bool,
 }
 
-const TABS: [(&str, &str); 5] = [
+const TABS: [(&str, &str); 6] = [
     ("Now", "now"),
     ("Tasks", "tasks"),
     ("Runs", "runs"),
     ("Timeline", "timeline"),
+    ("Workers", "workers"),
     ("Cluster", "cluster"),
 ];
+
+impl Tab {
+    /// Returns the strokes of its icon, on a grid of 16 by 16.
+    fn icon(&self) -> &'static str {
+        match self.path {
+            "now" => "M1 8h3l2.5-6 3 12L12 8h3",
+            "tasks" => "M2 3.5h12V14H2zM2 7h12M5 1.5v3M11 1.5v3",
+            "runs" => "M4 2l9 6-9 6z",
+            "timeline" => "M2 3h6M5 8h9M3 13h7",
+            "workers" => "M2 2h12v5H2zM2 9h12v5H2zM5 4.5h1M5 11.5h1",
+            "channels" => "M2 12h12l-2-3V6a4 4 0 0 0-8 0v3zM7 14.5h2",
+            _ => "M8 1l6 3.5v7L8 15l-6-3.5v-7zM2 4.5L8 8l6-3.5M8 8v7",
+        }
+    }
+}
 
 struct PageNotice {
     kind: &'static str,
@@ -242,8 +258,8 @@ impl PageRequest {
         };
         let notes = [
             note("bad", &content.warning),
-            note("bad", message.get("bad")),
-            note("good", message.get("good")),
+            note("bad result", message.get("bad")),
+            note("good result", message.get("good")),
         ];
         let path = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
         let tab = |(name, path_of_tab): (&'static str, &'static str)| Tab {

@@ -1,0 +1,122 @@
+//! The workers, each with the runs that it has and those that it had last.
+
+use super::fields::Fields;
+use super::format::{format_count, format_duration, link};
+use super::items::RunRow;
+use super::sorting::ROWS_PER_PAGE;
+use super::visit::{PageContent, PageRequest};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1::{self, RunState, WorkerState};
+use std::collections::BTreeSet;
+
+/// Runs that are named for each worker. A link leads to all.
+const RUNS_SHOWN_MAX: usize = 5;
+
+/// The newest ended runs of all workers, among which those of each one are looked for.
+const ENDED_RUNS_READ_MAX: u32 = 200;
+
+#[derive(Template)]
+#[template(path = "workers.html")]
+struct Page {
+    may_drain: bool,
+    cards: Vec<WorkerCard>,
+    more: String,
+}
+
+struct WorkerCard {
+    worker: v1::Worker,
+    state: &'static str,
+    kind: &'static str,
+    /// Time since its last heartbeat.
+    contact: String,
+    /// HTML.
+    drained_since: String,
+    runs: Vec<RunRow>,
+    /// Link to the runs that are not named, as HTML.
+    other_runs: String,
+    /// The newest ended run of each of its tasks.
+    ended: Vec<RunRow>,
+    history: String,
+}
+
+/// Returns one page of workers.
+pub(super) async fn fetch_workers(visit: &PageRequest, limit: u32, cursor: &str) -> Result<v1::WorkersReply, Problem> {
+    let request = visit.leader_request(v1::WorkersRequest {
+        limit,
+        cursor: cursor.to_owned(),
+    });
+    Ok(visit.grpc_client().workers(request).await?.into_inner())
+}
+
+pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+    let held = v1::ListRunsRequest {
+        states: vec![RunState::Assigned.into(), RunState::Running.into()],
+        limit: PAGE_ITEMS_MAX,
+        ..v1::ListRunsRequest::default()
+    };
+    let ended = v1::ListRunsRequest {
+        states: vec![RunState::Finished.into(), RunState::Failed.into()],
+        limit: ENDED_RUNS_READ_MAX,
+        ..v1::ListRunsRequest::default()
+    };
+    let (reply, held, ended) = tokio::try_join!(
+        fetch_workers(visit, ROWS_PER_PAGE, visit.query.get("cursor")),
+        visit.read_local(held),
+        visit.read_local(ended)
+    )?;
+    let page = Page {
+        may_drain: visit.is_allowed(Call::DrainWorker),
+        cards: reply
+            .workers
+            .into_iter()
+            .map(|worker| build_card(visit, worker, &held.runs, &ended.runs))
+            .collect(),
+        more: match reply.cursor.as_str() {
+            "" => String::new(),
+            cursor => link(&visit.query.with("cursor", cursor).to_url("workers"), "Next page"),
+        },
+    };
+    PageContent::new("Workers", &page)
+}
+
+fn build_card(visit: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: &[v1::Run]) -> WorkerCard {
+    let own = held
+        .iter()
+        .rev()
+        .filter(|run| run.worker == worker.name)
+        .take(RUNS_SHOWN_MAX);
+    let runs: Vec<RunRow> = own.map(|run| RunRow::new(visit, run)).collect();
+    let mut tasks = BTreeSet::new();
+    let ended = ended
+        .iter()
+        .filter(|run| run.worker == worker.name && tasks.insert(run.id.map(|id| id.task)));
+    let query = Fields::default().with("q", &format!("worker:{}", worker.name));
+    WorkerCard {
+        state: worker.state().as_str_name().trim_start_matches("WORKER_STATE_"),
+        kind: match worker.state() {
+            WorkerState::Connected => "",
+            WorkerState::Leaving | WorkerState::Gone => "off",
+            WorkerState::Disconnected | WorkerState::Faulty | WorkerState::Unspecified => "failed",
+        },
+        contact: worker.last_contact_ms.map(format_duration).unwrap_or_default(),
+        drained_since: worker
+            .drain
+            .as_ref()
+            .map(|drain| visit.clock.short_html(drain.since_unix_ms))
+            .unwrap_or_default(),
+        other_runs: match u64::from(worker.running).saturating_sub(runs.len() as u64) {
+            0 => String::new(),
+            others => link(
+                &query.with("state", "running").to_url("runs"),
+                &format_count(others, "other run"),
+            ),
+        },
+        ended: ended.take(RUNS_SHOWN_MAX).map(|run| RunRow::new(visit, run)).collect(),
+        history: query.to_url("runs"),
+        runs,
+        worker,
+    }
+}
