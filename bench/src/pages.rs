@@ -33,16 +33,20 @@ const KIB: f64 = 1024.0;
 /// Paths that the first visit loads.
 const FIRST_VISIT_PATHS: [&str; 4] = ["/ui/now", "/ui/style.css", "/ui/app.js", "/ui/icon.svg"];
 /// Pages and filters of the dashboard.
-const PAGES: [&str; 12] = [
+const PAGES: [&str; 16] = [
     "/ui/now",
     "/ui/tasks",
     "/ui/tasks?show=failing",
     "/ui/tasks?show=due",
     "/ui/tasks?q=fails-7",
     "/ui/tasks?q=ails-77777",
+    "/ui/tasks?sort=-last",
+    "/ui/tasks/new",
     "/ui/tasks/heartbeat",
     "/ui/runs",
-    "/ui/runs?state=all",
+    "/ui/runs?state=failed",
+    "/ui/runs?sort=-ran",
+    "/ui/workers",
     "/ui/timeline",
     "/ui/timeline?q=heartbeat",
     "/ui/cluster",

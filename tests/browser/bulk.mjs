@@ -13,7 +13,7 @@ await test('bulk', async open => {
   const follower = [0, 1, 2].find(node => node !== leader);
   const page = await (await open({ javaScriptEnabled: false })).newPage();
   await page.goto(await ui(nodes[follower]));
-  await page.goto(new URL('/ui/runs', page.url()).href);
+  await page.goto(new URL('/ui/runs?state=failed', page.url()).href);
   const button = page.locator(`text=Retry ${RUNS.toLocaleString('en')}`).first();
   const clicked = button.dblclick({ noWaitAfter: true });
   await ask(`kill ${leader}`);

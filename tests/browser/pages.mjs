@@ -1,5 +1,5 @@
-// Each page says what is wrong, with and without a script, in light and dark, on a phone; its numbers are those of the rows behind them.
-import { accessible, assert, cli, enqueue, json, pages, press, test, ui, until } from './support.mjs';
+// Each page says what is wrong, with and without a script; its numbers are those of the rows behind them.
+import { assert, cli, enqueue, json, pages, press, test, ui, until } from './support.mjs';
 
 // Markup and terminal colours, as programs write them.
 const FAILS = 'printf "<script>document.title=1</script> \\033[31mred\\033[0m could not connect to db-3\\n"; exit 3';
@@ -43,22 +43,6 @@ await test('pages', async open => {
   const shared = page.url();
   assert.match(shared, /tz=Europe/);
 
-  // Its first times are at the left edge.
-  const hour = Date.now() - (Date.now() % 3_600_000);
-  const thisHour = `timeline?from=${hour}&to=${hour + 3_600_000}`;
-  for (const colorScheme of ['light', 'dark']) {
-    const phone = await open({ viewport: { width: 390, height: 800 }, colorScheme, bypassCSP: true });
-    await phone.addCookies(await context.cookies());
-    const small = await phone.newPage();
-    for (const path of [...pages, `tasks/${failing}`, `tasks/${fine}/edit`, 'tasks/new', `runs/${failing}:1`, 'timeline?late=1', thisHour, 'runs?state=all']) {
-      await small.goto(`${base}/ui/${path}`);
-      const width = await small.evaluate(() => document.documentElement.scrollWidth);
-      assert(width <= 390, `${path} is ${width} pixels wide`);
-      await accessible(small);
-    }
-    await phone.close();
-  }
-
   // Everything also works without a script.
   const plain = await open({ javaScriptEnabled: false });
   await plain.addCookies(await context.cookies());
@@ -79,6 +63,16 @@ await test('pages', async open => {
   await press(form, 'Retry');
   await until('the retried run', async () => (await json('get', `${failing}:1`)).attempts > 1);
 
+  // Rare actions are in dialogs.
+  await form.goto(`${base}/ui/tasks/${failing}`);
+  assert.equal(await form.getByLabel('Note for your colleagues').isVisible(), false);
+  await press(form, 'More');
+  await press(form, 'Pause for a while…');
+  await form.getByLabel('Note for your colleagues').fill('disk swap');
+  await press(form, 'Pause it');
+  assert.match(await form.textContent('#overview'), /PAUSED/);
+  assert.equal((await json('get', 'backup-db')).pause.note, 'disk swap');
+
   // What cannot be taken back is asked for first.
   await form.goto(`${base}/ui/tasks/${fine}`);
   await press(form, 'More');
@@ -87,18 +81,6 @@ await test('pages', async open => {
   assert.equal((await json('get', String(fine))).state, 'QUEUED');
   await form.click('button.danger');
   await until('dequeued', async () => (await json('get', String(fine))).state === 'TERMINATED');
-
-  // A mistake is shown beside its field, and what was typed stays.
-  await form.goto(`${base}/ui/tasks/new`);
-  await form.fill('textarea', 'name: new-one\nschedule: {cron: "61 * * * *"}\naction: {command: [/bin/true]}\n');
-  await press(form, 'Create');
-  assert.match(await form.textContent('#problem'), /schedule/);
-  assert.match(await form.inputValue('textarea'), /61/);
-  await form.fill('textarea', 'name: new-one\nschedule: {cron: "7 * * * *", tz: UTC}\naction: {command: [/bin/true]}\n');
-  await press(form, 'Check');
-  assert.equal(await form.locator('main tbody tr').count(), 5, 'the next five starts');
-  await press(form, 'Create');
-  assert.match(await form.textContent('h1'), /new-one/);
 
   // The page of a failure says whether it has happened before.
   await enqueue('--name', 'twice', '--manual', '--tries', '1', '--', '/bin/false');

@@ -16,7 +16,7 @@ await test('quorum', async open => {
 
   // The open page notices.
   await until('the open page says it', async () => /no leader|does not answer/i.test(await page.textContent('.note')), 30);
-  for (const path of ['now', 'tasks', 'runs', 'timeline', 'cluster']) {
+  for (const path of ['now', 'tasks', 'runs', 'timeline', 'workers', 'cluster']) {
     // Other tests share this machine and may delay any load. A page that waits for an answer that cannot come is slow every time.
     const times = [];
     do {

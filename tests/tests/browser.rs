@@ -13,7 +13,7 @@ use tokio::process::Command;
 
 /// Timeout of a short test.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(240);
-/// Timeout of a proof.
+/// Timeout of a proof, and of the check of every page.
 const LONG_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Nodes need no slots of their own for more than a few runs at once.
 const SLOTS: &str = "--slots=16";
@@ -99,6 +99,21 @@ fn run_browser_test(nodes: usize, limit: Duration, script: &str) {
 #[test]
 fn pages_show_problems_and_forms_repair_them() {
     run_browser_test(1, SHORT_TIMEOUT, "pages.mjs");
+}
+
+#[test]
+fn task_form_creates_tasks_and_keeps_what_it_does_not_show() {
+    run_browser_test(1, SHORT_TIMEOUT, "editor.mjs");
+}
+
+#[test]
+fn long_output_opens_at_its_end_and_is_searched_and_downloaded() {
+    run_browser_test(1, SHORT_TIMEOUT, "output.mjs");
+}
+
+#[test]
+fn states_look_different_and_every_page_is_accessible() {
+    run_browser_test(1, LONG_TIMEOUT, "looks.mjs");
 }
 
 #[test]
