@@ -4,7 +4,7 @@ import { accessible, assert, cli, enqueue, json, nodes, pages, press, test, ui, 
 await test('looks', async open => {
   const ids = {};
   for (const [name, ...words] of [
-    ['ok', '--sample', 'ok'],
+    ['ok', '--params', '{"SHOP": {"choices": ["eu", "us"], "default": "eu"}}', '--sample', 'ok'],
     ['failing', '--description', 'See https://example.org/runbook.', '--', '/bin/sh', '-c', 'seq 30; printf "\\033[31mdisk full\\033[0m\\n"; exit 3'],
     ['running', '--sample', 'ok,1800000'],
     ['waiting', '--require', 'gpu=yes', '--sample', 'ok'],
@@ -53,7 +53,7 @@ await test('looks', async open => {
   // Its first times are at the left edge.
   const hour = Date.now() - (Date.now() % 3_600_000);
   const [task, run] = [`tasks/${ids.failing}`, `runs/${ids.failing}:1`];
-  const others = ['runs?state=failed', `timeline?late=1&from=${hour}&to=${hour + 3_600_000}`, 'nowhere'];
+  const others = ['runs?state=failed', `timeline?late=1&from=${hour}&to=${hour + 3_600_000}`, `tasks/${ids.ok}/run`, 'nowhere'];
   for (const path of [...pages, ...others, task, `${task}/edit?tab=yaml`, run, `${run}?find=disk`]) {
     await page.goto(`${base}/ui/${path}`);
     await check();
@@ -61,6 +61,7 @@ await test('looks', async open => {
   for (const [path, buttons, shown] of [
     ['tasks/new', ['Create'], '#problem'],
     [task, ['More', 'Catch up on past starts…'], '#backfill-dialog'],
+    [`tasks/${ids.ok}`, ['Run now'], '#run-dialog'],
     [task, ['More', 'Dequeue…'], '.confirm'],
   ]) {
     await page.goto(`${base}/ui/${path}`);

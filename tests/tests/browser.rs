@@ -117,6 +117,11 @@ fn states_look_different_and_every_page_is_accessible() {
 }
 
 #[test]
+fn runner_starts_a_task_with_parameters_and_is_offered_nothing_else() {
+    run_browser_test(1, SHORT_TIMEOUT, "runner.mjs");
+}
+
+#[test]
 fn live_updates_do_not_disturb_user_interaction() {
     run_browser_test(1, SHORT_TIMEOUT, "live.mjs");
 }

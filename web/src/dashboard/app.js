@@ -254,7 +254,7 @@ function page() {
 
   document.addEventListener('submit', async event => {
     const form = event.target;
-    if (form.method !== 'post' || form.action.endsWith('/logout') || form.matches('.edit')) return;
+    if (form.method !== 'post' || form.action.endsWith('/logout') || form.matches('[data-navigates]')) return;
     event.preventDefault();
     if (form.dataset.sent) return;
     form.dataset.sent = '1';

@@ -11,7 +11,7 @@ use super::task::{fetch_task, to_document, to_yaml};
 use super::timeline::fetch_minutes;
 use super::visit::{PageContent, PageRequest, read_form};
 use super::workers::fetch_workers;
-use super::{error_page_response, schedule_words, task_form};
+use super::{error_page_response, param_rows, schedule_words, task_form};
 use crate::backend::{InProcessTransport, run_blocking_with_result};
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
@@ -43,6 +43,7 @@ struct Page<'a> {
     draft: &'a Draft,
     /// The fields of the form, under their headings.
     groups: Vec<(&'static str, Vec<Input>)>,
+    params: Vec<Input>,
     /// An error that no field shows.
     problem: String,
     /// The next starts, or why there are none.
@@ -257,11 +258,16 @@ async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) ->
         .as_ref()
         .map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
     let failure = problem.map(|problem| problem.failure).unwrap_or_default();
+    let mut params = draft.form.as_ref().map(param_rows::build_inputs).unwrap_or_default();
+    let wrong_param = draft
+        .form
+        .as_ref()
+        .and_then(|form| param_rows::field_at(form, &failure.field));
     let wrong = match failure.kind() {
         FailureKind::NameTaken => Some("name"),
-        _ => task_form::field_at(&failure.field),
+        _ => task_form::field_at(&failure.field).or(wrong_param.as_deref()),
     };
-    let mut inputs = groups.iter_mut().flat_map(|(_, inputs)| inputs);
+    let mut inputs = groups.iter_mut().flat_map(|(_, inputs)| inputs).chain(&mut params);
     let problem = match inputs.find(|input| Some(input.name.as_str()) == wrong) {
         Some(input) => {
             input.set_error(&failure);
@@ -287,6 +293,7 @@ async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) ->
         cancel,
         draft,
         groups,
+        params,
         problem,
         preview,
         zone: &visit.clock.name,

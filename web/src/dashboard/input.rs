@@ -32,7 +32,9 @@ impl Input {
     /// Shows a refusal, with the label in place of the field's name in documents.
     pub(super) fn set_error(&mut self, failure: &Failure) {
         self.error = match failure.message.strip_prefix(&format!("{}: ", failure.field)) {
-            Some(problem) if problem.starts_with("is ") => format!("{} {problem}", self.label),
+            Some(problem) if problem.starts_with("is ") || problem.starts_with("needs ") => {
+                format!("{} {problem}", self.label)
+            }
             problem => problem.unwrap_or(&failure.message).to_owned(),
         };
     }

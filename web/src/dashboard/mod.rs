@@ -24,6 +24,7 @@ mod live;
 mod missed;
 mod now;
 mod output;
+mod param_rows;
 mod renders;
 mod run;
 mod runs;
@@ -36,6 +37,7 @@ mod task_form;
 mod tasks;
 mod text;
 mod timeline;
+mod trigger;
 mod visit;
 mod workers;
 
@@ -92,6 +94,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .route("/ui/runs/{run}/output", get(output::serve_run_output))
         .route("/ui/tasks/new", get(edit::show).post(edit::save))
         .route("/ui/tasks/{task}/edit", get(edit::show).post(edit::save))
+        .route("/ui/tasks/{task}/run", get(trigger::show).post(trigger::start))
         .route("/ui/{*page}", get(show_page))
         .route_layer(map_response(assets::add_security_headers))
         .with_state(ui)

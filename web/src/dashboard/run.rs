@@ -35,6 +35,7 @@ struct Page {
     summary: String,
     lines: Vec<String>,
     buttons: Vec<Button>,
+    may_run_again: bool,
     neighbours: String,
     attempt: u32,
     /// Text to find in the output.
@@ -130,6 +131,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
             _ if is_over => Vec::new(),
             _ => lines,
         },
+        may_run_again: !run.params.is_empty() && visit.is_allowed(Call::Trigger),
         buttons: buttons(visit, &run),
         // The numbers next to a parent or a child are those of children.
         neighbours: match run.parent {

@@ -6,6 +6,7 @@ use super::items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_
 use super::run::fetch_newest_runs;
 use super::task_form::shell_script;
 use super::text::strip_escape_sequences;
+use super::trigger::RunForm;
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -50,6 +51,7 @@ struct Page {
     up: String,
     task: TaskRow,
     may_run: bool,
+    run_form: Option<RunForm>,
     may_change: bool,
     may_delete: bool,
     is_periodic: bool,
@@ -125,6 +127,7 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
     let page = Page {
         up: visit.up.clone(),
         task: TaskRow::new(visit, &task),
+        run_form: RunForm::dialog(visit, &task),
         may_run: visit.is_allowed(Call::Trigger),
         may_change: visit.is_allowed(Call::Pause),
         may_delete: visit.is_allowed(Call::DeleteHistory),

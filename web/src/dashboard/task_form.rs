@@ -3,7 +3,7 @@
 //! Only a field whose text was changed is written. So the document keeps all that the form does not show, or shows in simpler words.
 
 use super::fields::Fields;
-use super::schedule_words;
+use super::{param_rows, schedule_words};
 use sched_core::Rejection;
 use sched_document::view::shell_quote;
 use sched_document::{ACTION_FIELDS, Document, field, fields, name};
@@ -48,30 +48,32 @@ pub(super) fn has_plain_command(document: &Document) -> bool {
 
 /// Returns the texts of the form. A schedule that cannot have a zone is shown with `zone`, for the one that may replace it.
 pub(super) fn read(document: &Document, zone: &str) -> Fields {
-    PLACES.into_iter().fold(Fields::default(), |form, (input, place)| {
-        let text = match input {
-            "command" => format_command(document.list(name::ACTION_COMMAND)),
-            "schedule" => schedule_words::format(document).unwrap_or_default(),
-            "zone" => document
-                .text(place)
-                .unwrap_or(if takes_zone(document) { "UTC" } else { zone })
-                .to_owned(),
-            "channel" => document
-                .list(place)
-                .iter()
-                .find(|rule| is_channel(rule))
-                .cloned()
-                .unwrap_or_default(),
-            _ => document.list(place).join(", "),
-        };
-        form.with(input, &text)
-    })
+    PLACES
+        .into_iter()
+        .fold(param_rows::read(document, Fields::default()), |form, (input, place)| {
+            let text = match input {
+                "command" => format_command(document.list(name::ACTION_COMMAND)),
+                "schedule" => schedule_words::format(document).unwrap_or_default(),
+                "zone" => document
+                    .text(place)
+                    .unwrap_or(if takes_zone(document) { "UTC" } else { zone })
+                    .to_owned(),
+                "channel" => document
+                    .list(place)
+                    .iter()
+                    .find(|rule| is_channel(rule))
+                    .cloned()
+                    .unwrap_or_default(),
+                _ => document.list(place).join(", "),
+            };
+            form.with(input, &text)
+        })
 }
 
 /// Writes the changed fields of a form into the document from which it was [`read`].
 ///
 /// # Errors
-/// The words of the schedule are not understood.
+/// The words of the schedule are not understood, or a parameter is declared twice.
 pub(super) fn write(document: &mut Document, form: &Fields, zone: &str) -> Result<(), Rejection> {
     let shown = read(document, zone);
     let items = |text: &str| Vec::from_iter((!text.is_empty()).then(|| text.to_owned()));
@@ -105,7 +107,7 @@ pub(super) fn write(document: &mut Document, form: &Fields, zone: &str) -> Resul
             _ => set(document, place, items(&text)),
         }
     }
-    Ok(())
+    param_rows::write(document, form)
 }
 
 /// Browsers end lines with CR LF.
@@ -153,15 +155,23 @@ pub(super) fn shell_script(words: &[String]) -> Option<&str> {
     (shell == SHELL).then_some(script)
 }
 
+/// Quotes an argument, unless it stands for a parameter.
+fn quote(word: &str) -> String {
+    match word.strip_prefix("{param:").and_then(|rest| rest.strip_suffix('}')) {
+        Some(name) if shell_quote(name) == name => word.to_owned(),
+        _ => shell_quote(word),
+    }
+}
+
 /// Returns a command as a shell takes it.
 fn format_command(words: &[String]) -> String {
-    let quoted = || words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ");
+    let quoted = || words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ");
     shell_script(words).map_or_else(quoted, str::to_owned)
 }
 
 /// Returns the words that run a line. A path with plain arguments gets no shell, because a namespace may allow only some programs.
 fn parse_command(line: &str) -> Vec<String> {
-    if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| shell_quote(word) == word)) {
+    if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| quote(word) == word)) {
         return line.split_whitespace().map(str::to_owned).collect();
     }
     SHELL.into_iter().chain([line]).map(str::to_owned).collect()
@@ -174,6 +184,7 @@ mod tests {
     const TASK: &str = "
 name: dump
 labels: {team: ops}
+params: {DAY: {default: '', pattern: '[0-9]*'}, SHOP: {choices: ['a,b', c]}}
 description: \"two\\nlines\\n\"
 schedule: {cron: 30 2 * * *, tz: Asia/Tokyo, jitter: 5m}
 action: {command: [pg_dump, a b], env: {PASSWORD: {secret: db}}}
@@ -198,6 +209,15 @@ policy: {tries: 3, overlap: skip, require: {disk: large}, notify: [ops, end=audi
                 "cron: 30 2 * * *, tz: Asia/Tokyo, jitter: 5m",
                 "manual: true",
             ),
+            (
+                "command",
+                "/bin/ls {param:DAY}",
+                "[pg_dump, a b]",
+                "[/bin/ls, '{param:DAY}']",
+            ),
+            ("param-1-name", "DATE", "DAY", "DATE"),
+            ("param-1-default", "7", "default: ''", "default: '7'"),
+            ("param-2-name", " ", ", SHOP: {choices: ['a,b', c]}", ""),
             ("zone", "Europe/Oslo", "Asia/Tokyo", "Europe/Oslo"),
             ("worker", "a=b, c=d", "disk: large", "a: b, c: d"),
             ("channel", "shop", "[ops,", "[shop,"),

@@ -1,0 +1,165 @@
+//! The form that starts a run with parameters. It is a dialog on the page of the task, and a page of its own after a mistake and for
+//! "Run again". The node checks the values.
+
+use super::error_page_response;
+use super::fields::Fields;
+use super::input::{Input, InputKind};
+use super::items::{task_name, task_ref_by_id};
+use super::output::parse_run_id;
+use super::session::CsrfToken;
+use super::task::fetch_task;
+use super::task_form::normalize_line_ends;
+use super::visit::{PageContent, PageRequest, read_form};
+use crate::problem::Problem;
+use askama::Template;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::response::Response;
+use sched_core::call::Call;
+use sched_document::view::format_run_id;
+use sched_proto::v1;
+
+/// A field has the name by which errors refer to its parameter.
+const FIELD_PREFIX: &str = "params.";
+
+#[derive(Template)]
+#[template(path = "trigger.html")]
+pub(super) struct RunForm {
+    up: String,
+    task: u64,
+    title: String,
+    is_dialog: bool,
+    inputs: Vec<Input>,
+    /// An error that no field shows.
+    problem: String,
+}
+
+impl RunForm {
+    /// Returns the dialog of a task that has parameters.
+    pub(super) fn dialog(visit: &PageRequest, task: &v1::Task) -> Option<Self> {
+        let form = Self {
+            is_dialog: true,
+            ..Self::new(visit, task, &[])
+        };
+        (visit.is_allowed(Call::Trigger) && !form.inputs.is_empty()).then_some(form)
+    }
+
+    fn new(visit: &PageRequest, task: &v1::Task, values: &[v1::Param]) -> Self {
+        let input = |(name, spec): (&String, &v1::ParamSpec)| {
+            let given = values.iter().find(|param| param.key == *name).map(|param| &param.value);
+            let value = given.or(spec.default.as_ref()).cloned().unwrap_or_default();
+            Input {
+                kind: match spec.choices.is_empty() {
+                    true if value.contains('\n') => InputKind::Lines,
+                    true => InputKind::Line,
+                    false => InputKind::Select,
+                },
+                name: format!("{FIELD_PREFIX}{name}"),
+                label: name.clone(),
+                value,
+                placeholder: if spec.default.is_none() { "Required" } else { "" },
+                help: spec.help.clone(),
+                error: String::new(),
+                choices: spec.choices.clone(),
+            }
+        };
+        Self {
+            up: visit.up.clone(),
+            task: task.id,
+            title: format!("Run {}", task_name(task)),
+            is_dialog: false,
+            inputs: task.spec.iter().flat_map(|spec| &spec.params).map(input).collect(),
+            problem: String::new(),
+        }
+    }
+}
+
+/// Shows the form, with the values of the run that the link names as `like`.
+pub(super) async fn show(Path(task): Path<String>, visit: PageRequest) -> Response {
+    let shown = async {
+        visit.access.check_call(Call::Trigger, None)?;
+        let task = fetch_task(&visit, &task).await?.task.unwrap_or_default();
+        let earlier = match visit.query.get("like") {
+            "" => None,
+            run => {
+                visit
+                    .read_local(v1::GetRunRequest {
+                        run: Some(parse_run_id(run)?),
+                    })
+                    .await?
+                    .run
+            }
+        };
+        let form = RunForm::new(&visit, &task, &earlier.unwrap_or_default().params);
+        PageContent::new(&form.title, &form)
+    };
+    match shown.await {
+        Ok(content) => visit.respond(&content),
+        Err(problem) => error_page_response(&visit, &problem),
+    }
+}
+
+/// Creates the run and leads to it, or shows the form again.
+pub(super) async fn start(Path(task): Path<String>, visit: PageRequest, body: Body) -> Response {
+    let response = process_run_form(&visit, &task, body).await;
+    response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
+}
+
+async fn process_run_form(visit: &PageRequest, task: &str, body: Body) -> Result<Response, Problem> {
+    let fields = read_form(body).await?;
+    let key = CsrfToken::from_form(&visit.parts.headers, &fields)?;
+    let task = fetch_task(visit, task).await?.task.unwrap_or_default();
+    let params = read_values(&task, &fields);
+    let mut form = RunForm::new(visit, &task, &params);
+    // The back button shows a form with the same key. With other values, it asks for another run.
+    let values = params.iter().map(|param| (&param.key, &param.value));
+    let request = key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
+    let call = v1::TriggerRequest {
+        request,
+        task: task_ref_by_id(task.id),
+        params,
+    };
+    let (page, message) = match visit
+        .grpc_client()
+        .trigger(call)
+        .await
+        .map(|reply| reply.into_inner().run.map(format_run_id))
+    {
+        Ok(Some(run)) => (format!("runs/{run}"), format!("Run {run} was created.")),
+        Ok(None) => (
+            format!("tasks/{}", task.id),
+            "It runs when the scheduler is started.".to_owned(),
+        ),
+        Err(refusal) => {
+            let Problem { status, failure } = refusal.into();
+            match form.inputs.iter_mut().find(|input| input.name == failure.field) {
+                Some(input) => input.set_error(&failure),
+                None => form.problem = failure.message,
+            }
+            let content = PageContent {
+                status,
+                ..PageContent::new(&form.title, &form)?
+            };
+            return Ok(visit.respond_with(&content, &key, fields.get("back")));
+        }
+    };
+    Ok(visit.redirect(&format!("{}{page}", visit.up), true, &message))
+}
+
+/// Returns the values of a form. A required field that was left empty has none.
+fn read_values(task: &v1::Task, fields: &Fields) -> Vec<v1::Param> {
+    let values = fields.iter().filter_map(|(field, value)| {
+        let name = field.strip_prefix(FIELD_PREFIX)?;
+        let has_default = task
+            .spec
+            .as_ref()?
+            .params
+            .get(name)
+            .is_some_and(|spec| spec.default.is_some());
+        (has_default || !value.is_empty()).then(|| v1::Param {
+            key: name.to_owned(),
+            value: normalize_line_ends(value),
+        })
+    });
+    values.collect()
+}
