@@ -125,7 +125,10 @@ pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
         return None;
     }
     let word = word.to_ascii_lowercase().replace('-', "_");
-    let near = known.iter().map(|other| (edit_distance(&word, other), *other)).min()?;
+    let near = known
+        .iter()
+        .map(|other| (edit_distance(&word, &other.to_ascii_lowercase()), *other))
+        .min()?;
     (near.0 <= (near.1.len() / 3).max(2)).then_some(near.1)
 }
 

@@ -88,7 +88,7 @@ fn placeholders_for_code_targets_or_parts_of_values_are_refused() {
         (command("/bin/sh -c {param:SHOP}"), "whole"),
         (command("nice bash -eo pipefail -c -- {param:SHOP}"), "whole"),
         (command("index --shop={param:SHOP}"), "whole"),
-        (command("index {param:SHP}"), "no parameter SHP"),
+        (command("index {param:SHP}"), "did you mean SHOP?"),
         (command(&format!("echo{}", " {param:SHOP}".repeat(101))), "at most 100"),
         (http("https://example.org/{param:SHOP}", ""), "whole"),
         (http("https://example.org/", r#"{"{param:SHOP}": 1}"#), "whole"),

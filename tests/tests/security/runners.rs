@@ -52,7 +52,7 @@ fn only_declared_values_reach_a_command() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let runner = prepare(cluster).await?;
         for (params, expected) in [
-            (r#"{"SHP": "eu"}"#, "no parameter SHP"),
+            (r#"{"SHP": "eu"}"#, "did you mean SHOP?"),
             (r#"{"SHOP": "ch"}"#, "not one of eu, us"),
             (r#"{"SHOP": "eu", "NOTE": "-rf"}"#, "params.NOTE"),
             ("{}", "is required"),
