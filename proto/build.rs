@@ -33,6 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".sched.worker.v1.Run",
             ".sched.v1.SetSecretRequest",
             ".sched.v1.BackupRequest",
+            ".sched.v1.SetProviderRequest",
         ])
         .compile_fds(descriptors)?;
     Ok(())

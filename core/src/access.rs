@@ -17,6 +17,7 @@ mod allow_list;
 mod audit;
 mod image;
 mod namespace;
+mod provider;
 mod refusals;
 mod rights;
 mod secret;
@@ -26,8 +27,9 @@ mod trust;
 pub use allow_list::AllowList;
 pub use audit::{AuditLine, AuditOutcome, first_line_since, verify_hash_chain};
 pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules, is_root};
+pub use provider::{Claims, Person, Provider, SignOnRule};
 pub use refusals::{Refusal, RefusalCounter};
-pub use rights::{Rights, Role};
+pub use rights::{Grant, Rights, Role};
 pub use secret::{EncryptedValue, Secret};
 pub use token::{AccessToken, NewToken, TokenExchangeTerms};
 pub use trust::ClusterKeyRecord;
@@ -196,13 +198,36 @@ impl Access {
                 "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another token: `{command}`"
             )))
         };
-        if !role.includes(needed.role) {
+        let fitting = || self.rights.grants().filter(|(role, ..)| role.includes(needed.role));
+        let Some((role, namespaces, _)) = fitting().next() else {
             return refuse(format!("the role {role}"), needed.role);
+        };
+        if needed.everywhere && !namespaces.is_any() {
+            return refuse(format!("access only to {namespaces}"), role);
         }
-        if needed.everywhere && !self.rights.namespaces.is_any() {
-            return refuse(format!("access only to {}", self.rights.namespaces), role);
+        match namespace {
+            Some(namespace) if !fitting().any(|(_, namespaces, _)| namespaces.allows(namespace)) => {
+                self.check_namespace(namespace)?;
+                refuse(format!("a lower role in namespace {namespace:?}"), needed.role)
+            }
+            _ => Ok(()),
         }
-        namespace.map_or(Ok(()), |namespace| self.check_namespace(namespace))
+    }
+
+    /// Leaves out the grants whose role is too low for a call. Handlers get this access, so they only ask where the caller has any.
+    #[must_use]
+    pub fn for_call(mut self, call: Call) -> Self {
+        if let Some(needed) = call.permission().filter(|_| !self.rights.more.is_empty()) {
+            let fitting = self.rights.grants().filter(|(role, ..)| role.includes(needed.role));
+            let grants = fitting.map(|(role, namespaces, tasks)| Grant {
+                role,
+                namespaces: namespaces.clone(),
+                tasks: tasks.clone(),
+            });
+            // Without any, `check_call` refuses the call.
+            self.rights = Rights::from_grants(grants).unwrap_or(self.rights);
+        }
+        self
     }
 
     /// Returns the command that creates a token like the principal's, with another role or with access to all namespaces.
@@ -222,10 +247,10 @@ impl Access {
 
     /// Checks that the principal has access to a namespace that it names.
     pub(crate) fn check_namespace(&self, namespace: &str) -> Result<(), Rejection> {
-        if self.rights.namespaces.allows(namespace) {
+        if self.rights.reaches(namespace) {
             return Ok(());
         }
-        let (name, namespaces) = (&self.name, &self.rights.namespaces);
+        let (name, namespaces) = (&self.name, self.rights.all_namespaces());
         Err(denied_error(format!(
             "{name:?} has no access to namespace {namespace:?}, only to {namespaces}"
         )))
@@ -246,7 +271,9 @@ impl Access {
 
     /// Whether the principal has access to a whole namespace. Records of other namespaces must look like records that do not exist.
     pub fn can_access_namespace(&self, namespace: &str) -> bool {
-        self.rights.namespaces.allows(namespace) && self.rights.tasks.is_any()
+        self.rights
+            .grants()
+            .any(|(_, namespaces, tasks)| namespaces.allows(namespace) && tasks.is_any())
     }
 
     /// Whether the principal has access to a task and its runs. The definition is read only for a token that is limited to some tasks.
@@ -254,14 +281,14 @@ impl Access {
     /// # Errors
     /// When the tables cannot be read.
     pub fn can_access_task(&self, view: &impl View, namespace: &str, id: TaskId) -> Result<bool, StorageFault> {
-        let Rights { namespaces, tasks, .. } = &self.rights;
-        if tasks.is_any() || !namespaces.allows(namespace) {
-            return Ok(namespaces.allows(namespace));
+        let has_all = self.can_access_namespace(namespace);
+        if has_all || !self.rights.reaches(namespace) {
+            return Ok(has_all);
         }
         let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
         Ok(task
             .and_then(|task| task.spec.name)
-            .is_some_and(|name| tasks.allows(&name)))
+            .is_some_and(|name| self.rights.has_role(Role::Viewer, namespace, Some(&name))))
     }
 
     /// Checks the name, queues and labels that a worker announces.

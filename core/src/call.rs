@@ -171,6 +171,11 @@ calls! {
     CancelAll       => Submitter, Namespace, Changes, Leader,  Short,  "cancel runs";
     ListRevisions   => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
     ListOutcomes    => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
+    SetProvider     => Admin,     Cluster,   Changes, Leader,  Slow,   "manage sign-on";
+    DeleteProvider  => Admin,     Cluster,   Changes, Leader,  Short,  "manage sign-on";
+    ListProviders   => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage sign-on";
+    /// Creates the token of a person whom a node has identified.
+    SignOn          => Admin,     Cluster,   Changes, Leader,  Short,  "act for the cluster";
 }
 
 impl Call {

@@ -100,6 +100,8 @@ pub enum Kind {
     FollowedRun = 44,
     /// Worker: a block of journal records.
     JournalBlock = 48,
+    /// [`crate::access::Provider`].
+    Provider = 53,
 }
 
 /// Decoding error.

@@ -183,6 +183,18 @@ pub const DRAINED_WORKERS_MAX: usize = 1000;
 pub const ACCESS_TOKENS_MAX: u64 = 100_000;
 /// How long an expired token is kept, so that its user can still learn that it has expired.
 pub const EXPIRED_TOKEN_RETENTION_MS: i64 = 30 * 86_400_000;
+/// Identity providers. Each has a button on the login page.
+pub const PROVIDERS_MAX: usize = 8;
+/// Rules of an identity provider. Each sign-on evaluates all of them.
+pub const SIGN_ON_RULES_MAX: usize = 200;
+/// Claims of such a rule.
+pub const RULE_CLAIMS_MAX: usize = 8;
+/// A sign-on keeps this many of a person's newest tokens, so that nobody can use up the tokens of the cluster.
+pub const PERSON_TOKENS_MAX: usize = 10;
+/// Lifetime of a login in a browser, and of a sign-on: a working day. A person who has left loses access after it.
+pub const SESSION_LIFETIME_MS: u64 = 12 * 60 * 60 * 1000;
+/// Time for the pages of an identity provider, and for pasting the command that logs `schedcli` in.
+pub const SIGN_ON_STEP_MS_MAX: u64 = 10 * 60 * 1000;
 /// Names in one allow list, and ranges of addresses in one rule.
 pub const ALLOW_LIST_NAMES_MAX: usize = 100;
 /// Namespaces with rules of their own.

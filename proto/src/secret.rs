@@ -19,6 +19,14 @@ impl fmt::Debug for worker::Run {
     }
 }
 
+impl fmt::Debug for v1::SetProviderRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SetProviderRequest")
+            .field("provider", &self.provider)
+            .finish_non_exhaustive()
+    }
+}
+
 impl fmt::Debug for v1::SetSecretRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SetSecretRequest")

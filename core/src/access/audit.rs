@@ -24,6 +24,8 @@ impl AuditLogPart {
     pub(crate) fn for_call(call: Call) -> Self {
         let role = call.permission().map(|needed| needed.role);
         match role {
+            // People can sign on as often as they like, which must not push the changes of admins out of the log.
+            _ if call == Call::SignOn => Self::Tasks,
             Some(Role::Operator | Role::Admin | Role::Node) => Self::Cluster,
             _ if call == Call::Login => Self::Cluster,
             _ => Self::Tasks,

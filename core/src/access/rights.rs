@@ -61,11 +61,6 @@ impl Role {
             Role::Viewer | Role::Worker | Role::Node => other == self,
         }
     }
-
-    /// Whether the role may read the values and addresses that are hidden from a viewer.
-    pub fn can_read_sensitive_values(self) -> bool {
-        self.includes(Role::Submitter)
-    }
 }
 
 impl fmt::Display for Role {
@@ -86,6 +81,41 @@ impl FromStr for Role {
     }
 }
 
+/// A role, and where it applies.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Grant {
+    /// Role.
+    pub role: Role,
+    /// Namespaces.
+    pub namespaces: AllowList,
+    /// Names of tasks in these namespaces, for a runner.
+    pub tasks: AllowList,
+}
+
+impl Grant {
+    fn includes(&self, other: &Grant) -> bool {
+        self.role.includes(other.role)
+            && self.namespaces.is_superset_of(&other.namespaces)
+            && self.tasks.is_superset_of(&other.tasks)
+    }
+}
+
+impl From<Grant> for Rights {
+    fn from(
+        Grant {
+            role,
+            namespaces,
+            tasks,
+        }: Grant,
+    ) -> Self {
+        Self {
+            namespaces,
+            tasks,
+            ..Self::from_role(role)
+        }
+    }
+}
+
 /// What the holder of a token may do.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rights {
@@ -101,6 +131,8 @@ pub struct Rights {
     pub queues: AllowList,
     /// Labels, for a worker: `gpu` allows the label with every value, `zone=eu` only with this one.
     pub labels: AllowList,
+    /// Further grants of a person to whom several rules apply. None of them is for all namespaces: such a grant is the first one, above.
+    pub more: Vec<Grant>,
 }
 
 impl Rights {
@@ -113,7 +145,62 @@ impl Rights {
             workers: AllowList::ANY,
             queues: AllowList::ANY,
             labels: AllowList::ANY,
+            more: Vec::new(),
         }
+    }
+
+    /// Returns the rights of these grants together, unless there are none. Each role stays within its own namespaces and tasks.
+    pub fn from_grants(grants: impl IntoIterator<Item = Grant>) -> Option<Self> {
+        let mut kept: Vec<Grant> = Vec::new();
+        for grant in grants {
+            if !kept.iter().any(|other| other.includes(&grant)) {
+                kept.retain(|other| !grant.includes(other));
+                kept.push(grant);
+            }
+        }
+        kept.sort_by_key(|grant| !grant.namespaces.is_any());
+        let mut kept = kept.into_iter();
+        let first = Self::from(kept.next()?);
+        Some(Self {
+            more: kept.collect(),
+            ..first
+        })
+    }
+
+    /// Returns role, namespaces and tasks of each grant.
+    pub fn grants(&self) -> impl Iterator<Item = (Role, &AllowList, &AllowList)> {
+        let more = self
+            .more
+            .iter()
+            .map(|grant| (grant.role, &grant.namespaces, &grant.tasks));
+        [(self.role, &self.namespaces, &self.tasks)].into_iter().chain(more)
+    }
+
+    /// Whether a grant is for a namespace, or for some of its tasks.
+    pub(crate) fn reaches(&self, namespace: &str) -> bool {
+        self.grants().any(|(_, namespaces, _)| namespaces.allows(namespace))
+    }
+
+    /// Returns the namespaces of all grants.
+    pub fn all_namespaces(&self) -> AllowList {
+        let lists: Option<Vec<_>> = self.grants().map(|(_, namespaces, _)| namespaces.names()).collect();
+        lists.map_or(AllowList::ANY, |lists| {
+            AllowList::from_names(lists.into_iter().flatten())
+        })
+    }
+
+    /// Whether a grant includes a role for the task with a name; without a name, for the whole namespace.
+    pub fn has_role(&self, needed: Role, namespace: &str, name: Option<&str>) -> bool {
+        self.grants().any(|(role, namespaces, tasks)| {
+            role.includes(needed)
+                && namespaces.allows(namespace)
+                && name.map_or(tasks.is_any(), |name| tasks.allows(name))
+        })
+    }
+
+    /// Whether the holder may read the values and addresses of a namespace that are hidden from a viewer.
+    pub fn can_read_sensitive_values(&self, namespace: &str) -> bool {
+        self.has_role(Role::Submitter, namespace, None)
     }
 
     /// Checks the rights of a new token.

@@ -1,6 +1,6 @@
 //! Records of access tokens.
 
-use super::{ADMIN_NAME, LEADER_NAME, Rights, Role};
+use super::{ADMIN_NAME, LEADER_NAME, Person, Rights, Role};
 use crate::error::Rejection;
 use crate::time::Timestamp;
 use crate::{limits, validate};
@@ -53,6 +53,8 @@ pub struct AccessToken {
     pub by: String,
     /// Day of its last use; may be a day behind.
     pub last_used: Option<Timestamp>,
+    /// The person who got it by a sign-on.
+    pub person: Option<Person>,
 }
 
 impl NewToken {
@@ -102,6 +104,7 @@ impl NewToken {
             created_at: now,
             by: by.to_owned(),
             last_used: None,
+            person: None,
         }
     }
 }

@@ -14,7 +14,10 @@ use std::rc::Rc;
 
 /// Rejects a command that its caller may not ask for, and makes the caller the current one.
 pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
-    let access = ctx.load_access(item.principal)?;
+    let mut access = ctx.load_access(item.principal)?;
+    if !access.rights.more.is_empty() {
+        access = Rc::new(Access::clone(&access).for_call(call_to_authorize(item)));
+    }
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
     if item.command.call() == Call::Connect {
@@ -62,7 +65,7 @@ pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWi
         // The context hides tasks and runs of other namespaces.
         _ => {}
     }
-    if !access.rights.tasks.is_any() {
+    if access.rights.grants().any(|(_, _, tasks)| !tasks.is_any()) {
         hide_other_tasks(ctx, &item.command)?;
     }
     if access.check_call(Call::Backup, None).is_err() && changes_node_queue_task(ctx, &item.command)? {

@@ -250,7 +250,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
     /// Returns a task's status. A task to which the caller has no access looks like one that does not exist.
     pub(super) fn status(&self, id: TaskId) -> Result<TaskStatus, HandlerError> {
         let status = self.find_status(id)?;
-        let visible = status.filter(|status| self.caller.rights.namespaces.allows(&status.namespace));
+        let visible = status.filter(|status| self.caller.rights.reaches(&status.namespace));
         visible.ok_or_else(|| task_not_found(id))
     }
 
@@ -262,7 +262,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
     pub(super) fn run(&self, id: RunId) -> Result<Run, HandlerError> {
         let visible = self
             .find_run(id)?
-            .filter(|run| self.caller.rights.namespaces.allows(&run.namespace));
+            .filter(|run| self.caller.rights.reaches(&run.namespace));
         visible.ok_or_else(|| Rejection::not_found(format!("run {id}")).into())
     }
 

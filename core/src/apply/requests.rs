@@ -75,7 +75,7 @@ fn count_request_key_against_quota<V: View>(
 ) -> Result<String, HandlerError> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own
-        .filter(|_| !ctx.caller.rights.namespaces.allows(namespace))
+        .filter(|_| !ctx.caller.rights.reaches(namespace))
         .map_or(namespace, String::as_str)
         .to_owned();
     let most = Config::read(&*ctx.staged)?.request_keys_max();

@@ -1,7 +1,7 @@
 //! Invariants of access records and of the audit log.
 
 use super::{RecordLocation, State, is_in_key_range};
-use crate::access::{AccessToken, AuditLine, ClusterKeyRecord, Namespace, Secret};
+use crate::access::{AccessToken, AuditLine, ClusterKeyRecord, Namespace, Provider, Secret};
 use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::tables::{
@@ -30,6 +30,8 @@ impl AccessRecords {
             let _: Namespace = decode_record(table, key, Kind::Namespace, value)?;
         } else if is_in_key_range(key, Key::all_secrets_range()) {
             let _: Secret = decode_record(table, key, Kind::Secret, value)?;
+        } else if is_in_key_range(key, Key::providers_range()) {
+            let _: Provider = decode_record(table, key, Kind::Provider, value)?;
         } else if key == Key::Trust.encode() {
             let _: ClusterKeyRecord = decode_record(table, key, Kind::Trust, value)?;
         }
@@ -68,6 +70,16 @@ pub(super) fn access_records_are_indexed(state: &State, findings: &mut Vec<Strin
     let listed: BTreeSet<Vec<u8>> = state.index(Table::Access).range(from..to).cloned().collect();
     if listed != expected {
         findings.push("the index of expiries differs from the tokens".to_owned());
+    }
+    let people = tokens
+        .iter()
+        .filter_map(|(id, token)| Some((*id, token.person.as_ref()?)));
+    let expected: BTreeSet<_> = people
+        .map(|(id, person)| Key::PersonToken(&person.provider, &person.subject, id).encode())
+        .collect();
+    let (from, to) = Key::person_tokens_range(&[]);
+    if !state.index(Table::Access).range(from..to).eq(&expected) {
+        findings.push("the index of people differs from the tokens".to_owned());
     }
 }
 

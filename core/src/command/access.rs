@@ -1,7 +1,9 @@
 //! Changes of access records.
 
 use super::Reply;
-use crate::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Principal, Refusal, RefusalCounter};
+use crate::access::{
+    AllowList, EncryptedValue, NamespaceRules, NewToken, Person, Principal, Provider, Refusal, RefusalCounter,
+};
 use crate::call::Call;
 use crate::ids::NodeId;
 use core::net::IpAddr;
@@ -108,6 +110,33 @@ pub enum AccessChange {
         /// What the backup contains of the cluster key, in words.
         content: String,
     },
+    /// Sets an identity provider. It revokes the tokens that came from a removed rule, or from another issuer or client.
+    SetProvider {
+        /// Name.
+        name: String,
+        /// Complete new record; rejected if its generation is not the next one.
+        provider: Provider,
+        /// Client secret, encrypted for that generation. Without it, the same client of the same issuer keeps its secret.
+        secret: Option<EncryptedValue>,
+    },
+    /// Deletes an identity provider, and revokes its tokens.
+    DeleteProvider {
+        /// Name.
+        name: String,
+    },
+    /// Creates a token with the rights that the rules of a provider give to a person.
+    SignOn {
+        /// Person.
+        person: Person,
+        /// Name to display.
+        name: String,
+        /// Generation of the provider with which the person was identified; rejected if it differs.
+        generation: u64,
+        /// SHA-256 of the token's secret.
+        hash: [u8; 32],
+        /// The token only serves for one `Login`.
+        is_one_time: bool,
+    },
 }
 
 impl AccessChange {
@@ -118,6 +147,9 @@ impl AccessChange {
             AccessChange::RevokeToken { .. } => Call::RevokeToken,
             AccessChange::Login { .. } => Call::Login,
             AccessChange::Enter { .. } => Call::Enter,
+            AccessChange::SetProvider { .. } => Call::SetProvider,
+            AccessChange::DeleteProvider { .. } => Call::DeleteProvider,
+            AccessChange::SignOn { .. } => Call::SignOn,
             AccessChange::SetNamespace { .. } => Call::SetNamespace,
             AccessChange::DeleteNamespace { .. } => Call::DeleteNamespace,
             AccessChange::SetSecret { .. } => Call::SetSecret,
@@ -138,6 +170,12 @@ impl AccessChange {
             (AccessChange::Login { .. }, Reply::AccessToken { id }) => format!("token {id}"),
             (AccessChange::RevokeToken { id }, _) => format!("token {id}"),
             (AccessChange::Enter { node }, _) => format!("node {node}"),
+            (AccessChange::SetProvider { name, .. } | AccessChange::DeleteProvider { name }, _) => {
+                format!("provider {name}")
+            }
+            (AccessChange::SignOn { person, name, .. }, Reply::AccessToken { id }) => {
+                format!("token {id} {}:{name}, subject {}", person.provider, person.subject)
+            }
             (AccessChange::SetNamespace { namespace, .. } | AccessChange::DeleteNamespace { namespace }, _) => {
                 format!("namespace {namespace}")
             }

@@ -158,6 +158,10 @@ pub enum Key<'a> {
     Secret(&'a str, &'a str),
     /// The record of cluster keys.
     Trust,
+    /// An identity provider, by name.
+    Provider(&'a str),
+    /// The token of a person who has signed on, by provider, subject and id.
+    PersonToken(&'a str, &'a str, u64),
     /// A line of the audit log.
     Audit(AuditLogPart, u64),
     /// A task in a list, of its namespace or of all namespaces (`None`).
@@ -281,6 +285,8 @@ const TAG_NAMESPACE: u8 = 3;
 const TAG_TASK_COUNT: u8 = 4;
 const TAG_SECRET: u8 = 5;
 const TAG_CLUSTER_KEYS: u8 = 6;
+const TAG_PROVIDER: u8 = 11;
+const TAG_PERSON_TOKEN: u8 = 12;
 /// After the two keys that are a single byte, 0 and 1.
 const TAG_MINUTE: u8 = 2;
 const TAG_NOTICE: u8 = 1;
@@ -317,6 +323,7 @@ impl Key<'_> {
             Key::AccessToken(_) | Key::TokenExpiry(..) | Key::Namespace(_) | Key::TaskCount(_) => Table::Access,
             Key::Secret(..) | Key::Trust => Table::Access,
             Key::Audit(..) => Table::Audit,
+            Key::Provider(_) | Key::PersonToken(..) => Table::Access,
             Key::Listed(..) => Table::Lists,
             Key::Minute(_) => Table::Meta,
             Key::Notice(_) | Key::Alarm(_) => Table::Notices,
@@ -501,6 +508,11 @@ impl Key<'_> {
             Key::TaskCount(namespace) => push_tagged_texts(&mut out, TAG_TASK_COUNT, &[namespace]),
             Key::Secret(namespace, name) => push_tagged_texts(&mut out, TAG_SECRET, &[namespace, name]),
             Key::Trust => out.push(TAG_CLUSTER_KEYS),
+            Key::Provider(name) => push_tagged_texts(&mut out, TAG_PROVIDER, &[name]),
+            Key::PersonToken(provider, subject, id) => {
+                push_tagged_texts(&mut out, TAG_PERSON_TOKEN, &[provider, subject]);
+                out.extend_from_slice(&id.to_be_bytes());
+            }
             Key::Audit(log, number) => {
                 out.push(log as u8);
                 out.extend_from_slice(&number.to_be_bytes());
@@ -817,6 +829,22 @@ impl Key<'_> {
         (vec![TAG_TASK_COUNT], vec![TAG_TASK_COUNT + 1])
     }
 
+    /// Returns the range of all identity providers.
+    pub fn providers_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_PROVIDER], vec![TAG_PROVIDER + 1])
+    }
+
+    /// Returns the range of the tokens from sign-ons. The prefix is empty, a provider, or a provider and a subject.
+    pub fn person_tokens_range(prefix: &[&str]) -> (Vec<u8>, Vec<u8>) {
+        let mut from = Vec::new();
+        push_tagged_texts(&mut from, TAG_PERSON_TOKEN, prefix);
+        if prefix.is_empty() {
+            (from, vec![TAG_PERSON_TOKEN + 1])
+        } else {
+            prefix_range(from)
+        }
+    }
+
     /// Returns the range of all secrets.
     pub fn all_secrets_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_SECRET], vec![TAG_SECRET + 1])
@@ -1034,6 +1062,11 @@ pub fn decode_access_token(key: &[u8]) -> Option<u64> {
 /// Decodes the key of a secret into namespace and name.
 pub fn decode_secret(key: &[u8]) -> Option<(&str, &str)> {
     decode_two_texts(TAG_SECRET, key)
+}
+
+/// Decodes the key of an identity provider.
+pub fn decode_provider(key: &[u8]) -> Option<&str> {
+    str::from_utf8(key.strip_prefix(&[TAG_PROVIDER])?.strip_suffix(&[0])?).ok()
 }
 
 /// Decodes the key of a namespace.

@@ -143,6 +143,9 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             hash: [0; 32],
             lifetime_ms: None,
         }),
+        Call::SetProvider => super::sign_on::set_provider(1, &[]),
+        Call::DeleteProvider => access(AccessChange::DeleteProvider { name }),
+        Call::SignOn => super::sign_on::sign_on(1, "ann", &[]),
         Call::Enter => access(AccessChange::Enter { node: NodeId(1) }),
         Call::SetNamespace => access(AccessChange::SetNamespace {
             namespace,
@@ -195,6 +198,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         | Call::Check
         | Call::Metrics
         | Call::ListTokens
+        | Call::ListProviders
         | Call::ListNamespaces
         | Call::ListSecrets
         | Call::GetTrust

@@ -8,6 +8,7 @@
 mod audit;
 mod commands;
 mod permissions;
+mod sign_on;
 
 use sched_core::access::{AllowList, NewToken, Principal, Rights, Role};
 use sched_core::command::AccessChange;

@@ -330,6 +330,19 @@ fn changes() -> Vec<AccessChange> {
             node: NodeId(7),
             epoch: 1,
         },
+        AccessChange::SetProvider {
+            name: "id".into(),
+            provider: provider(),
+            secret: Some(sealed_value()),
+        },
+        AccessChange::DeleteProvider { name: "id".into() },
+        AccessChange::SignOn {
+            person: person(),
+            name: "ann".into(),
+            generation: 2,
+            hash: [1; 32],
+            is_one_time: true,
+        },
         AccessChange::SealAgain {
             namespace,
             name,

@@ -12,8 +12,9 @@ mod commands;
 
 use commands::commands;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Namespace, NamespaceRules,
-    NewToken, Principal, Refusal, Rights, Role, Secret, TokenExchangeTerms,
+    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, EncryptedValue, Grant, Namespace,
+    NamespaceRules, NewToken, Person, Principal, Provider, Refusal, Rights, Role, Secret, SignOnRule,
+    TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::children::{Child, Children};
@@ -352,9 +353,35 @@ const EXCHANGE: TokenExchangeTerms = TokenExchangeTerms {
     lifetime_ms: Some(2),
 };
 
+fn provider() -> Provider {
+    let grant = Grant {
+        role: Role::Runner,
+        namespaces: AllowList::from_names(["shop"]),
+        tasks: AllowList::from_names(["t"]),
+    };
+    let claims = person().claims.into_iter().collect();
+    Provider {
+        issuer: "https://id".into(),
+        client_id: "sched".into(),
+        scopes: vec!["roles".into()],
+        trust_email: true,
+        rules: vec![SignOnRule { claims, grant }],
+        generation: 2,
+    }
+}
+
+fn person() -> Person {
+    Person {
+        provider: "id".into(),
+        subject: "7".into(),
+        claims: [("groups".into(), "ops".into())].into(),
+    }
+}
+
 fn rights() -> Rights {
     Rights {
         role: Role::Worker,
+        more: vec![provider().rules.remove(0).grant],
         tasks: AllowList::from_names(["t"]),
         namespaces: AllowList::from_names(["default"]),
         workers: AllowList::from_names(["img-"]),
@@ -597,8 +624,10 @@ fn encodings_of_access_records_match_the_golden_files() {
         created_at: t(4),
         by: "admin".into(),
         last_used: Some(t(5)),
+        person: Some(person()),
     };
     assert_golden(Kind::AccessToken, &token);
+    assert_golden(Kind::Provider, &provider());
     let namespace = Namespace {
         rules: rules(),
         generation: 6,

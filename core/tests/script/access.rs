@@ -134,6 +134,7 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
         hash: [1; 32],
         rights: Rights {
             tasks: AllowList::ANY,
+            more: Vec::new(),
             role,
             namespaces: parse_allow_list(line, "namespaces"),
             workers: parse_allow_list(line, "workers"),

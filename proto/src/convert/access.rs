@@ -3,8 +3,8 @@
 use crate::v1;
 use bytes::Bytes;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, Namespace, NamespaceRules, NewToken, Principal, Refusal, Rights,
-    Role, Secret, TokenExchangeTerms,
+    AccessToken, AllowList, AuditLine, AuditOutcome, Grant, Namespace, NamespaceRules, NewToken, Principal, Provider,
+    Refusal, Rights, Role, Secret, SignOnRule, TokenExchangeTerms,
 };
 use sched_core::call::Call;
 use sched_core::egress::EgressRule;
@@ -84,20 +84,79 @@ pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Rejection> {
 }
 
 /// Reads a role with its limits. Tasks without a namespace are those of `default`, as everywhere.
-fn rights_from_wire(
+fn grant_from_wire(
     role: &str,
     namespaces: Option<v1::AllowList>,
     tasks: Option<v1::AllowList>,
-) -> Result<Rights, Rejection> {
+) -> Result<Grant, Rejection> {
     let role: Role = role.parse().map_err(|problem| Rejection::invalid("role", problem))?;
-    Ok(Rights {
+    Ok(Grant {
+        role,
         namespaces: match namespaces {
             None if tasks.is_some() && role == Role::Runner => AllowList::from_names(["default"]),
             namespaces => allow_list_from_wire("namespaces", namespaces)?,
         },
         tasks: allow_list_from_wire("tasks", tasks)?,
-        ..Rights::from_role(role)
     })
+}
+
+fn describe_grant(
+    Grant {
+        role,
+        namespaces,
+        tasks,
+    }: &Grant,
+) -> String {
+    match tasks.is_any() {
+        true => format!("{role} in {namespaces}"),
+        false => format!("{role} of {tasks} in {namespaces}"),
+    }
+}
+
+/// Reads an identity provider and its name. A rule that is given twice counts once.
+///
+/// # Errors
+/// A role is unknown, or a list has too many names.
+pub fn provider_from_wire(wire: v1::Provider) -> Result<(String, Provider), Rejection> {
+    let mut rules = Vec::new();
+    for rule in wire.rules {
+        let rule = SignOnRule {
+            claims: rule.claims,
+            grant: grant_from_wire(&rule.role, rule.namespaces, rule.tasks)?,
+        };
+        if !rules.contains(&rule) {
+            rules.push(rule);
+        }
+    }
+    let provider = Provider {
+        issuer: wire.issuer,
+        client_id: wire.client_id,
+        scopes: wire.scopes,
+        trust_email: wire.trust_email,
+        rules,
+        generation: wire.generation,
+    };
+    Ok((wire.name, provider))
+}
+
+/// Returns the wire form of an identity provider, as far as its record says.
+pub fn provider_to_wire(name: String, provider: Provider) -> v1::Provider {
+    let rule = |SignOnRule { claims, grant }| v1::SignOnRule {
+        claims,
+        role: grant.role.to_string(),
+        namespaces: allow_list_to_wire(&grant.namespaces),
+        tasks: allow_list_to_wire(&grant.tasks),
+    };
+    v1::Provider {
+        name,
+        issuer: provider.issuer,
+        client_id: provider.client_id,
+        scopes: provider.scopes,
+        trust_email: provider.trust_email,
+        rules: provider.rules.into_iter().map(rule).collect(),
+        generation: provider.generation,
+        ..v1::Provider::default()
+    }
 }
 
 /// Reads a token to create.
@@ -120,7 +179,7 @@ pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, 
             workers: allow_list_from_wire("workers", request.workers)?,
             queues: allow_list_from_wire("queues", request.queues)?,
             labels: allow_list_from_wire("labels", request.labels)?,
-            ..rights_from_wire(&request.role, request.namespaces, request.tasks)?
+            ..grant_from_wire(&request.role, request.namespaces, request.tasks)?.into()
         },
         exchange,
         lifetime_ms: request.lifetime_ms,
@@ -137,6 +196,7 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
         role: rights.role.to_string(),
         namespaces: allow_list_to_wire(&rights.namespaces),
         tasks: allow_list_to_wire(&rights.tasks),
+        more_roles: rights.more.iter().map(describe_grant).collect(),
         workers: allow_list_to_wire(&rights.workers),
         queues: allow_list_to_wire(&rights.queues),
         labels: allow_list_to_wire(&rights.labels),

@@ -7,6 +7,7 @@ mod enter;
 mod key_stored;
 mod login;
 mod namespace;
+mod provider;
 mod revoke_token;
 mod seal_again;
 mod secret;
@@ -55,6 +56,15 @@ pub(super) fn apply_change<V: View>(
             version,
             value,
         } => seal_again::reencrypt_secret(ctx, (namespace, name), *version, value),
+        AccessChange::SetProvider { name, provider, secret } => provider::set(ctx, name, provider, secret.as_ref()),
+        AccessChange::DeleteProvider { name } => provider::delete(ctx, name),
+        AccessChange::SignOn {
+            person,
+            name,
+            generation,
+            hash,
+            is_one_time,
+        } => provider::sign_on(ctx, (person, name), *generation, *hash, *is_one_time),
         AccessChange::TokensUsed { ids } => tokens_used::record_token_use(ctx, ids),
         AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),
         AccessChange::BackupMade {
@@ -72,6 +82,8 @@ pub(super) fn apply_change<V: View>(
     if matches!(
         change,
         AccessChange::RevokeToken { .. }
+            | AccessChange::SetProvider { .. }
+            | AccessChange::DeleteProvider { .. }
             | AccessChange::SetNamespace { .. }
             | AccessChange::DeleteNamespace { .. }
             | AccessChange::AddKey { .. }
@@ -108,12 +120,18 @@ impl<V: View> ApplyContext<'_, V> {
         if let Some(at) = token.expires_at {
             self.put_key(&Key::TokenExpiry(at, id));
         }
+        if let Some(person) = &token.person {
+            self.put_key(&Key::PersonToken(&person.provider, &person.subject, id));
+        }
     }
 
     fn remove_token(&mut self, id: u64, token: &AccessToken) {
         self.delete(&Key::AccessToken(id));
         if let Some(at) = token.expires_at {
             self.delete(&Key::TokenExpiry(at, id));
+        }
+        if let Some(person) = &token.person {
+            self.delete(&Key::PersonToken(&person.provider, &person.subject, id));
         }
         self.meta.access_tokens -= 1;
     }

@@ -21,10 +21,11 @@ pub(super) fn revoke_all_others<V: View>(ctx: &mut ApplyContext<'_, V>) -> Resul
         Principal::Token(id) => ctx.access_token(id)?.map(|token| (id, token)),
         Principal::Leader | Principal::Key { .. } => None,
     };
-    // Two range deletions cost more than one, but this command is rare.
+    // Several range deletions cost more than one, but this command is rare.
     for (from, to) in [
         Key::access_tokens_range(0),
         Key::token_expiries_range_until(Timestamp::MAX),
+        Key::person_tokens_range(&[]),
     ] {
         ctx.staged.delete_range(Table::Access, from, to);
     }

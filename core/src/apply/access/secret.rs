@@ -1,6 +1,6 @@
 //! Sets and deletes secrets.
 
-use crate::access::{AllowList, EncryptedValue, Secret};
+use crate::access::{AllowList, EncryptedValue, Provider, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
@@ -53,7 +53,7 @@ pub(super) fn delete<V: View>(
     name: &str,
 ) -> Result<Reply, HandlerError> {
     let key = Key::Secret(namespace, name);
-    if ctx.get::<Secret>(&key, Kind::Secret)?.is_none() {
+    if namespace == Provider::SECRET_NAMESPACE || ctx.get::<Secret>(&key, Kind::Secret)?.is_none() {
         return Err(secret_not_found(namespace, name));
     }
     ctx.delete(&key);

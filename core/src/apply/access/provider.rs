@@ -1,0 +1,162 @@
+//! Sets and deletes identity providers, and creates the tokens of people who have signed on.
+
+use super::secret::check_size;
+use crate::access::{
+    AccessToken, AllowList, EncryptedValue, NewToken, Person, Principal, Provider, Rights, Secret, TokenExchangeTerms,
+    denied_error,
+};
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::codec::Kind;
+use crate::command::Reply;
+use crate::error::{Rejection, StorageFault};
+use crate::tables::{Key, Table, View, decode_access_token};
+use crate::{limits, validate};
+
+pub(super) fn set<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    name: &str,
+    new: &Provider,
+    secret: Option<&EncryptedValue>,
+) -> Result<Reply, HandlerError> {
+    new.check(name)?;
+    secret.map_or(Ok(()), check_size)?;
+    let old: Provider = ctx.get(&Key::Provider(name), Kind::Provider)?.unwrap_or_default();
+    require_generation(name, &old, new.generation.wrapping_sub(1))?;
+    let ((from, to), most) = (Key::providers_range(), limits::PROVIDERS_MAX);
+    if old.generation == 0 && ctx.staged.scan(Table::Access, &from, &to, most)?.len() >= most {
+        return Err(Rejection::invalid("name", format!("there are {most} providers, which is the maximum")).into());
+    }
+    let is_same_client = old.is_same_client(new);
+    if secret.is_some() || !is_same_client {
+        delete_secret(ctx, name)?;
+    }
+    if let Some(value) = secret {
+        let secret = Secret {
+            version: new.generation,
+            value: value.clone(),
+            hosts: AllowList::ANY,
+            changed_at: ctx.now(),
+            by: ctx.by.clone(),
+        };
+        ctx.put(&Key::Secret(Provider::SECRET_NAMESPACE, name), Kind::Secret, &secret);
+        ctx.meta.secrets += 1;
+    }
+    ctx.put(&Key::Provider(name), Kind::Provider, new);
+    if !is_same_client || (old.trust_email && !new.trust_email) {
+        revoke_tokens(ctx, name, |_| true)?;
+        return Ok(Reply::Done);
+    }
+    let mut removed = old;
+    removed.rules.retain(|rule| !new.rules.contains(rule));
+    if !removed.rules.is_empty() {
+        revoke_tokens(ctx, name, |person| {
+            removed.matching_rules(&person.claims).next().is_some()
+        })?;
+    }
+    Ok(Reply::Done)
+}
+
+pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<Reply, HandlerError> {
+    find(ctx, name)?;
+    ctx.delete(&Key::Provider(name));
+    delete_secret(ctx, name)?;
+    revoke_tokens(ctx, name, |_| true)?;
+    Ok(Reply::Done)
+}
+
+/// Creates the token of a person. The node that proposes this has checked the ID token against this generation of the provider.
+pub(super) fn sign_on<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    (person, name): (&Person, &str),
+    generation: u64,
+    hash: [u8; 32],
+    is_one_time: bool,
+) -> Result<Reply, HandlerError> {
+    let provider = find(ctx, &person.provider)?;
+    if matches!(ctx.caller.principal, Principal::Token(_)) {
+        return Err(denied_error("only nodes sign people on, which have the cluster key").into());
+    }
+    require_generation(&person.provider, &provider, generation)?;
+    validate::validate_name("subject", &person.subject)?;
+    let grants = provider.matching_rules(&person.claims).map(|rule| rule.grant.clone());
+    let (session_ms, wait_ms) = (limits::SESSION_LIFETIME_MS, limits::SIGN_ON_STEP_MS_MAX);
+    let new = NewToken {
+        name: format!("{}:{name}", person.provider),
+        hash,
+        rights: Rights::from_grants(grants).ok_or_else(|| denied_error("no rule matches the claims"))?,
+        exchange: is_one_time.then_some(TokenExchangeTerms {
+            uses_left: 1,
+            lifetime_ms: Some(session_ms - wait_ms),
+        }),
+        lifetime_ms: Some(if is_one_time { wait_ms } else { session_ms }),
+        calls_per_second_max: None,
+    };
+    new.check()?;
+    let token = AccessToken {
+        person: Some(person.clone()),
+        ..new.issue(ctx.now(), &person.provider)
+    };
+    make_room_for_token(ctx, person)?;
+    Ok(ctx.add_token(&token)?)
+}
+
+/// Revokes the oldest tokens of a person, so that there is room for one more.
+fn make_room_for_token<V: View>(ctx: &mut ApplyContext<'_, V>, person: &Person) -> Result<(), StorageFault> {
+    let ids = token_ids(ctx, &[&person.provider, &person.subject])?;
+    for id in ids.into_iter().rev().skip(limits::PERSON_TOKENS_MAX - 1) {
+        if let Some(token) = ctx.access_token(id)? {
+            ctx.remove_token(id, &token);
+        }
+    }
+    Ok(())
+}
+
+/// Reads all tokens of a provider. That is bounded by the limit on tokens, and only the rare change of an admin does it.
+fn revoke_tokens<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    provider: &str,
+    is_affected: impl Fn(&Person) -> bool,
+) -> Result<(), StorageFault> {
+    for id in token_ids(ctx, &[provider])? {
+        if let Some(token) = ctx.access_token(id)?
+            && token.person.as_ref().is_some_and(&is_affected)
+        {
+            ctx.remove_token(id, &token);
+        }
+    }
+    Ok(())
+}
+
+fn token_ids<V: View>(ctx: &ApplyContext<'_, V>, prefix: &[&str]) -> Result<Vec<u64>, StorageFault> {
+    let (from, to) = Key::person_tokens_range(prefix);
+    let keys = ctx
+        .staged
+        .scan(Table::Access, &from, &to, limits::ACCESS_TOKENS_MAX as usize)?;
+    Ok(keys.iter().filter_map(|(key, _)| decode_access_token(key)).collect())
+}
+
+fn find<V: View>(ctx: &ApplyContext<'_, V>, name: &str) -> Result<Provider, HandlerError> {
+    validate::validate_name("name", name)?;
+    let found = ctx.get(&Key::Provider(name), Kind::Provider)?;
+    found.ok_or_else(|| Rejection::not_found(format!("provider {name:?}")).into())
+}
+
+fn require_generation(name: &str, provider: &Provider, expected: u64) -> Result<(), Rejection> {
+    if provider.generation == expected {
+        return Ok(());
+    }
+    Err(Rejection::Changed {
+        what: format!("provider {name:?}"),
+        expected,
+        actual: provider.generation,
+    })
+}
+
+fn delete_secret<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<(), StorageFault> {
+    let key = Key::Secret(Provider::SECRET_NAMESPACE, name);
+    if ctx.get::<Secret>(&key, Kind::Secret)?.is_some() {
+        ctx.delete(&key);
+        ctx.meta.secrets -= 1;
+    }
+    Ok(())
+}
