@@ -11,6 +11,7 @@ mod change;
 mod cluster;
 mod event;
 mod ledger;
+mod provider;
 mod revision;
 mod run;
 mod task;
@@ -29,6 +30,7 @@ pub use change::{
 pub use cluster::{ClusterCheckView, FindingView, LatenessView, NodeView, SettingView, SpoolView, StatusView};
 pub use event::{DeletedTaskOrRunView, EventView, MissedOccurrencesView};
 pub use ledger::{LedgerView, OccurrenceView, list_occurrences_newest_first};
+pub use provider::{ProviderView, SignOnRuleView};
 pub use revision::{FieldDifference, RevisionView, decode_revision_spec};
 pub use run::{AttemptView, BackfillView, BackfilledRunView, ChangedRunView, ProgressView, RunDetails, RunView};
 pub use task::{ChangedTaskView, PauseView, TaskDetails, TaskView, decode_task_spec};

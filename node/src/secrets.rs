@@ -6,7 +6,7 @@
 use crate::keys::Keys;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use sched_core::Rejection;
-use sched_core::access::{ClusterKeyRecord, EncryptedValue};
+use sched_core::access::{ClusterKeyRecord, EncryptedValue, Provider};
 use sched_trust::ClusterKey;
 use std::sync::Arc;
 use zeroize::Zeroizing;
@@ -19,7 +19,16 @@ pub(crate) struct SecretId<'a> {
     pub(crate) version: u64,
 }
 
-impl SecretId<'_> {
+impl<'a> SecretId<'a> {
+    /// Returns the place of an identity provider's client secret.
+    pub(crate) fn of_provider(name: &'a str, version: u64) -> Self {
+        Self {
+            namespace: Provider::SECRET_NAMESPACE,
+            name,
+            version,
+        }
+    }
+
     fn derive_key(self, cluster: &ClusterKey, salt: &[u8]) -> Option<LessSafeKey> {
         let key = cluster.derive_secret_encryption_key(salt, self.namespace, self.name, self.version);
         let key = UnboundKey::new(&AES_256_GCM, &key[..]).ok()?;

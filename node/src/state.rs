@@ -1,19 +1,21 @@
 //! Typed reads of records from a view of the tables.
 
 use sched_core::StorageFault;
-use sched_core::access::{AccessToken, ClusterKeyRecord, Namespace, Secret};
+use sched_core::access::{AccessToken, ClusterKeyRecord, Namespace, Provider, Secret};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::SpoolOp;
 use sched_core::ids::{RunId, SessionId, TaskId, TaskRef};
-use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX};
+use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX, PROVIDERS_MAX};
 use sched_core::run::Run;
 use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{
     Key, ReadyPosition, SchedulerMetadata, Table, View, decode_access_token, decode_key_count, decode_namespace,
-    decode_ready_list_key, decode_record, decode_run, decode_session, decode_source_status, read_record,
+    decode_provider, decode_ready_list_key, decode_record, decode_run, decode_session, decode_source_status,
+    read_record,
 };
 use sched_core::task::{Task, TaskStatus};
+use std::collections::BTreeMap;
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
@@ -37,6 +39,27 @@ pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessTok
     read_record(view, &Key::AccessToken(id), Kind::AccessToken)
 }
 
+/// Returns all identity providers by name.
+pub(crate) fn providers(view: &impl View) -> Result<BTreeMap<String, Provider>, StorageFault> {
+    let (from, to) = Key::providers_range();
+    let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
+        let name = decode_provider(&key).ok_or_else(|| StorageFault::Inconsistent("key of a provider".into()))?;
+        Ok((
+            name.to_owned(),
+            decode_record(Table::Access, &key, Kind::Provider, &value)?,
+        ))
+    };
+    view.scan(Table::Access, &from, &to, PROVIDERS_MAX)?
+        .into_iter()
+        .map(decode)
+        .collect()
+}
+
+/// Returns the encrypted client secret of an identity provider.
+pub(crate) fn client_secret(view: &impl View, provider: &str) -> Result<Option<Secret>, StorageFault> {
+    read_record(view, &Key::Secret(Provider::SECRET_NAMESPACE, provider), Kind::Secret)
+}
+
 /// Describes the newest tokens that can be used, one in each line. A last line counts those that were not read.
 pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta = read_counters_and_flags(view)?;
@@ -52,6 +75,13 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
             } = token;
             lines.push(format!("token {id} {name:?} ({role}), created by {by} at {created_at}"));
         }
+    }
+    // A thief of the key can have added a provider or a rule, too.
+    for (name, provider) in providers(view)? {
+        lines.push(format!(
+            "new tokens from sign-ons with {name} ({}): `schedcli sso list`",
+            provider.issuer
+        ));
     }
     let more = meta.access_tokens.saturating_sub(pairs.len() as u64);
     lines.extend((more > 0).then(|| format!("up to {more} older ones: `schedcli token list`")));

@@ -11,7 +11,8 @@ use sched_core::call::Call;
 use sched_core::schedule::Zones;
 use sched_proto::metadata::TRACEPARENT;
 use sched_proto::v1::FailureKind;
-use sched_trust::Fingerprint;
+use sched_trust::{Fingerprint, Token};
+use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -62,6 +63,46 @@ pub trait Backend: Send + Sync {
 
     /// Returns the address at which browsers see the dashboard; empty if none is set.
     fn public_url(&self) -> &str;
+
+    /// Returns its sign-on with identity providers.
+    fn sign_on(&self) -> &dyn SignOn;
+}
+
+/// What a person signs on for.
+#[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SignOnGoal {
+    /// A session, which begins with this page.
+    Page(String),
+    /// A one-time token for `schedcli login`.
+    CommandLine,
+}
+
+/// The steps of a sign-on. They are no calls, because their caller has no token yet.
+#[tonic::async_trait]
+pub trait SignOn: Send + Sync {
+    /// Returns the names of the identity providers.
+    fn providers(&self) -> Vec<String>;
+
+    /// Returns the address of the provider's page, and a ticket that the browser must bring back to `redirect_url`.
+    async fn begin(
+        &self,
+        request: &Parts,
+        provider: &str,
+        redirect_url: String,
+        goal: SignOnGoal,
+    ) -> Result<(String, String), Status>;
+
+    /// Exchanges the ticket, and the `state` and `code` of the provider's answer, for a token.
+    async fn finish(
+        &self,
+        request: &Parts,
+        provider: &str,
+        ticket: &str,
+        answer: (&str, &str),
+    ) -> Result<(Token, SignOnGoal), Status>;
+
+    /// Returns the address at which `schedcli` reaches the node.
+    fn client_address(&self) -> &str;
 }
 
 /// Does work that grows with a request on another thread, and returns its result.

@@ -14,7 +14,8 @@ mod occurrences;
 mod problem;
 
 pub use api::{PREFIX, handle_unknown_path};
-pub use backend::Backend;
+pub use backend::{Backend, SignOn, SignOnGoal};
+pub use dashboard::sign_on_url;
 
 use axum::Router;
 use std::sync::Arc;

@@ -24,6 +24,8 @@ pub struct TokenView {
     pub workers: Option<Vec<String>>,
     pub queues: Option<Vec<String>>,
     pub labels: Option<Vec<String>>,
+    /// Further roles of a person who has signed on, in words.
+    pub more_roles: Vec<String>,
     /// Remaining uses of a one-time token.
     pub uses_left: Option<u32>,
     pub expires_at: Option<Instant>,
@@ -45,6 +47,7 @@ impl From<v1::AccessToken> for TokenView {
             workers: allowed_names(token.workers),
             queues: allowed_names(token.queues),
             labels: allowed_names(token.labels),
+            more_roles: token.more_roles,
             uses_left: token.uses_left,
             expires_at: format_optional_instant(token.expires_at_unix_ms),
             created_at: format_instant(token.created_at_unix_ms),

@@ -123,6 +123,7 @@ fn visible_source(
     let status: Option<SourceStatus> = read_record(view, &key, Kind::SourceStatus).or_stop();
     Some(redact::redact_source(
         access,
+        namespace,
         to_wire::calendar_source(source, status.as_ref()),
     ))
 }

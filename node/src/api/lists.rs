@@ -329,7 +329,7 @@ pub(super) async fn list_runs(
         access
             .can_access_task(&sessions, &run.namespace, run.id.task)
             .or_stop()
-            .then(|| redact::redact_run(&access, shown))
+            .then(|| redact::redact_run(&access, &run.namespace, shown))
     };
     if let Some(parent) = parent {
         let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);

@@ -101,6 +101,7 @@ pub(super) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
     let task = task.map(|task| RunTaskInfo::from(&task.spec)).unwrap_or_default();
     redact::redact_run(
         access,
+        &run.namespace,
         run_with_contact_note(view, run, &task.with_usual_duration(status.as_ref())),
     )
 }
@@ -188,7 +189,7 @@ pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunReque
             ..run_to_wire(&view, &access, &run)
         }),
         output_tail: run.output_tail.into(),
-        result: redact::redact_result(&access, run.result).into(),
+        result: redact::redact_result(&access, &run.namespace, run.result).into(),
     })
 }
 
@@ -382,7 +383,13 @@ fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> R
             Ok(WaitReply {
                 ended: status.state.is_ended(),
                 task: Some(task_to_wire(view, &access, id, (&task, &status)).or_stop()),
-                run: run.map(|run| redact::redact_run(&access, to_wire::run(&run, &RunTaskInfo::from(&task.spec)))),
+                run: run.map(|run| {
+                    redact::redact_run(
+                        &access,
+                        &run.namespace,
+                        to_wire::run(&run, &RunTaskInfo::from(&task.spec)),
+                    )
+                }),
             })
         }
     }

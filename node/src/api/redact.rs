@@ -12,23 +12,26 @@ pub(super) fn redact_task(access: &Access, mut task: v1::Task) -> v1::Task {
 
 /// Returns a definition as the caller may see it.
 pub(super) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSpec {
-    if !access.rights.role.can_read_sensitive_values() {
+    if !access.rights.can_read_sensitive_values(&spec.namespace) {
         redact(&mut spec);
     }
     spec
 }
 
 /// Returns a run as the caller may see it. Its parameters are inputs, too.
-pub(super) fn redact_run(access: &Access, mut run: v1::Run) -> v1::Run {
-    if !access.rights.role.includes(Role::Runner) {
+pub(super) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> v1::Run {
+    if !access
+        .rights
+        .has_role(Role::Runner, namespace, run.task_name.as_deref())
+    {
         run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
     }
     run
 }
 
 /// Returns the result of a run as the caller may see it. It is the input of other runs.
-pub(super) fn redact_result(access: &Access, result: Vec<u8>) -> Vec<u8> {
-    if result.is_empty() || access.rights.role.can_read_sensitive_values() {
+pub(super) fn redact_result(access: &Access, namespace: &str, result: Vec<u8>) -> Vec<u8> {
+    if result.is_empty() || access.rights.can_read_sensitive_values(namespace) {
         result
     } else {
         REDACTED_VALUE.into()
@@ -36,8 +39,8 @@ pub(super) fn redact_result(access: &Access, result: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns the source of a calendar as the caller may see it. The address of a private calendar is enough to read it.
-pub(super) fn redact_source(access: &Access, mut source: v1::CalendarSource) -> v1::CalendarSource {
-    if !access.rights.role.can_read_sensitive_values() {
+pub(super) fn redact_source(access: &Access, namespace: &str, mut source: v1::CalendarSource) -> v1::CalendarSource {
+    if !access.rights.can_read_sensitive_values(namespace) {
         redact_text(&mut source.url);
     }
     source
@@ -132,6 +135,7 @@ mod tests {
             let params = vec![v1::Param::new("key", "canary")];
             let shown = redact_run(
                 &access,
+                "default",
                 v1::Run {
                     params,
                     ..v1::Run::default()
@@ -140,6 +144,7 @@ mod tests {
             assert_eq!(shown.params[0].value == "canary", role == Role::Submitter);
             let shown = redact_source(
                 &access,
+                "default",
                 v1::CalendarSource {
                     url: "https://example.org/canary.ics".to_owned(),
                     ..v1::CalendarSource::default()

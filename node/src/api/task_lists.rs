@@ -105,7 +105,7 @@ impl Filter {
 
     /// Returns the namespaces to read one after the other; `None` stands for all at once.
     fn namespaces_to_read(&self, access: &Access) -> Vec<Option<String>> {
-        match (&self.namespace, access.rights.namespaces.names()) {
+        match (&self.namespace, access.rights.all_namespaces().names()) {
             (Some(namespace), _) => vec![Some(namespace.clone())],
             (None, None) => vec![None],
             (None, Some(names)) => names.iter().cloned().map(Some).collect(),
@@ -541,7 +541,11 @@ fn last_failure(
     for number in numbers {
         if let Some(run) = state::read_run(view, RunId::new(id, number))?.filter(failed) {
             let of_task = RunTaskInfo::from(&task.spec).with_usual_duration(Some(status));
-            return Ok(Some(redact::redact_run(access, to_wire::run(&run, &of_task))));
+            return Ok(Some(redact::redact_run(
+                access,
+                &run.namespace,
+                to_wire::run(&run, &of_task),
+            )));
         }
     }
     Ok(None)

@@ -115,7 +115,7 @@ fn is_cross_site(headers: &HeaderMap, host: Option<&Authority>) -> bool {
 }
 
 /// Whether a browser opens a page of the dashboard. Links in notifications and chats work, because such a request changes nothing, and the
-/// other site cannot read the page.
+/// other site cannot read the page. The return from an identity provider has its own proof, `state`.
 fn is_page_navigation(request: &request::Parts) -> bool {
     let has = |name: &str, value: &str| request.headers.get(name).is_some_and(|given| given == value);
     let path = request.uri.path();
@@ -123,7 +123,7 @@ fn is_page_navigation(request: &request::Parts) -> bool {
         && !request.headers.contains_key(ORIGIN)
         && has("sec-fetch-mode", "navigate")
         && has("sec-fetch-dest", "document")
-        && (["/", "/ui", "/login"].contains(&path) || path.starts_with("/ui/"))
+        && (["/", "/ui", "/login"].contains(&path) || path.starts_with("/ui/") || path.starts_with("/sign-on/"))
 }
 
 /// Whether a gRPC client sent the request.

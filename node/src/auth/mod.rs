@@ -11,8 +11,9 @@
 pub(crate) mod cross_site;
 pub(crate) mod effort;
 mod fair_semaphore;
+pub(crate) mod oidc;
 pub(crate) mod origin;
-mod rate_limit;
+pub(crate) mod rate_limit;
 mod usage;
 
 use crate::keys::Keys;
@@ -93,7 +94,7 @@ impl Caller {
 fn check_permission(view: &impl View, principal: Principal, call: Call) -> Result<Access, Rejection> {
     let access = Access::read(view, principal).or_stop()?;
     access.check_call(call, None)?;
-    Ok(access)
+    Ok(access.for_call(call))
 }
 
 fn unauthenticated(problem: impl Into<String>) -> Rejection {
@@ -459,7 +460,7 @@ async fn admit(
     }
     Ok(Caller {
         principal,
-        access,
+        access: access.for_call(call),
         address: sender.address,
         // A trace that cannot be read counts as none.
         trace: headers

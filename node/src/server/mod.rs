@@ -4,6 +4,7 @@
 mod body_limits;
 mod connections;
 mod health;
+mod sign_on;
 mod web;
 
 pub(crate) use health::plaintext_responder;
@@ -104,6 +105,7 @@ pub(crate) async fn serve(
     let grpc = GrpcServices::new(&api, AuthMode::WithToken);
     // The pages and the HTTP API have no gate of their own: their calls pass the one of gRPC.
     let node: Arc<dyn Backend> = Arc::new(web::WebBackend {
+        sign_on: sign_on::SignOnService::new(api.clone(), grpc.clone()),
         api: api.clone(),
         grpc: grpc.clone(),
     });

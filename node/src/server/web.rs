@@ -1,5 +1,6 @@
 //! This node as the HTTP API and the dashboard see it.
 
+use super::sign_on::SignOnService;
 use crate::api::{ApiContext, GrpcServices};
 use crate::auth;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -10,7 +11,7 @@ use sched_core::access::{Access, Principal};
 use sched_core::call::Call;
 use sched_core::schedule::Zones;
 use sched_trust::Fingerprint;
-use sched_web::Backend;
+use sched_web::{Backend, SignOn};
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};
@@ -20,6 +21,7 @@ use tonic::body::Body;
 pub(super) struct WebBackend {
     pub(super) api: Arc<ApiContext>,
     pub(super) grpc: Arc<GrpcServices>,
+    pub(super) sign_on: SignOnService,
 }
 
 #[tonic::async_trait]
@@ -68,6 +70,10 @@ impl Backend for WebBackend {
 
     fn fingerprint(&self) -> Fingerprint {
         self.api.keys.fingerprint()
+    }
+
+    fn sign_on(&self) -> &dyn SignOn {
+        &self.sign_on
     }
 
     fn public_url(&self) -> &str {

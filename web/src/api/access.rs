@@ -6,7 +6,8 @@ use crate::problem::Problem;
 use sched_core::Rejection;
 use sched_document::request::{Duration, InstantOrAge};
 use sched_document::view::{
-    AuditLineView, ChangedSecretView, NamespaceView, NewToken, SecretView, TokenView, TrustView,
+    AuditLineView, ChangedSecretView, NamespaceView, NewToken, ProviderView, SecretView, SignOnRuleView, TokenView,
+    TrustView,
 };
 use sched_proto::v1::{self, FailureKind};
 use sched_trust::{Secret, Token};
@@ -23,6 +24,13 @@ pub(super) fn routes() -> Vec<Route> {
         route!(POST "/tokens" [CreateToken] create_token(body: CreateToken) => NewToken,
             "Creates a token for a program; only this answer shows it"),
         route!(DELETE "/tokens/{token}" [RevokeToken] revoke_token => DeletedObject, "Revokes a token"),
+        route!(GET "/sso" [ListProviders] list_providers => ProviderView, "Lists the identity providers for sign-on")
+            .with_paged_response("providers"),
+        route!(PUT "/sso/{provider}" [SetProvider] set_provider(body: SetProvider) => ProviderView,
+            "Sets an identity provider with all its rules")
+        .with_preconditions(),
+        route!(DELETE "/sso/{provider}" [DeleteProvider] delete_provider => DeletedObject,
+            "Deletes an identity provider, and revokes its tokens"),
         route!(GET "/namespaces" [ListNamespaces] list_namespaces => NamespaceView,
             "Lists the namespaces that have rules of their own")
         .with_paged_response("namespaces"),
@@ -124,6 +132,56 @@ async fn revoke_token(input: &ParsedRequest) -> HandlerResult {
     Ok(json_response(&DeletedObject {
         deleted: id.to_string(),
     }))
+}
+
+async fn list_providers(input: &ParsedRequest) -> HandlerResult {
+    let reply = input.call_grpc(v1::ListProvidersRequest {}).await?;
+    page_response(input, reply.providers.into_iter().map(ProviderView::from), "")
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct SetProvider {
+    /// The provider's address, exactly as it names itself
+    issuer: String,
+    /// The cluster's id at the provider
+    client_id: String,
+    /// Without it, the same client of the same issuer keeps its secret
+    client_secret: Option<String>,
+    /// Scopes beside openid, email, profile and groups
+    scopes: Option<Vec<String>>,
+    /// Accept the claim email without email_verified
+    trust_email: Option<bool>,
+    /// All rules; the logins that a removed one gave are ended
+    rules: Vec<SignOnRuleView>,
+}
+
+async fn set_provider(input: &ParsedRequest, body: SetProvider) -> HandlerResult {
+    let request = v1::SetProviderRequest {
+        request: None,
+        provider: Some(v1::Provider {
+            name: input.path_param("provider").to_owned(),
+            issuer: body.issuer,
+            client_id: body.client_id,
+            scopes: body.scopes.unwrap_or_default(),
+            trust_email: body.trust_email.unwrap_or_default(),
+            rules: body.rules.into_iter().map(Into::into).collect(),
+            ..v1::Provider::default()
+        }),
+        client_secret: body.client_secret.unwrap_or_default(),
+        generation: input.condition.generation()?,
+    };
+    let view = ProviderView::from(input.call_grpc(request).await?);
+    Ok(with_generation_etag(json_response(&view), view.generation))
+}
+
+async fn delete_provider(input: &ParsedRequest) -> HandlerResult {
+    let name = input.path_param("provider").to_owned();
+    let request = v1::DeleteProviderRequest {
+        request: None,
+        name: name.clone(),
+    };
+    input.call_grpc(request).await?;
+    Ok(json_response(&DeletedObject { deleted: name }))
 }
 
 async fn list_namespaces(input: &ParsedRequest) -> HandlerResult {

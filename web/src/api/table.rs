@@ -29,7 +29,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     /// Calls without a route, each with the reason.
-    const CALLS_WITHOUT_ROUTE: [(Call, &str); 11] = [
+    const CALLS_WITHOUT_ROUTE: [(Call, &str); 12] = [
         (Call::Update, "PUT and PATCH of a task take If-Match"),
         (Call::SubmitStream, "POST /v1/batch takes a thousand tasks at once"),
         (
@@ -51,6 +51,7 @@ mod tests {
         ),
         (Call::Connect, "the stream of a worker, for the SDKs"),
         (Call::Enter, "only nodes join"),
+        (Call::SignOn, "only nodes sign people on"),
         (Call::Report, "only nodes report"),
         (Call::Internal, "only the leader itself does it"),
     ];

@@ -31,6 +31,7 @@ mod runs;
 mod schedule_words;
 mod search;
 mod session;
+mod sign_on;
 mod sorting;
 mod task;
 mod task_form;
@@ -40,6 +41,8 @@ mod timeline;
 mod trigger;
 mod visit;
 mod workers;
+
+pub use sign_on::sign_on_url;
 
 use crate::backend::Backend;
 use crate::problem::Problem;
@@ -80,6 +83,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .route("/ui", get(|| async { redirect("ui/now") }))
         .route("/ui/", get(|| async { redirect("now") }))
         .route("/login", get(session::show_login_form).post(session::log_in))
+        .route("/sign-on/{provider}", get(sign_on::handle))
         .route("/logout", post(session::log_out))
         .route("/ui/style.css", get(assets::get))
         .route("/ui/app.js", get(assets::get))

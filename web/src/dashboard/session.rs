@@ -9,7 +9,7 @@
 
 use super::assets::{self, respond};
 use super::fields::Fields;
-use super::visit::{read_form, render_template};
+use super::visit::{confirm_quorum, read_form, render_template};
 use super::{DashboardState, redirect};
 use crate::backend::{Backend, InProcessTransport};
 use crate::problem::Problem;
@@ -22,6 +22,7 @@ use axum::response::{IntoResponse, Response};
 use data_encoding::HEXLOWER;
 use ring::hmac;
 use sched_core::hash;
+use sched_core::limits::SESSION_LIFETIME_MS;
 use sched_proto::convert::is_retryable;
 use sched_proto::rpc::Stub;
 use sched_proto::v1::{CallerKey, FailureKind, LoginRequest, LogoutRequest, RequestKey, request_key};
@@ -33,8 +34,6 @@ use tonic::Status;
 const SESSION_COOKIE: &str = "__Host-sched";
 /// The same behind a proxy that removes a path. Browsers accept the other prefix only for a whole host.
 const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
-/// Lifetime of a session.
-const SESSION_LIFETIME_S: u64 = 12 * 60 * 60;
 /// How often a login or logout is tried when its outcome is unknown.
 const TRIES_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -51,12 +50,25 @@ pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 /// Returns the path under which the browser sees this node, with a slash at its end. It is the path of `--web-url` if the request has come
 /// to its host: then a reverse proxy has removed the path.
 pub(super) fn base_path(node: &dyn Backend, request: &Parts) -> String {
-    let host = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
-    let host = request.uri.authority().cloned().or_else(host);
+    let host = request_host(request);
     let seen = Uri::try_from(node.public_url()).ok();
     let seen = seen.filter(|seen| host.is_some() && seen.authority() == host.as_ref());
     let path = seen.as_ref().map_or("", Uri::path);
     format!("{}/", path.trim_end_matches('/'))
+}
+
+/// Returns the host and port that a request names.
+pub(super) fn request_host(request: &Parts) -> Option<Authority> {
+    let host = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
+    request.uri.authority().cloned().or_else(host)
+}
+
+/// Adds a new session to a response.
+pub(super) fn with_session(response: Response, root: &str, token: &Token) -> Response {
+    with_cookie(
+        response,
+        session_cookie(root, &token.to_text(), SESSION_LIFETIME_MS / 1000),
+    )
 }
 
 /// Returns the cookie of a session. Other programs on the same host do not get it if they have paths of their own.
@@ -65,7 +77,7 @@ fn session_cookie(root: &str, token: &str, lifetime_s: u64) -> String {
     format!("{name}={token}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax")
 }
 
-fn session_cookie_name(root: &str) -> &'static str {
+pub(super) fn session_cookie_name(root: &str) -> &'static str {
     if root == "/" {
         SESSION_COOKIE
     } else {
@@ -141,27 +153,44 @@ fn to_request_key(key: String) -> Option<RequestKey> {
 
 #[derive(Template)]
 #[template(path = "login.html")]
-struct LoginPage<'a> {
-    version: &'a str,
-    problem: &'a str,
+pub(super) struct LoginPage<'a> {
+    /// Relative path to the root of the node.
+    pub(super) up: &'a str,
+    pub(super) problem: &'a str,
     /// Page to show afterwards.
-    to: &'a str,
+    pub(super) to: &'a str,
+    pub(super) providers: Vec<String>,
+    /// The command that logs `schedcli` in, instead of the ways to log in.
+    pub(super) command: &'a str,
 }
 
-fn login_page(status: StatusCode, to: &str, problem: &str) -> Response {
-    let page = LoginPage {
-        version: assets::version(),
-        problem,
-        to: safe_redirect_target(to),
-    };
-    match render_template(&page) {
-        Ok(page) => respond(status, &HeaderMap::new(), assets::HTML_CONTENT_TYPE, page),
-        Err(problem) => problem.into_response(),
+impl<'a> LoginPage<'a> {
+    pub(super) fn new(ui: &DashboardState, to: &'a str, problem: &'a str) -> Self {
+        Self {
+            up: "",
+            problem,
+            to: safe_redirect_target(to),
+            providers: ui.node.sign_on().providers(),
+            command: "",
+        }
+    }
+
+    fn sign_on_link(&self, provider: &str) -> String {
+        Fields::default()
+            .with("to", self.to)
+            .to_url(&format!("{}sign-on/{provider}", self.up))
+    }
+
+    pub(super) fn respond(&self, status: StatusCode) -> Response {
+        match render_template(self) {
+            Ok(page) => respond(status, &HeaderMap::new(), assets::HTML_CONTENT_TYPE, page),
+            Err(problem) => problem.into_response(),
+        }
     }
 }
 
 /// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
-fn safe_redirect_target(to: &str) -> &str {
+pub(super) fn safe_redirect_target(to: &str) -> &str {
     let is_page = to.starts_with("ui/") && !to.contains("//") && !to.contains(['\\', '\r', '\n']);
     if is_page { to } else { "ui/now" }
 }
@@ -174,9 +203,10 @@ pub(super) fn login_link(page: &Uri, up: &str) -> String {
 }
 
 /// Shows the login page.
-pub(super) async fn show_login_form(request: Request) -> Response {
+pub(super) async fn show_login_form(State(ui): State<DashboardState>, request: Request) -> Response {
+    confirm_quorum(&*ui.node).await;
     let fields = Fields::parse(request.uri().query().unwrap_or_default().as_bytes());
-    login_page(StatusCode::OK, fields.get("to"), "")
+    LoginPage::new(&ui, fields.get("to"), "").respond(StatusCode::OK)
 }
 
 /// Exchanges a one-time token for a session.
@@ -185,11 +215,12 @@ pub(super) async fn log_in(State(ui): State<DashboardState>, request: Request) -
     let form = read_form(body).await?;
     let to = form.get("to");
     match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
-        Ok(token) => {
-            let cookie = session_cookie(&base_path(&*ui.node, &parts), &token.to_text(), SESSION_LIFETIME_S);
-            Ok(with_cookie(redirect(safe_redirect_target(to)), cookie))
-        }
-        Err(problem) => Ok(login_page(problem.status, to, &problem.failure.message)),
+        Ok(token) => Ok(with_session(
+            redirect(safe_redirect_target(to)),
+            &base_path(&*ui.node, &parts),
+            &token,
+        )),
+        Err(problem) => Ok(LoginPage::new(&ui, to, &problem.failure.message).respond(problem.status)),
     }
 }
 
@@ -210,7 +241,7 @@ async fn exchange_login_token_for_session(
     let request = LoginRequest {
         request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
         secret_sha256: secret.hash().0.to_vec().into(),
-        lifetime_ms: Some(SESSION_LIFETIME_S * 1000),
+        lifetime_ms: Some(SESSION_LIFETIME_MS),
     };
     let parts = &*parts;
     // The same key: the token is used once.
@@ -252,7 +283,7 @@ pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) 
         Ok(()) => redirect("login"),
         Err(problem) => {
             let text = "You are logged out here, but the session could not be ended for others who may have its cookie";
-            login_page(problem.status, "", &format!("{text}: {}", problem.failure.message))
+            LoginPage::new(&ui, "", &format!("{text}: {}", problem.failure.message)).respond(problem.status)
         }
     };
     Ok(with_cookie(response, session_cookie(&root, "", 0)))

@@ -3,6 +3,7 @@
 
 mod audit;
 mod namespaces;
+mod providers;
 mod secrets;
 mod tokens;
 mod trust;
@@ -39,6 +40,10 @@ serve! {
         list_tokens(ListTokensRequest) -> ListTokensReply = tokens::list;
         login(LoginRequest) -> LoginReply = tokens::login;
         logout(LogoutRequest) -> LogoutReply = tokens::logout;
+        set_provider(SetProviderRequest) -> Provider = providers::set;
+        delete_provider(DeleteProviderRequest) -> DeleteProviderReply = providers::delete;
+        list_providers(ListProvidersRequest) -> ListProvidersReply = providers::list;
+        sign_on(SignOnRequest) -> CreateTokenReply = providers::sign_on;
         set_namespace(SetNamespaceRequest) -> SetNamespaceReply = namespaces::set;
         delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceReply = namespaces::delete;
         list_namespaces(ListNamespacesRequest) -> ListNamespacesReply = namespaces::list;

@@ -10,7 +10,7 @@ use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::{state, status};
 use bytes::Bytes;
-use sched_core::access::{Access, AllowList, Secret};
+use sched_core::access::{Access, AllowList, Provider, Secret};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
@@ -177,7 +177,7 @@ fn list_visible_secrets(
     state::for_each_secret(view, range, |key, secret| {
         let (namespace, name) =
             decode_secret(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
-        if access.can_access_namespace(namespace) {
+        if access.can_access_namespace(namespace) && namespace != Provider::SECRET_NAMESPACE {
             secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
         }
         Ok(())

@@ -22,7 +22,11 @@ use sched_proto::v1::{
 };
 
 /// Proposes a change and returns the id of the token that it created.
-async fn propose_new_token(api: &ApiContext, asked: &RequestContext, access: AccessChange) -> Result<u64, ApiError> {
+pub(super) async fn propose_new_token(
+    api: &ApiContext,
+    asked: &RequestContext,
+    access: AccessChange,
+) -> Result<u64, ApiError> {
     match propose(api, asked, Command::Access(Box::new(access))).await? {
         Reply::AccessToken { id } => Ok(id),
         _ => Err(key_reused_error()),

@@ -1,0 +1,145 @@
+//! Identity providers for sign-on. A client secret is encrypted before it is proposed, and no call returns it.
+
+use super::tokens::propose_new_token;
+use crate::api::ApiContext;
+use crate::api::changes::{propose, reply_for_repeated_request};
+use crate::api::idempotency::RequestContext;
+use crate::api::reads::read_barrier;
+use crate::auth::{Caller, oidc};
+use crate::secrets::{SecretId, encrypt, newest_key};
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
+use crate::{state, status};
+use prost::Message;
+use sched_core::access::{EncryptedValue, Person};
+use sched_core::call::Call;
+use sched_core::command::{AccessChange, Command};
+use sched_core::{Rejection, hash, validate};
+use sched_proto::convert::access::{provider_from_wire, provider_to_wire, secret_hash_from_wire};
+use sched_proto::convert::from_wire;
+use sched_proto::v1;
+
+/// Size of a provider with its rules. Tokens contain the grants of rules, and each call reads its token.
+const PROVIDER_BYTES_MAX: usize = 64 * 1024;
+
+pub(super) async fn set(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: v1::SetProviderRequest,
+) -> Result<v1::Provider, ApiError> {
+    // The hash of a request is stored. Without the cluster key, it must not help to guess the secret.
+    let secret = std::mem::take(&mut call.client_secret);
+    let mut asked = RequestContext::from_request(caller, &mut call)?;
+    let mixed = api
+        .keys
+        .newest_cluster_key()
+        .derive_secret_encryption_key(secret.as_bytes(), "", "", asked.content);
+    asked.content = hash::stable_hash(&mixed[..]);
+    check_size(&call)?;
+    validate::validate_text("client_secret", &secret)?;
+    let (name, mut provider) = provider_from_wire(call.provider.unwrap_or_default())?;
+    provider.check(&name)?;
+    read_barrier(api).await?;
+    if reply_for_repeated_request(&api.replica.view(), &asked, Call::SetProvider)?.is_none() {
+        let old = state::providers(&api.replica.view())
+            .or_stop()
+            .remove(&name)
+            .unwrap_or_default();
+        // Rules can change while the provider is down.
+        if old.issuer != provider.issuer {
+            oidc::discover(&provider.issuer)
+                .await
+                .map_err(|problem| Rejection::invalid("issuer", problem))?;
+        }
+        provider.generation = call.generation.unwrap_or(old.generation).saturating_add(1);
+        let place = SecretId::of_provider(&name, provider.generation);
+        let secret = (!secret.is_empty()).then(|| seal(api, place, &secret)).transpose()?;
+        let change = AccessChange::SetProvider {
+            name: name.clone(),
+            provider,
+            secret,
+        };
+        propose(api, &asked, Command::Access(Box::new(change))).await?;
+    }
+    let stored = read_all(api).into_iter().find(|provider| provider.name == name);
+    Ok(stored.ok_or_else(|| status::not_found(format!("provider {name:?}")))?)
+}
+
+fn check_size(call: &impl Message) -> Result<(), Rejection> {
+    match call.encoded_len() {
+        ..=PROVIDER_BYTES_MAX => Ok(()),
+        bytes => Err(Rejection::invalid(
+            "provider",
+            format!("has {bytes} bytes, at most {PROVIDER_BYTES_MAX}"),
+        )),
+    }
+}
+
+fn seal(api: &ApiContext, place: SecretId<'_>, secret: &str) -> Result<EncryptedValue, ApiError> {
+    let (epoch, key) = newest_key(
+        &api.keys,
+        &state::read_cluster_key_record(&api.replica.view()).or_stop(),
+    )?;
+    Ok(encrypt((epoch, &key), place, secret.as_bytes())
+        .ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
+}
+
+pub(super) async fn delete(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: v1::DeleteProviderRequest,
+) -> Result<v1::DeleteProviderReply, ApiError> {
+    let asked = RequestContext::from_request(caller, &mut call)?;
+    validate::validate_name("name", &call.name)?;
+    let change = AccessChange::DeleteProvider { name: call.name };
+    propose(api, &asked, Command::Access(Box::new(change))).await?;
+    Ok(v1::DeleteProviderReply {})
+}
+
+pub(super) async fn list(
+    api: &ApiContext,
+    caller: &Caller,
+    _: v1::ListProvidersRequest,
+) -> Result<v1::ListProvidersReply, ApiError> {
+    read_barrier(api).await?;
+    caller.authorize(&api.replica.view(), Call::ListProviders)?;
+    Ok(v1::ListProvidersReply {
+        providers: read_all(api),
+    })
+}
+
+fn read_all(api: &ApiContext) -> Vec<v1::Provider> {
+    let view = api.replica.view();
+    let shown = state::providers(&view)
+        .or_stop()
+        .into_iter()
+        .map(|(name, provider)| v1::Provider {
+            has_client_secret: state::client_secret(&view, &name).or_stop().is_some(),
+            redirect_url: sched_web::sign_on_url(&api.config.web_url, &api.config.advertise, &name),
+            ..provider_to_wire(name, provider)
+        });
+    shown.collect()
+}
+
+pub(super) async fn sign_on(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: v1::SignOnRequest,
+) -> Result<v1::CreateTokenReply, ApiError> {
+    let asked = RequestContext::from_request(caller, &mut call)?;
+    check_size(&call)?;
+    let change = AccessChange::SignOn {
+        person: Person {
+            provider: call.provider,
+            subject: call.subject,
+            claims: from_wire::trigger_params(call.claims).into_iter().collect(),
+        },
+        name: call.name,
+        generation: call.generation,
+        hash: secret_hash_from_wire(&call.secret_sha256)?,
+        is_one_time: call.one_time,
+    };
+    Ok(v1::CreateTokenReply {
+        id: propose_new_token(api, &asked, change).await?,
+    })
+}

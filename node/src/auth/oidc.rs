@@ -1,0 +1,279 @@
+//! The client side of OpenID Connect: discovery, and the code flow with PKCE.
+//!
+//! Nothing is cached. People sign on twice a day, so a node reads the provider's addresses and keys each time, and a change of keys needs no
+//! handling. Errors are texts for the person in front of the browser.
+
+mod id_token;
+
+use data_encoding::BASE64URL_NOPAD;
+use reqwest::{Client, Method, RequestBuilder, header, redirect};
+use ring::digest::{SHA256, digest};
+use sched_core::Timestamp;
+use sched_core::access::{Claims, Provider};
+use sched_core::text::{format_error_chain, shortened_to};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::sync::OnceLock;
+use std::time::Duration;
+use url::{Url, form_urlencoded};
+
+/// Time limit of one request to a provider.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Enough for thousands of groups.
+const ANSWER_BYTES_MAX: usize = 256 * 1024;
+
+/// The discovery document of a provider.
+#[derive(Deserialize)]
+pub(crate) struct Discovery {
+    issuer: String,
+    authorization_endpoint: String,
+    token_endpoint: String,
+    jwks_uri: String,
+    userinfo_endpoint: Option<String>,
+    scopes_supported: Option<Vec<String>>,
+    token_endpoint_auth_methods_supported: Option<Vec<String>>,
+}
+
+/// The values that tie the end of a sign-on to its beginning.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Challenge {
+    pub(crate) state: String,
+    nonce: String,
+    verifier: String,
+    redirect_url: String,
+}
+
+impl Challenge {
+    pub(crate) fn new(redirect_url: String) -> Self {
+        let [state, nonce, verifier] = std::array::from_fn(|_| BASE64URL_NOPAD.encode(&rand::random::<[u8; 32]>()));
+        Self {
+            state,
+            nonce,
+            verifier,
+            redirect_url,
+        }
+    }
+}
+
+/// What a provider says about a person.
+#[derive(Default)]
+pub(crate) struct Identity {
+    pub(crate) subject: String,
+    pub(crate) claims: Claims,
+    /// Reasons why claims may be missing.
+    pub(crate) notes: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Tokens {
+    id_token: String,
+    access_token: String,
+}
+
+/// Reads the discovery document of an issuer.
+pub(crate) async fn discover(issuer: &str) -> Result<Discovery, String> {
+    secure_url(issuer)?;
+    let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+    let found: Discovery = fetch(Method::GET, &url, |request| request).await?;
+    if found.issuer != issuer {
+        return Err(format!(
+            "the provider calls itself {:?}, not {issuer:?}; they must be equal",
+            shortened_to(&found.issuer, 256)
+        ));
+    }
+    for url in [&found.authorization_endpoint, &found.token_endpoint, &found.jwks_uri] {
+        secure_url(url)?;
+    }
+    Ok(found)
+}
+
+impl Discovery {
+    /// Returns the provider's page at which a sign-on begins.
+    pub(crate) fn authorization_url(&self, provider: &Provider, challenge: &Challenge) -> Result<Url, String> {
+        // Some providers refuse a scope that they do not know.
+        let usual = ["email", "profile", "groups"]
+            .into_iter()
+            .filter(|scope| match &self.scopes_supported {
+                Some(known) => known.iter().any(|known| known == scope),
+                None => *scope != "groups",
+            });
+        let scopes: Vec<&str> = ["openid"]
+            .into_iter()
+            .chain(usual)
+            .chain(provider.scopes.iter().map(String::as_str))
+            .collect();
+        let mut url = secure_url(&self.authorization_endpoint)?;
+        url.query_pairs_mut().extend_pairs([
+            ("response_type", "code"),
+            ("client_id", &provider.client_id),
+            ("redirect_uri", &challenge.redirect_url),
+            ("scope", &scopes.join(" ")),
+            ("state", &challenge.state),
+            ("nonce", &challenge.nonce),
+            (
+                "code_challenge",
+                &BASE64URL_NOPAD.encode(digest(&SHA256, challenge.verifier.as_bytes()).as_ref()),
+            ),
+            ("code_challenge_method", "S256"),
+        ]);
+        Ok(url)
+    }
+
+    /// Exchanges a code for the identity of the person who has signed on.
+    pub(crate) async fn identify(
+        &self,
+        (provider, secret): (&Provider, Option<&str>),
+        challenge: &Challenge,
+        code: &str,
+        now: Timestamp,
+    ) -> Result<Identity, String> {
+        let with_code = |request| self.add_code(request, (&provider.client_id, secret), challenge, code);
+        let tokens: Tokens = fetch(Method::POST, &self.token_endpoint, with_code).await?;
+        let keys = fetch(Method::GET, &self.jwks_uri, |request| request).await?;
+        let claims = id_token::verify(&tokens.id_token, &keys, provider, &challenge.nonce, now)
+            .map_err(|problem| format!("the ID token {problem}"))?;
+        let mut identity = Identity {
+            subject: claims["sub"].as_str().unwrap_or_default().to_owned(),
+            ..Identity::default()
+        };
+        identity.add_claims(&claims, provider);
+        if let Some(url) = &self.userinfo_endpoint {
+            // Rules only add rights, so it is safe to continue without these claims.
+            match fetch::<Value>(Method::GET, url, |request| request.bearer_auth(&tokens.access_token)).await {
+                Ok(more) if more["sub"] == claims["sub"] => identity.add_claims(&more, provider),
+                Ok(_) => identity
+                    .notes
+                    .push("The userinfo endpoint describes another subject.".to_owned()),
+                Err(problem) => identity.notes.push(format!("Further claims are missing: {problem}.")),
+            }
+        }
+        Ok(identity)
+    }
+
+    fn add_code(
+        &self,
+        mut request: RequestBuilder,
+        (id, secret): (&str, Option<&str>),
+        challenge: &Challenge,
+        code: &str,
+    ) -> RequestBuilder {
+        let mut form = form_urlencoded::Serializer::new(String::new());
+        form.extend_pairs([
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("redirect_uri", &challenge.redirect_url),
+            ("code_verifier", &challenge.verifier),
+        ]);
+        // The body is preferred: providers disagree on whether Basic has encoded values.
+        let mut methods = self.token_endpoint_auth_methods_supported.iter().flatten();
+        if secret.is_none() || methods.any(|method| method == "client_secret_post") {
+            form.append_pair("client_id", id)
+                .extend_pairs(secret.map(|secret| ("client_secret", secret)));
+        } else {
+            let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
+            request = request.basic_auth(encode(id), secret.map(encode));
+        }
+        request
+            .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .body(form.finish())
+    }
+}
+
+impl Identity {
+    fn add_claims(&mut self, claims: &Value, provider: &Provider) {
+        let is_verified = claims["email_verified"] == true || claims["email_verified"] == "true";
+        for (name, value) in claims.as_object().into_iter().flatten() {
+            match name.as_str() {
+                "email" if !is_verified && !provider.trust_email => {
+                    self.notes
+                        .push("The claim email counts only with email_verified, or with --trust-email.".to_owned());
+                }
+                // Entra ID does this for a person with more than 200 groups.
+                "_claim_names" => self
+                    .notes
+                    .push("The provider has left out claims, probably because there are too many groups.".to_owned()),
+                // They describe the token, not the person.
+                "_claim_sources" | "at_hash" | "auth_time" | "exp" | "iat" | "jti" | "nbf" | "nonce" | "sid" => {}
+                _ => self.add_claim(name, value),
+            }
+        }
+    }
+
+    /// The parser of JSON limits the depth.
+    fn add_claim(&mut self, name: &str, value: &Value) {
+        match value {
+            // No rule can have such a name.
+            _ if name.len() > sched_core::limits::NAME_BYTES_MAX => {}
+            Value::Null => {}
+            Value::Array(items) => items.iter().for_each(|item| self.add_claim(name, item)),
+            Value::Object(parts) => parts
+                .iter()
+                .for_each(|(key, part)| self.add_claim(&format!("{name}.{key}"), part)),
+            Value::String(text) => drop(self.claims.insert((name.to_owned(), text.clone()))),
+            other => drop(self.claims.insert((name.to_owned(), other.to_string()))),
+        }
+    }
+}
+
+fn secure_url(text: &str) -> Result<Url, String> {
+    let url = Url::parse(text)
+        .ok()
+        .filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url)));
+    url.ok_or_else(|| {
+        format!(
+            "{:?} is not an https address; expected for example https://id.example.org",
+            shortened_to(text, 256)
+        )
+    })
+}
+
+fn is_loopback(url: &Url) -> bool {
+    url.host_str()
+        .is_some_and(|host| sched_trust::is_loopback(&format!("{host}:0")))
+}
+
+/// Returns the client for an address. It uses the proxy of the environment, except for this machine.
+fn client_for(url: &Url) -> Result<Client, String> {
+    static CLIENTS: [OnceLock<Result<Client, String>>; 2] = [const { OnceLock::new() }; 2];
+    let build = || {
+        let builder = Client::builder()
+            .timeout(REQUEST_TIMEOUT)
+            .redirect(redirect::Policy::none())
+            .pool_max_idle_per_host(0)
+            .user_agent("sched");
+        let builder = if is_loopback(url) { builder.no_proxy() } else { builder };
+        builder.build().map_err(|error| format_error_chain(&error))
+    };
+    CLIENTS[usize::from(is_loopback(url))].get_or_init(build).clone()
+}
+
+/// Sends a request, and reads its answer as JSON.
+async fn fetch<T: DeserializeOwned>(
+    method: Method,
+    url: &str,
+    complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
+) -> Result<T, String> {
+    let url = secure_url(url)?;
+    let failed = |error: reqwest::Error| format!("{url} does not answer: {}", format_error_chain(&error.without_url()));
+    let request = client_for(&url)?
+        .request(method, url.clone())
+        .header(header::ACCEPT, "application/json");
+    let mut response = complete(request).send().await.map_err(failed)?;
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(failed)? {
+        body.extend_from_slice(&chunk);
+        if body.len() > ANSWER_BYTES_MAX {
+            return Err(format!("{url} answers with more than {ANSWER_BYTES_MAX} bytes"));
+        }
+    }
+    if !response.status().is_success() {
+        let error: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let parts = ["error", "error_description"]
+            .into_iter()
+            .filter_map(|name| error[name].as_str());
+        let reason: String = parts.map(|part| format!(": {part:.300}")).collect();
+        return Err(format!("{url} answers {}{reason}", response.status()));
+    }
+    serde_json::from_slice(&body).map_err(|error| format!("{url} does not answer as OpenID Connect requires: {error}"))
+}

@@ -1,0 +1,119 @@
+//! Checks ID tokens. `jsonwebtoken` reads tokens and keys, and checks issuer and audience. It gets its cryptography from `ring`, because its
+//! own choices are the crate `rsa` and a second C library. Times are compared here, with the node's clock.
+
+use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, Validation, signature};
+use ring::signature::{ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey};
+use sched_core::Timestamp;
+use sched_core::access::Provider;
+use serde::Deserialize;
+use serde_json::Value;
+
+/// Tolerated difference between the clocks of node and provider.
+const CLOCK_SKEW_MS_MAX: i64 = 60_000;
+/// Keys that are tried for a token that names none.
+const KEYS_TRIED_MAX: usize = 16;
+
+/// The keys of a provider. One of an unknown kind must not make the others unreadable.
+#[derive(Deserialize)]
+pub(super) struct KeySet {
+    keys: Vec<Value>,
+}
+
+/// Returns the claims of a valid token. An error continues the words "the ID token".
+pub(super) fn verify(
+    token: &str,
+    keys: &KeySet,
+    provider: &Provider,
+    nonce: &str,
+    now: Timestamp,
+) -> Result<Value, String> {
+    let claims = decode(token, keys, provider)?;
+    if claims["nonce"] != nonce {
+        return Err("has the nonce of another sign-on".to_owned());
+    }
+    if claims.get("azp").is_some_and(|party| *party != *provider.client_id) {
+        return Err(format!("was issued to another party than {:?}", provider.client_id));
+    }
+    let time = |name: &str| {
+        Some(Timestamp::from_millis((claims[name].as_f64()? * 1000.0) as i64).clamp(Timestamp::MIN, Timestamp::MAX))
+    };
+    let expiry = time("exp").ok_or("has no expiry")?;
+    if now.millis_since(expiry) > CLOCK_SKEW_MS_MAX {
+        return Err(format!("expired at {expiry}, and this node's clock says {now}"));
+    }
+    match time("nbf").max(time("iat")) {
+        Some(start) if start.millis_since(now) > CLOCK_SKEW_MS_MAX => {
+            Err(format!("is valid from {start}, and this node's clock says {now}"))
+        }
+        _ => Ok(claims),
+    }
+}
+
+/// Checks signature, issuer and audience.
+fn decode(token: &str, keys: &KeySet, provider: &Provider) -> Result<Value, String> {
+    // An error means that it is installed already.
+    let _ = RING.install_default();
+    let header = jsonwebtoken::decode_header(token).map_err(|error| format!("cannot be read: {error}"))?;
+    let key_type = match header.alg {
+        Algorithm::RS256 => "RSA",
+        Algorithm::ES256 => "EC",
+        other => return Err(format!("is signed with {other:?}; expected RS256 or ES256")),
+    };
+    let mut validation = Validation::new(header.alg);
+    validation.validate_exp = false;
+    validation.set_required_spec_claims(&["iss", "aud", "sub"]);
+    validation.set_issuer(&[&provider.issuer]);
+    validation.set_audience(&[&provider.client_id]);
+    let fits = |key: &&Value| {
+        key["kty"] == key_type && key["use"] != "enc" && header.kid.as_ref().is_none_or(|id| key["kid"] == **id)
+    };
+    let keys = keys.keys.iter().filter(fits).take(KEYS_TRIED_MAX);
+    for key in keys.filter_map(|key| DecodingKey::from_jwk(&Jwk::deserialize(key).ok()?).ok()) {
+        let error = match jsonwebtoken::decode(token, &key, &validation) {
+            Ok(decoded) => return Ok(decoded.claims),
+            Err(error) => error,
+        };
+        return Err(match error.kind() {
+            ErrorKind::InvalidSignature => continue,
+            ErrorKind::InvalidIssuer => format!("has another issuer than {:?}", provider.issuer),
+            ErrorKind::InvalidAudience => format!("has another audience than {:?}", provider.client_id),
+            _ => format!("is invalid: {error}"),
+        });
+    }
+    Err("is not signed with a key of the provider".to_owned())
+}
+
+static RING: CryptoProvider = CryptoProvider {
+    signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
+    verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
+    // Only for writing keys.
+    key_utils: KeyUtils::new_unimplemented(),
+};
+
+struct RingVerifier(Algorithm, DecodingKey);
+
+impl JwtVerifier for RingVerifier {
+    fn algorithm(&self) -> Algorithm {
+        self.0
+    }
+}
+
+impl signature::Verifier<Vec<u8>> for RingVerifier {
+    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
+        let verified = match (self.0, self.1.kind()) {
+            (Algorithm::RS256, DecodingKeyKind::RsaModulusExponent { n, e }) => {
+                // Some libraries write a sign byte (RFC 7518, 6.3.1.1), which `ring` refuses.
+                let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
+                RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature)
+            }
+            (Algorithm::ES256, DecodingKeyKind::SecretOrDer(point)) => {
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point).verify(message, signature)
+            }
+            _ => Err(ring::error::Unspecified),
+        };
+        verified.map_err(|_| signature::Error::new())
+    }
+}

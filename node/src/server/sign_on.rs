@@ -1,0 +1,265 @@
+//! The two steps of a sign-on: to the provider, and back from it.
+//!
+//! Between them, the browser holds all state in a ticket that is sealed with the cluster key. So any node can take the second step. That node
+//! checks the ID token, and asks the leader for a token; `apply` evaluates the rules.
+
+use crate::api::{ApiContext, GrpcServices};
+use crate::auth::internal_request;
+use crate::auth::oidc::{self, Challenge, Identity};
+use crate::auth::origin::Connection;
+use crate::auth::rate_limit::RateLimiter;
+use crate::secrets::{self, SecretId};
+use crate::shared::StopOnFault;
+use crate::{state, status};
+use data_encoding::BASE64URL_NOPAD;
+use http::request::Parts;
+use parking_lot::Mutex;
+use sched_core::access::{Claims, EncryptedValue, Provider};
+use sched_core::limits::SIGN_ON_STEP_MS_MAX;
+use sched_core::text::{is_safe_to_display, is_valid_name, shortened_to};
+use sched_core::{Timestamp, hash};
+use sched_proto::convert::{failure_from_status, is_retryable};
+use sched_proto::v1::access_client::AccessClient;
+use sched_proto::v1::{ClientKey, FailureKind, Param, RequestKey, SignOnRequest, request_key};
+use sched_trust::{Secret, Token};
+use sched_web::{SignOn, SignOnGoal};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use zeroize::Zeroizing;
+
+/// Each step makes requests to the provider, for a caller without a token. Behind a proxy, all people share one address.
+const STEPS_PER_SECOND_AND_ADDRESS_MAX: u32 = 50;
+const STEPS_AT_ONCE_MAX: usize = 256;
+/// A code works once, so the node waits for an election instead of failing.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// Lifetime of the request key, which covers all tries.
+const REQUEST_LIFETIME_MS: i64 = 60_000;
+/// Leaves room for the provider in the name of a token.
+const PERSON_NAME_BYTES_MAX: usize = 200;
+
+pub(super) struct SignOnService {
+    api: Arc<ApiContext>,
+    grpc: Arc<GrpcServices>,
+    rates: Mutex<RateLimiter>,
+    steps: Semaphore,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Ticket {
+    challenge: Challenge,
+    goal: SignOnGoal,
+    began_at: Timestamp,
+}
+
+#[tonic::async_trait]
+impl SignOn for SignOnService {
+    fn providers(&self) -> Vec<String> {
+        state::providers(&self.api.replica.view())
+            .or_stop()
+            .into_keys()
+            .collect()
+    }
+
+    async fn begin(
+        &self,
+        request: &Parts,
+        name: &str,
+        redirect_url: String,
+        goal: SignOnGoal,
+    ) -> Result<(String, String), Status> {
+        let (_permit, provider) = self.admit(request, name)?;
+        let ticket = Ticket {
+            challenge: Challenge::new(redirect_url),
+            goal,
+            began_at: self.api.clock.now(),
+        };
+        let discovery = oidc::discover(&provider.issuer).await.map_err(refusal)?;
+        let url = discovery
+            .authorization_url(&provider, &ticket.challenge)
+            .map_err(refusal)?;
+        let sealed = self
+            .seal(name, &ticket)
+            .ok_or_else(|| status::internal_error("a ticket could not be sealed"))?;
+        Ok((url.into(), sealed))
+    }
+
+    async fn finish(
+        &self,
+        request: &Parts,
+        name: &str,
+        ticket: &str,
+        (state, code): (&str, &str),
+    ) -> Result<(Token, SignOnGoal), Status> {
+        let (_permit, provider) = self.admit(request, name)?;
+        let now = self.api.clock.now();
+        let is_current = |ticket: &Ticket| {
+            ticket.challenge.state == state && now.millis_since(ticket.began_at).unsigned_abs() <= SIGN_ON_STEP_MS_MAX
+        };
+        let ticket = self.open(name, ticket).filter(is_current);
+        let ticket = ticket.ok_or_else(|| {
+            refusal("it took too long, or began in another browser, tab or address; try again".to_owned())
+        })?;
+        let client_secret = self.client_secret(name)?;
+        let client = (
+            &provider,
+            client_secret.as_ref().and_then(|secret| str::from_utf8(secret).ok()),
+        );
+        let discovery = oidc::discover(&provider.issuer).await.map_err(refusal)?;
+        let identity = discovery
+            .identify(client, &ticket.challenge, code, now)
+            .await
+            .map_err(refusal)?;
+        let matched: Claims = provider
+            .matching_rules(&identity.claims)
+            .flat_map(|rule| rule.claims.clone())
+            .collect();
+        tracing::info!(provider = name, subject = ?identity.subject, ?matched, notes = ?identity.notes, "person identified");
+        if matched.is_empty() {
+            return Err(status::failure(FailureKind::Denied, describe_unmatched(identity)));
+        }
+        let secret = Secret::generate().map_err(|error| status::internal_error(&error.to_string()))?;
+        let call = SignOnRequest {
+            request: None,
+            provider: name.to_owned(),
+            generation: provider.generation,
+            name: display_name(&identity),
+            subject: identity.subject,
+            claims: matched
+                .into_iter()
+                .map(|(name, value)| Param::new(name, value))
+                .collect(),
+            secret_sha256: secret.hash().0.to_vec().into(),
+            one_time: ticket.goal == SignOnGoal::CommandLine,
+        };
+        let created = timeout(LEADER_TIMEOUT, self.create_token(call)).await;
+        let id =
+            created.map_err(|_| status::failure(FailureKind::NoQuorum, "no leader answers; try again later"))??;
+        Ok((Token::new(self.api.keys.fingerprint(), id, secret), ticket.goal))
+    }
+
+    fn client_address(&self) -> &str {
+        &self.api.config.advertise
+    }
+}
+
+impl SignOnService {
+    pub(super) fn new(api: Arc<ApiContext>, grpc: Arc<GrpcServices>) -> Self {
+        Self {
+            api,
+            grpc,
+            rates: Mutex::default(),
+            steps: Semaphore::new(STEPS_AT_ONCE_MAX),
+        }
+    }
+
+    /// Counts a step, and returns its provider.
+    fn admit(&self, request: &Parts, name: &str) -> Result<(SemaphorePermit<'_>, Provider), Status> {
+        let address = request
+            .extensions
+            .get::<Arc<Connection>>()
+            .and_then(|connection| connection.address());
+        let sender = address.map_or(0, |address| hash::stable_hash(address.to_string().as_bytes()));
+        let counted =
+            self.rates
+                .lock()
+                .try_acquire(sender, STEPS_PER_SECOND_AND_ADDRESS_MAX, self.api.clock.since_boot());
+        let permit = counted.ok().and_then(|()| self.steps.try_acquire().ok());
+        let permit = permit.ok_or_else(|| status::overloaded("too many people sign on at once", 1000))?;
+        let provider = state::providers(&self.api.replica.view()).or_stop().remove(name);
+        Ok((permit, provider.ok_or_else(|| status::not_found("this provider"))?))
+    }
+
+    fn seal(&self, provider: &str, ticket: &Ticket) -> Option<String> {
+        let key = self.api.keys.newest_cluster_key();
+        let sealed = secrets::encrypt((0, &key), ticket_place(provider), &serde_json::to_vec(ticket).ok()?)?;
+        Some(BASE64URL_NOPAD.encode(&[&sealed.salt[..], &sealed.ciphertext].concat()))
+    }
+
+    fn open(&self, provider: &str, text: &str) -> Option<Ticket> {
+        let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
+        let (salt, ciphertext) = bytes.split_first_chunk()?;
+        let sealed = EncryptedValue {
+            epoch: 0,
+            salt: *salt,
+            ciphertext: ciphertext.to_vec(),
+        };
+        let json = secrets::decrypt(&self.api.keys.newest_cluster_key(), ticket_place(provider), &sealed)?;
+        serde_json::from_slice(&json).ok()
+    }
+
+    /// Returns nothing for a public client.
+    fn client_secret(&self, provider: &str) -> Result<Option<Zeroizing<Vec<u8>>>, Status> {
+        let view = self.api.replica.view();
+        let Some(secret) = state::client_secret(&view, provider).or_stop() else {
+            return Ok(None);
+        };
+        let key = secrets::key_for_epoch(
+            &self.api.keys,
+            &state::read_cluster_key_record(&view).or_stop(),
+            secret.value.epoch,
+        );
+        let opened =
+            key.and_then(|key| secrets::decrypt(&key, SecretId::of_provider(provider, secret.version), &secret.value));
+        opened.map(Some).ok_or_else(|| {
+            refusal("this node lacks the key for the client secret; an admin can set it again".to_owned())
+        })
+    }
+
+    /// Repeats the call under one request key until its outcome is known. The caller limits the time.
+    async fn create_token(&self, mut call: SignOnRequest) -> Result<u64, Status> {
+        let key = request_key::Key::Client(ClientKey {
+            expires_at_unix_ms: self.api.clock.now().plus_millis(REQUEST_LIFETIME_MS).as_millis(),
+            nonce_high: rand::random(),
+            nonce_low: rand::random(),
+        });
+        call.request = Some(RequestKey { key: Some(key) });
+        let mut leader = AccessClient::new(self.grpc.clone().into_router());
+        loop {
+            match leader.sign_on(internal_request(&self.api, call.clone())).await {
+                Err(error) if failure_from_status(&error).is_none_or(|failure| is_retryable(failure.kind())) => {
+                    sleep(RETRY_DELAY).await
+                }
+                outcome => return Ok(outcome?.into_inner().id),
+            }
+        }
+    }
+}
+
+/// A ticket opens only for its own provider. No secret has this version.
+fn ticket_place(provider: &str) -> SecretId<'_> {
+    SecretId::of_provider(provider, u64::MAX)
+}
+
+fn refusal(problem: String) -> Status {
+    status::failure(FailureKind::Unauthenticated, problem)
+}
+
+/// Returns the name of a person for lists and the audit log. It gives no rights.
+fn display_name(identity: &Identity) -> String {
+    let is_fit =
+        |text: &str| is_valid_name(text) && text.len() <= PERSON_NAME_BYTES_MAX && text.chars().all(is_safe_to_display);
+    let find = |wanted: &str| {
+        identity
+            .claims
+            .iter()
+            .find(|(name, value)| name == wanted && is_fit(value))
+    };
+    let found = ["email", "preferred_username", "sub"].into_iter().find_map(find);
+    found.map_or("unnamed", |(_, value)| value).to_owned()
+}
+
+fn describe_unmatched(mut identity: Identity) -> String {
+    identity.notes.dedup();
+    let claims: Vec<String> = identity
+        .claims
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    let (claims, notes) = (shortened_to(&claims.join(", "), 2000), identity.notes.join(" "));
+    format!("no rule lets you in. {notes} Show an admin the claims that arrived: {claims}")
+}
