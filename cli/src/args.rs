@@ -7,6 +7,7 @@ mod import;
 mod lists;
 mod members;
 mod runs;
+pub(crate) mod sso;
 
 pub(crate) use definitions::{Config, ConfigVerb, DeleteHistory, RevisionsArgs, UpdateTaskArgs};
 pub(crate) use import::{Import, ImportArgs, ImportVerb, KubernetesJobRunMode, SourceSystem};
@@ -213,6 +214,8 @@ pub(crate) enum Verb {
     Context(access::ContextArgs),
     /// Create, list and revoke access tokens, for users, programs, workers and new nodes
     Token(access::TokenArgs),
+    /// Let people sign on with an identity provider (OpenID Connect)
+    Sso(sso::SsoArgs),
     /// Set, list and delete the rules of namespaces: what their tasks may do
     Namespace(access::NamespaceArgs),
     /// Set, list and delete secrets, which tasks refer to by name

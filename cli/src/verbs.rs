@@ -20,6 +20,7 @@ mod order;
 mod revisions;
 mod runs;
 mod secrets;
+mod sso;
 mod take_over;
 mod tasks;
 mod tokens;
@@ -290,6 +291,7 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
             (None, None) => Err(CliError::usage("SYSTEM: is missing")),
         },
         Verb::Token(args) => tokens::run_token_command(cluster, &args.verb).await,
+        Verb::Sso(args) => sso::run_sso_command(cluster, &args.verb).await,
         Verb::Namespace(args) => namespaces::run_namespace_command(cluster, &args.verb).await,
         Verb::Secret(args) => secrets::run_secret_command(cluster, &args.verb).await,
         Verb::Trust(args) => trust::run_cluster_key_command(cluster, &args.verb).await,

@@ -146,8 +146,11 @@ pub(crate) enum RoleArg {
 )]
 pub(crate) struct RevokeToken {
     /// Token ids, as `schedcli token list` shows them
-    #[arg(value_name = "ID", required = true, value_parser = parse_integer::<u64>)]
+    #[arg(value_name = "ID", required_unless_present = "name", value_parser = parse_integer::<u64>)]
     pub(crate) ids: Vec<u64>,
+    /// All tokens with this name, instead of ids
+    #[arg(long, value_name = "NAME", conflicts_with = "ids")]
+    pub(crate) name: Option<String>,
     /// Also pause all tasks that were created under their names
     #[arg(long)]
     pub(crate) pause_tasks: bool,

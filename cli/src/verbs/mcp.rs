@@ -19,11 +19,12 @@ use std::io;
 use std::time::Duration;
 
 /// Path prefixes that are not tools: a model must not manage access, and `watch` does not end.
-const EXCLUDED_PATH_PREFIXES: [&str; 7] = [
+const EXCLUDED_PATH_PREFIXES: [&str; 8] = [
     "audit",
     "namespaces",
     "openapi.json",
     "secrets",
+    "sso",
     "tokens",
     "trust",
     "watch",

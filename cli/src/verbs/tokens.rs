@@ -146,7 +146,7 @@ fn parse_lifetime(text: &str) -> Result<u64, CliError> {
 }
 
 /// Returns a list of names; without any, all are allowed.
-fn to_allow_list(names: &[String]) -> Option<v1::AllowList> {
+pub(super) fn to_allow_list(names: &[String]) -> Option<v1::AllowList> {
     let names = names.to_vec();
     (!names.is_empty()).then_some(v1::AllowList { names })
 }
@@ -214,20 +214,31 @@ async fn list(cluster: &CommandContext, paging: &Paging) -> Result<(), CliError>
 }
 
 async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliError> {
+    let mut ids = args.ids.clone();
+    if let Some(name) = &args.name {
+        validate_names("--name", std::slice::from_ref(name))?;
+        let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
+        ids.extend(tokens.iter().filter(|token| token.name == *name).map(|token| token.id));
+        if ids.is_empty() {
+            return Err(CliError::Usage(format!(
+                "--name: no token has the name {name:?}; see `schedcli token list`"
+            )));
+        }
+    }
     let own = cluster.credentials.token().map_err(ClientError::from)?.id;
-    if args.pause_tasks && args.ids.contains(&own) {
+    if args.pause_tasks && ids.contains(&own) {
         return Err(CliError::Usage(format!(
             "token {own} is the one that you use, and it cannot pause tasks after its end; use another one"
         )));
     }
     // Their records are gone afterwards.
     let users = match args.pause_tasks {
-        true => fetch_token_names(cluster, &args.ids).await?,
+        true => fetch_token_names(cluster, &ids).await?,
         false => BTreeSet::new(),
     };
     let client = &cluster.client;
-    let words: Vec<String> = args.ids.iter().map(u64::to_string).collect();
-    let named = words.iter().zip(&args.ids).map(|(word, id)| (word.as_str(), *id));
+    let words: Vec<String> = ids.iter().map(u64::to_string).collect();
+    let named = words.iter().zip(&ids).map(|(word, id)| (word.as_str(), *id));
     let (_, outcome) = call_for_each(named, |id| client.call(v1::RevokeTokenRequest { request: None, id })).await;
     if !users.is_empty() {
         let paused = pause_tasks(cluster, &users).await?;

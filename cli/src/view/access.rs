@@ -2,7 +2,7 @@
 
 use super::{format_key_values, or_dash};
 use crate::table::{Table, escape_line};
-use sched_document::view::{AuditLineView, NamespaceView, SecretView, TokenView, TrustView};
+use sched_document::view::{AuditLineView, NamespaceView, ProviderView, SecretView, TokenView, TrustView};
 use serde::Serialize;
 
 /// A cluster that the user has logged in to.
@@ -64,6 +64,7 @@ pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
         let mut limits: Vec<String> = lists
             .map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref())))
             .collect();
+        limits.extend(token.more_roles.iter().map(|role| format!("also {role}")));
         limits.extend(token.calls_per_second_max.map(|calls| format!("{calls} calls/s")));
         table.add_row([
             token.id.to_string(),
@@ -79,6 +80,37 @@ pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
         ]);
     }
     table.render()
+}
+
+/// Shows an identity provider and its rules.
+pub(crate) fn format_provider(provider: &ProviderView) -> String {
+    let secret = if provider.has_client_secret { "with" } else { "without" };
+    let settings = format_key_values(&[
+        ("provider", Some(provider.name.clone())),
+        ("issuer", Some(provider.issuer.clone())),
+        ("client", Some(format!("{}, {secret} a secret", provider.client_id))),
+        ("redirect address", Some(provider.redirect_url.clone())),
+        ("scopes", Some(provider.scopes.join(", "))),
+        ("email", provider.trust_email.then(|| "trusted".to_owned())),
+    ]);
+    if provider.rules.is_empty() {
+        return format!("{settings}\nNobody gets in yet: add a rule with `schedcli sso allow`.\n");
+    }
+    let mut table = Table::new(&["CLAIMS", "ROLE", "NAMESPACES", "TASKS"]);
+    for rule in &provider.rules {
+        let claims: Vec<_> = rule
+            .claims
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        table.add_row([
+            claims.join(" "),
+            rule.role.clone(),
+            format_allow_list(rule.namespaces.as_ref()),
+            format_allow_list(rule.tasks.as_ref()),
+        ]);
+    }
+    format!("{settings}\n{}", table.render())
 }
 
 /// Lists rules of namespaces.

@@ -418,6 +418,7 @@ fn allow_list(names: &[&str]) -> Option<v1::AllowList> {
 fn full_token() -> v1::AccessToken {
     v1::AccessToken {
         tasks: None,
+        more_roles: Vec::new(),
         id: 7,
         name: "img".into(),
         role: "worker".into(),

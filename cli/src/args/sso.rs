@@ -1,0 +1,93 @@
+//! Single sign-on: identity providers and their rules.
+
+use super::access::RoleArg;
+use crate::flags::parse_key_value;
+use clap::{Args, Subcommand};
+use std::path::PathBuf;
+
+#[derive(Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct SsoArgs {
+    #[command(subcommand)]
+    pub(crate) verb: SsoVerb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum SsoVerb {
+    /// Add or change a provider of OpenID Connect, and print the redirect address to register there
+    Set(SetProvider),
+    /// Give a role to the people who have some claims
+    Allow(AllowPeople),
+    /// Remove the rules with exactly these claims, and end the logins that they gave
+    #[command(after_help = "Example:\n  schedcli sso disallow company groups=ops")]
+    Disallow(People),
+    /// List the providers and their rules
+    #[command(after_help = "Example:\n  schedcli sso list")]
+    List,
+    /// Delete a provider, and end its logins
+    #[command(after_help = "Example:\n  schedcli sso delete company")]
+    Delete {
+        /// The provider
+        #[arg(value_name = "NAME")]
+        name: String,
+    },
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "The provider keeps its rules. Nobody gets in without one: see `schedcli sso allow`.\n\n\
+                  Example:\n  schedcli sso set company --issuer https://id.example.org --client-id sched --client-secret-file client.txt"
+)]
+pub(crate) struct SetProvider {
+    /// Name of the provider, which the login page shows
+    #[arg(value_name = "NAME")]
+    pub(crate) name: String,
+    /// The provider's address, exactly as it names itself
+    #[arg(long, value_name = "URL")]
+    pub(crate) issuer: String,
+    /// The cluster's id at the provider
+    #[arg(long, value_name = "ID")]
+    pub(crate) client_id: String,
+    /// File with the client secret [default: the stored one of this issuer and client, or none]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) client_secret_file: Option<PathBuf>,
+    /// Scopes to ask for, beside openid and those of email, profile and groups that the provider offers
+    #[arg(long, value_name = "SCOPE,…", value_delimiter = ',')]
+    pub(crate) scopes: Vec<String>,
+    /// Accept the claim email without email_verified; only if people cannot choose their address
+    #[arg(long)]
+    pub(crate) trust_email: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct People {
+    /// The provider
+    #[arg(value_name = "NAME")]
+    pub(crate) provider: String,
+    /// Claims that must all match; a list must contain the value, and dots reach nested claims
+    #[arg(value_name = "CLAIM=VALUE", required = true, value_parser = parse_key_value)]
+    pub(crate) claims: Vec<(String, String)>,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    arg(super::long_namespace_option()),
+    after_help = "At their next sign-on, people get the roles of all rules that match, each in its own namespaces.\n\n\
+                  Examples:\n  \
+                  schedcli sso allow company groups=staff --role viewer\n  \
+                  schedcli sso allow company groups=shop --role submitter -n shop\n  \
+                  schedcli sso allow company groups=support --role runner --tasks reindex"
+)]
+pub(crate) struct AllowPeople {
+    #[command(flatten)]
+    pub(crate) people: People,
+    /// Their role, from viewer to admin
+    #[arg(long, value_enum, value_name = "ROLE")]
+    pub(crate) role: RoleArg,
+    /// Only in these namespaces [default: the value of --namespace, or all]
+    #[arg(long, short = 'n', value_name = "NS,…", value_delimiter = ',')]
+    pub(crate) namespaces: Vec<String>,
+    /// For runners that see and run only these tasks, of the namespace `default` unless another is given
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub(crate) tasks: Vec<String>,
+}

@@ -1,0 +1,124 @@
+//! Verbs on identity providers. A change reads the provider, and writes it back if its generation is still the same.
+
+use super::tokens::{role_name, to_allow_list};
+use super::{CommandContext, validate_names};
+use crate::args::access::RoleArg;
+use crate::args::sso::{AllowPeople, People, SetProvider, SsoVerb};
+use crate::error::CliError;
+use crate::view::access::format_provider;
+use crate::{input, output};
+use sched_client::v1;
+use sched_core::limits::TEXT_BYTES_MAX;
+use sched_document::view::ProviderView;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+pub(super) async fn run_sso_command(cluster: &CommandContext, verb: &SsoVerb) -> Result<(), CliError> {
+    match verb {
+        SsoVerb::Set(args) => set(cluster, args).await,
+        SsoVerb::Allow(args) => allow(cluster, args).await,
+        SsoVerb::Disallow(people) => disallow(cluster, people).await,
+        SsoVerb::List => {
+            let providers = cluster.client.call(v1::ListProvidersRequest {}).await?.providers;
+            let providers: Vec<_> = providers.into_iter().map(ProviderView::from).collect();
+            cluster.print(&providers, |all| {
+                all.iter().map(format_provider).collect::<Vec<_>>().join("\n")
+            })
+        }
+        SsoVerb::Delete { name } => {
+            let name = name.clone();
+            cluster
+                .client
+                .call(v1::DeleteProviderRequest { request: None, name })
+                .await?;
+            Ok(())
+        }
+    }
+}
+
+async fn set(cluster: &CommandContext, args: &SetProvider) -> Result<(), CliError> {
+    validate_names("--issuer", std::slice::from_ref(&args.issuer))?;
+    validate_names("--client-id", std::slice::from_ref(&args.client_id))?;
+    validate_names("--scopes", &args.scopes)?;
+    let secret = args.client_secret_file.as_deref().map(read_secret).transpose()?;
+    let provider = v1::Provider {
+        name: args.name.clone(),
+        issuer: args.issuer.clone(),
+        client_id: args.client_id.clone(),
+        scopes: args.scopes.clone(),
+        trust_email: args.trust_email,
+        ..find(cluster, &args.name).await?.unwrap_or_default()
+    };
+    store(cluster, provider, secret.unwrap_or_default()).await?;
+    if cluster.global.output.is_human_readable() {
+        output::print_hint("register the redirect address at the provider; the nodes' --web-url changes it");
+    }
+    Ok(())
+}
+
+fn read_secret(file: &Path) -> Result<String, CliError> {
+    let invalid = |problem: String| CliError::Usage(format!("--client-secret-file: {}: {problem}", file.display()));
+    let bytes = input::read_file(file, TEXT_BYTES_MAX).map_err(invalid)?;
+    let text = String::from_utf8(input::strip_trailing_newline(bytes)).ok();
+    text.filter(|text| !text.is_empty())
+        .ok_or_else(|| invalid("is empty, or not UTF-8 text".to_owned()))
+}
+
+async fn allow(cluster: &CommandContext, args: &AllowPeople) -> Result<(), CliError> {
+    validate_names("--namespaces", &args.namespaces)?;
+    validate_names("--tasks", &args.tasks)?;
+    let own = cluster.global.namespace.clone().filter(|_| args.role != RoleArg::Admin);
+    let rule = v1::SignOnRule {
+        claims: claims(&args.people)?,
+        role: role_name(args.role),
+        namespaces: to_allow_list(&args.namespaces).or_else(|| to_allow_list(own.as_slice())),
+        tasks: to_allow_list(&args.tasks),
+    };
+    let mut provider = require(cluster, &args.people.provider).await?;
+    provider.rules.push(rule);
+    store(cluster, provider, String::new()).await
+}
+
+async fn disallow(cluster: &CommandContext, people: &People) -> Result<(), CliError> {
+    let claims = claims(people)?;
+    let mut provider = require(cluster, &people.provider).await?;
+    if provider.rules.extract_if(.., |rule| rule.claims == claims).count() == 0 {
+        return Err(CliError::Usage(
+            "no rule has exactly these claims; `schedcli sso list` shows the rules".to_owned(),
+        ));
+    }
+    store(cluster, provider, String::new()).await
+}
+
+fn claims(people: &People) -> Result<BTreeMap<String, String>, CliError> {
+    let claims: BTreeMap<_, _> = people.claims.iter().cloned().collect();
+    if claims.len() < people.claims.len() {
+        return Err(CliError::Usage(
+            "a claim is given twice; a rule has one value for each".to_owned(),
+        ));
+    }
+    Ok(claims)
+}
+
+async fn find(cluster: &CommandContext, name: &str) -> Result<Option<v1::Provider>, CliError> {
+    let providers = cluster.client.call(v1::ListProvidersRequest {}).await?.providers;
+    Ok(providers.into_iter().find(|provider| provider.name == name))
+}
+
+async fn require(cluster: &CommandContext, name: &str) -> Result<v1::Provider, CliError> {
+    let missing = || CliError::Usage(format!("there is no provider {name:?}; add it with `schedcli sso set`"));
+    find(cluster, name).await?.ok_or_else(missing)
+}
+
+async fn store(cluster: &CommandContext, provider: v1::Provider, client_secret: String) -> Result<(), CliError> {
+    let request = v1::SetProviderRequest {
+        request: None,
+        generation: Some(provider.generation),
+        provider: Some(provider),
+        client_secret,
+    };
+    cluster.print(
+        &ProviderView::from(cluster.client.call(request).await?),
+        format_provider,
+    )
+}
