@@ -13,7 +13,7 @@ import sys
 import typing
 
 TASK = {"schedule": {"every": "1h"}, "action": {"sample": "ok"}}
-PATH = {"task": "a", "run": "1:1", "calendar": "c", "namespace": "n", "secret": "s", "node": "7", "worker": "node1", "token": 999}
+PATH = {"task": "a", "run": "1:1", "calendar": "c", "namespace": "n", "secret": "s", "node": "7", "worker": "node1", "token": 999, "provider": "p"}
 # Method, path, body, query, and whether the node accepts it. A single node refuses changes of its members.
 OK, REFUSED = True, False
 CALLS = [
@@ -38,6 +38,9 @@ CALLS = [
     ("get", "/calendars/{calendar}", None, {}, OK),
     ("put", "/namespaces/{namespace}", {"tasks_max": 5}, {}, OK),
     ("put", "/secrets/{secret}", {"value": "open sesame"}, {}, OK),
+    ("put", "/sso/{provider}", {"issuer": "none", "client_id": "c", "rules": [{"claims": {"a": "b"}, "role": "viewer"}]}, {}, REFUSED),
+    ("get", "/sso", None, {}, OK),
+    ("delete", "/sso/{provider}", None, {}, REFUSED),
     ("post", "/tokens", {"name": "t", "role": "viewer"}, {}, OK),
     ("patch", "/config", {"tries": 2}, {}, OK),
     ("post", "/workers/{worker}/drain", {}, {}, OK),

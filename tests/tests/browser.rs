@@ -132,6 +132,21 @@ fn logins_and_forms_cannot_be_stolen() {
 }
 
 #[test]
+fn people_sign_on_through_any_node_and_get_the_roles_of_their_groups() -> Result<()> {
+    let sites = sched_tests::cluster::loopback_sites(3)?;
+    let plan = Plan::nodes(3)
+        .with_option("--web-url", &format!("https://{}", sites[1].client))
+        .with_sites(sites);
+    scenario(plan, SHORT_TIMEOUT, async |cluster| run(cluster, "sign-on.mjs").await);
+    Ok(())
+}
+
+#[test]
+fn wrong_answers_of_a_provider_sign_nobody_on() {
+    run_browser_test(1, SHORT_TIMEOUT, "sign-on-attacks.mjs");
+}
+
+#[test]
 fn dashboard_works_behind_a_proxy_that_strips_a_path_prefix() {
     run_browser_test(1, SHORT_TIMEOUT, "proxy.mjs");
 }

@@ -525,6 +525,7 @@ fn commands(line: &str) -> Vec<DocumentedCommand> {
                 "config",
                 "cluster",
                 "token",
+                "sso",
                 "namespace",
                 "secret",
                 "trust",
