@@ -28,6 +28,18 @@ async fn exdate_calendar_user_and_limit_flags_reach_the_cluster() {
 }
 
 #[tokio::test]
+async fn declared_parameters_are_sent_and_shown() {
+    let cluster = Fixture::start();
+    let line = r#"--manual --params '{"SHOP": {"choices": ["eu", "us"]}}' -- index '{param:SHOP}'"#;
+    assert_eq!(
+        enqueue_and_read_spec(&cluster, line).await.params["SHOP"].choices,
+        ["eu", "us"]
+    );
+    let shown = run_ok(&cluster, "get 1").await;
+    assert!(shown.contains(r#"{"choices":["eu","us"]}"#), "{shown}");
+}
+
+#[tokio::test]
 async fn secrets_and_files_keep_values_off_the_command_line() {
     let cluster = Fixture::start();
     let folder = tempfile::tempdir().expect("a folder");
