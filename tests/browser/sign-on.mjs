@@ -59,6 +59,12 @@ await test('sign-on', async open => {
   assert.match(ann.url(), /ui\/now/, 'the answer is loaded a second time');
   assert.deepEqual((await json('token', 'list')).map(token => token.name), ['company:ann@example.org']);
 
+  for (const [id, expected] of [[reindex, [true, false]], [payroll, [false, false]], [prices, [true, true]]]) {
+    await ann.goto(`https://${nodes[0]}/ui/tasks/${id}`);
+    const buttons = (await ann.locator('main button, main .button').allTextContents()).join();
+    assert.deepEqual([/Run/.test(buttons), /Pause/.test(buttons)], expected, buttons);
+  }
+
   // On the command line, each of her roles holds in its own place.
   await ann.goto(`https://${nodes[0]}/login`);
   await ann.getByRole('link', { name: 'for the command line' }).click();

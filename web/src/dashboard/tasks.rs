@@ -153,7 +153,8 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         .tasks
         .iter()
         .filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
-    let allowed = visit.access.rights.namespaces.names().into_iter().flatten().cloned();
+    let allowed = visit.access.rights.all_namespaces();
+    let allowed = allowed.names().into_iter().flatten().cloned();
     let page = Page {
         may_change: visit.is_allowed(Call::Pause),
         may_submit: visit.is_allowed(Call::Submit),

@@ -41,7 +41,7 @@ impl RunForm {
             is_dialog: true,
             ..Self::new(visit, task, &[])
         };
-        (visit.is_allowed(Call::Trigger) && !form.inputs.is_empty()).then_some(form)
+        (visit.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)
     }
 
     fn new(visit: &PageRequest, task: &v1::Task, values: &[v1::Param]) -> Self {

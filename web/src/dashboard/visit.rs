@@ -223,6 +223,14 @@ impl PageRequest {
         self.access.check_call(call, None).is_ok()
     }
 
+    /// The same for one task: a person who has signed on can have another role in each namespace.
+    pub(super) fn is_allowed_for(&self, call: Call, task: &sched_proto::v1::Task) -> bool {
+        let rights = &self.access.rights;
+        call.permission()
+            .zip(task.spec.as_ref())
+            .is_some_and(|(needed, spec)| rights.has_role(needed.role, &spec.namespace, spec.name.as_deref()))
+    }
+
     /// Returns the key of a page's content, apart from the state: viewers with the same rights see the same content.
     pub(super) fn cache_key(&self) -> String {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
