@@ -138,8 +138,8 @@ impl OutputExcerpt {
             let is_search = matches!(self.window, Window::Search(..));
             self.has_more = room == 0 || (!is_search && line.text.len() as u64 > room);
             if self.has_more {
-                // Only a line that fills most of a page is cut.
-                if room < EXCERPT_BYTES / 2 {
+                // A line is cut only if it fills most of a page, or if the next page has its rest.
+                if room == 0 || (room < EXCERPT_BYTES / 2 && !matches!(self.window, Window::Before(_))) {
                     return;
                 }
                 line.text.truncate(room as usize);
