@@ -375,7 +375,7 @@ async fn draw_day_charts(visit: &PageRequest) -> Result<Option<(String, String, 
         ..v1::MinutesReply::default()
     };
     Ok(Some((
-        "starts per 5 minutes, failed ones at the bottom; a bar of full height: no leader".to_owned(),
+        "each time links to the timeline".to_owned(),
         draw_starts_chart(&only(past, Vec::new()), range(minute - DAY_MS, minute), clock, ""),
         ahead_note,
         draw_starts_chart(&only(Vec::new(), ahead), range(minute, minute + DAY_MS), clock, ""),
