@@ -202,6 +202,31 @@ mod tests {
     }
 
     #[test]
+    fn no_sequence_of_words_panics() {
+        let words = [
+            "every",
+            "at",
+            "once at",
+            "after each",
+            "day",
+            "s",
+            "İ",
+            "255pm",
+            "3:",
+            ",",
+            "*",
+            "99999999999",
+            "",
+        ];
+        for number in 0..words.len().pow(4) {
+            let text = [0, 1, 2, 3]
+                .map(|place| words[number / words.len().pow(place) % words.len()])
+                .join(" ");
+            assert!(parse(&text).is_none_or(|(field, _)| SCHEDULE_FIELDS.contains(&field)));
+        }
+    }
+
+    #[test]
     fn examples_are_written_as_they_were_typed() {
         for words in EXAMPLES.into_iter().chain([
             "every 24 hours",
