@@ -471,7 +471,7 @@ fn follower_skips_nothing_by_default(trace: &Trace) -> Verdict {
     })
 }
 
-/// A follower that ends because the last task that it follows is dequeued says so in its ledger, which `--notify miss` reports.
+/// A follower that ends because the last task that it follows is dequeued says so in its ledger.
 fn follower_does_not_end_in_silence(trace: &Trace) -> Verdict {
     let mut lines_before: BTreeMap<u64, u64> = BTreeMap::new();
     for_each_event(trace, |event| {
@@ -910,7 +910,10 @@ fn newest_run_is_kept(trace: &Trace) -> Verdict {
                 run_word(newest)
             );
         }
-        if let [(key, _)] = event.effects.ended[..] {
+        // An ended task that expires takes its LOST runs with it.
+        if let [(key, _)] = event.effects.ended[..]
+            && event.after.tasks.contains_key(&key.0)
+        {
             let is_deleted = retried.contains(&key) && !event.after.runs.contains_key(&key);
             ensure!(!is_deleted, "run {} is deleted when its retry ends", run_word(key));
         }

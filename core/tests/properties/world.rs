@@ -719,7 +719,16 @@ impl World {
                 Phase::Delayed(until) | Phase::Needing(until) | Phase::Absent(until) => Some(until),
                 _ => None,
             });
-            self.now = delays.max().unwrap_or(self.now).max(self.now);
+            let end = delays.max().unwrap_or(self.now).max(self.now);
+            // The leader stalls only once. Each stall makes catch-up runs, whose delays would hold up a backfill for ever.
+            for _ in (0..STOPS_MAX).filter(|_| idle_rounds > 0) {
+                let Some(due) = self.state.records.next_due().filter(|due| *due < end) else {
+                    break;
+                };
+                self.now = self.now.max(due);
+                self.tick();
+            }
+            self.now = end;
             idle_rounds += 1;
         }
         self.tick();
