@@ -21,6 +21,8 @@ const CHOICES_MAX: usize = 100;
 const PLACEHOLDERS_MAX: usize = 100;
 /// Programs whose first operand is code.
 const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "fish", "ksh", "zsh"];
+/// Programs that pass the value of `-c` to a shell.
+const SHELL_WRAPPERS: [&str; 3] = ["flock", "runuser", "su"];
 
 // The expression is constant, and tests use it.
 static PLACEHOLDER: LazyLock<regex::bytes::Regex> =
@@ -160,7 +162,11 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
         Action::Command(command) => {
             filler.fill_arguments(command.argv.iter_mut());
             filler.fill_texts(command.env.values_mut());
-            filler.fill_content(&mut command.stdin);
+            // A shell without a script runs its input.
+            let last = command.argv.iter().rfind(|word| !word.starts_with('-'));
+            if !last.is_some_and(|word| is_one_of(word, &SHELLS)) {
+                filler.fill_content(&mut command.stdin);
+            }
         }
         Action::Container(container) => {
             filler.fill_arguments(container.entrypoint.iter_mut().chain(&mut container.command));
@@ -187,6 +193,10 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
         Some(name) => Err(Rejection::invalid("action", describe_unknown(&task.params, name))),
         None => Ok(action),
     }
+}
+
+fn is_one_of(program: &str, names: &[&str]) -> bool {
+    program.rsplit('/').next().is_some_and(|name| names.contains(&name))
 }
 
 /// Replaces placeholders by values. It never reads a value again, so a value cannot act as a placeholder.
@@ -218,13 +228,18 @@ impl<'a> Filler<'a> {
     /// Fills all words but the program and the script of a shell.
     fn fill_arguments<'t>(&mut self, words: impl Iterator<Item = &'t mut String>) {
         let (mut has_shell, mut awaits_script, mut is_option_value) = (false, false, false);
+        let mut has_wrapper = false;
         for (index, word) in words.enumerate() {
+            has_wrapper |= is_one_of(word, &SHELL_WRAPPERS);
             if awaits_script {
                 let is_option = word.starts_with(['-', '+']);
                 awaits_script = is_option || is_option_value;
                 // As in `-o pipefail`.
-                is_option_value = is_option && word.ends_with(['o', 'O']);
-            } else if !has_shell && word.rsplit('/').next().is_some_and(|name| SHELLS.contains(&name)) {
+                is_option_value =
+                    is_option && (word.ends_with(['o', 'O']) || ["--rcfile", "--init-file"].contains(&word.as_str()));
+            } else if !has_shell
+                && (is_one_of(word, &SHELLS) || has_wrapper && ["-c", "--command"].contains(&word.as_str()))
+            {
                 (has_shell, awaits_script) = (true, true);
             } else if index > 0 {
                 self.fill_texts([word]);

@@ -87,6 +87,16 @@ fn placeholders_for_code_targets_or_parts_of_values_are_refused() {
         (command("{param:SHOP}"), "whole"),
         (command("/bin/sh -c {param:SHOP}"), "whole"),
         (command("nice bash -eo pipefail -c -- {param:SHOP}"), "whole"),
+        (command("flock lock -c {param:SHOP}"), "whole"),
+        (command("bash --rcfile file -c {param:SHOP}"), "whole"),
+        (
+            Action::Command(CommandAction {
+                argv: vec!["bash".into(), "-e".into()],
+                stdin: "{param:SHOP}".into(),
+                ..CommandAction::default()
+            }),
+            "whole",
+        ),
         (command("index --shop={param:SHOP}"), "whole"),
         (command("index {param:SHP}"), "did you mean SHOP?"),
         (command(&format!("echo{}", " {param:SHOP}".repeat(101))), "at most 100"),
