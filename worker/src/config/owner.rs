@@ -245,8 +245,12 @@ impl OwnerRules {
     /// Checks an action before it starts.
     pub(crate) fn check(&self, action: &Action) -> Result<(), String> {
         let refuse = |what: &str, given: &str, allowed: &AllowList, flag: &str| {
+            let others = match allowed.names() {
+                Some(names) if names.is_empty() => " or any other".to_owned(),
+                _ => format!(", only {allowed}"),
+            };
             Err(format!(
-                "the owner of this worker does not allow the {what} {given:?}, only {allowed} ({flag})"
+                "the owner of this worker does not allow the {what} {given:?}{others} ({flag})"
             ))
         };
         let kind = action.name();
@@ -349,7 +353,7 @@ mod tests {
             (
                 rules("any", "none"),
                 command(Some("www")),
-                Some("user \"www\", only none (--allow-users)"),
+                Some("user \"www\" or any other (--allow-users)"),
             ),
             (rules("command, http", "www,db"), command(Some("db")), None),
             (
@@ -358,7 +362,7 @@ mod tests {
                 Some("action \"command\", only http (--allow-actions)"),
             ),
             (rules("http", "any"), Action::Http(http), None),
-            (rules("none", "any"), Action::Sample(sample), Some("only none")),
+            (rules("none", "any"), Action::Sample(sample), Some("or any other")),
         ] {
             match (rules.check(&action), refusal) {
                 (Ok(()), None) => {}
