@@ -176,6 +176,11 @@ calls! {
     ListProviders   => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage sign-on";
     /// Creates the token of a person whom a node has identified.
     SignOn          => Admin,     Cluster,   Changes, Leader,  Short,  "act for the cluster";
+    SetChannel      => Operator,  Cluster,   Changes, Leader,  Short,  "manage channels";
+    DeleteChannel   => Operator,  Cluster,   Changes, Leader,  Short,  "manage channels";
+    TestChannel     => Operator,  Cluster,   Changes, Leader,  Slow,   "manage channels";
+    ListChannels    => Viewer,    Namespace, Reads,   AnyNode, Short,  "list channels";
+    DismissProblem  => Submitter, Namespace, Changes, Leader,  Short,  "dismiss problems";
 }
 
 impl Call {

@@ -14,11 +14,12 @@ use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::minute::MinuteTotals;
 use crate::outcomes::OutcomeRecord;
+use crate::problem::{Problem, ProblemKind};
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, Session};
 use crate::tables::{
     Change, GroupCapacity, Key, SchedulerMetadata, Table, TaskList, View, decode_absent_of_token, decode_calendar,
-    decode_minute, decode_record, decode_run, decode_session, decode_task, decode_u64,
+    decode_minute, decode_record, decode_run, decode_session, decode_task, decode_u64, read_record,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +50,30 @@ struct State {
 /// # Errors
 /// When the tables cannot be read or a record cannot be decoded.
 pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
-    Ok(Checker::read(view)?.findings())
+    Ok([Checker::read(view)?.findings(), check_problems(view)?].concat())
+}
+
+/// Checks that the counters of problems are right, and that a task is reported as failing only while it fails.
+fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
+    let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    let (mut counts, mut findings) = (ProblemKind::ALL.map(|_| 0), Vec::new());
+    for Problem { id, report, .. } in Problem::scan(view, Key::all_problems_range(), usize::MAX)? {
+        counts[id.kind as usize] += 1;
+        if let (ProblemKind::Failing | ProblemKind::Missed, Some(task)) = (id.kind, report.task) {
+            let status: Option<TaskStatus> = read_record(view, &Key::Status(task), Kind::TaskStatus)?;
+            let status = status.filter(|status| status.state != TaskState::Terminated);
+            if status.is_none_or(|status| id.kind == ProblemKind::Failing && status.failing_since().is_none()) {
+                findings.push(format!("problem {id} is open, but its task is well or gone"));
+            }
+        }
+    }
+    if counts != meta.problems {
+        findings.push(format!(
+            "counters of problems are {:?}, expected {counts:?}",
+            meta.problems
+        ));
+    }
+    Ok(findings)
 }
 
 /// Checks successive states, reading only the changes between them.

@@ -68,8 +68,8 @@ pub enum Kind {
     Minute = 25,
     /// [`crate::notice::Notification`].
     Notice = 26,
-    /// [`crate::notice::Alarm`].
-    Alarm = 27,
+    /// [`crate::problem::Problem`].
+    Problem = 27,
     /// [`crate::calendar::SourceStatus`].
     SourceStatus = 28,
     /// Number of the callers' request keys of a namespace.
@@ -96,6 +96,8 @@ pub enum Kind {
     Formation = 39,
     /// Backup: the head of a backup file.
     Backup = 40,
+    /// [`crate::channel::Channel`].
+    Channel = 41,
     /// [`crate::follow::FollowedRun`].
     FollowedRun = 44,
     /// Worker: a block of journal records.

@@ -19,7 +19,7 @@ use crate::codec::EncodedItem;
 use crate::config::Config;
 use crate::error::Rejection;
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
-use crate::notice::Alarm;
+use crate::problem::{ProblemId, Report};
 use crate::run::RunResult;
 use crate::schedule::Schedule;
 use crate::session::{HeldAttemptAction, JournalPosition};
@@ -392,12 +392,14 @@ pub enum Command {
         /// Their numbers.
         numbers: Vec<u64>,
     },
-    /// Raises and ends alarms, and notifies their receivers.
-    Alarms {
-        /// Alarms to raise. One that exists gets the new text, without another notification.
-        raised: Vec<Alarm>,
-        /// Names of alarms that are over.
-        over: Vec<String>,
+    /// Opens and closes the problems that the leader has found, and notifies their receivers.
+    Problems {
+        /// Problems to open. One that is open gets the new report, without another notification.
+        open: Vec<(ProblemId, Report)>,
+        /// Problems that are over.
+        close: Vec<ProblemId>,
+        /// Problems that [need a review](crate::problem::Problem::needs_review).
+        review: Vec<ProblemId>,
     },
     /// Raises the feature level.
     Upgrade {
@@ -466,6 +468,8 @@ pub enum Command {
         /// One item for each of its needs.
         needed: Vec<NeededOccurrence>,
     },
+    /// Closes a problem by hand. It opens again with its next cause.
+    DismissProblem(ProblemId),
 }
 
 impl Command {
@@ -501,6 +505,7 @@ impl Command {
             | Command::Complete { .. }
             | Command::Nack { .. }
             | Command::NotStarted { .. } => Call::Connect,
+            Command::DismissProblem(_) => Call::DismissProblem,
             Command::Upgrade { .. } => Call::Upgrade,
             Command::Access(change) => change.call(),
             Command::Drain { .. }
@@ -517,7 +522,7 @@ impl Command {
             | Command::Beat
             | Command::Burst { .. }
             | Command::NoticesDone { .. }
-            | Command::Alarms { .. }
+            | Command::Problems { .. }
             | Command::Restored { .. }
             | Command::SourceRead { .. } => Call::Internal,
         }

@@ -1,12 +1,13 @@
 //! Settings of the whole cluster: the defaults of policies that a task does not state, and retention limits. They are replicated.
 //!
-//! Defaults are settled when a task is accepted: a changed default changes no existing task.
+//! Defaults are settled when a task is accepted: a changed default changes no existing task. Only the default channels hold for all
+//! tasks at once.
 
 use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, View, read_record};
-use crate::task::{NotifyTarget, POLICIES, Policy, PolicyField, PolicySpec};
+use crate::task::{POLICIES, Policy, PolicyField, PolicySpec};
 use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
 
@@ -16,23 +17,23 @@ pub struct Config {
     policy: PolicySpec,
     /// Total number of ended tasks to keep; the oldest are deleted first.
     keep_ended_tasks: Option<u64>,
-    /// Receivers of alarms.
-    alarms: Option<Vec<NotifyTarget>>,
+    /// Channels for alarms, and for the problems of tasks that name none.
+    notify: Option<Vec<String>>,
     /// Number of callers' request keys that each namespace may have.
     request_keys_max: Option<u64>,
 }
 
 const KEEP_ENDED_TASKS: &str = "keep_ended_tasks";
 const REQUEST_KEYS_MAX: &str = "request_keys_max";
-/// Receivers of alarms. Addresses of webhooks can contain secrets, so viewers do not see the value.
-pub const ALARM_RECEIVERS_KEY: &str = "alarms";
+/// Key of the default channels.
+pub const NOTIFY: &str = "notify";
 
 /// Returns the keys of all settings: the names of the policies that have a default, and a few others.
 pub fn setting_keys() -> impl Iterator<Item = &'static str> {
     let policies = POLICIES.iter().filter(|policy| policy.built_in_default().is_some());
     policies
         .map(|policy| policy.name)
-        .chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, ALARM_RECEIVERS_KEY])
+        .chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, NOTIFY])
 }
 
 /// Checks the key of a setting.
@@ -72,8 +73,10 @@ impl Config {
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), Rejection> {
         check_setting_key(key)?;
         let invalid = |problem| Rejection::invalid(format!("config.{key}"), problem);
-        if key == ALARM_RECEIVERS_KEY {
-            self.alarms = Some(parse_receivers(text).map_err(invalid)?);
+        if key == NOTIFY {
+            let names: Vec<String> = text.split(',').map(|name| name.trim().to_owned()).collect();
+            crate::channel::check_names(&names).map_err(invalid)?;
+            self.notify = Some(names);
             return Ok(());
         }
         let (setting, example) = match key {
@@ -97,7 +100,7 @@ impl Config {
         match key {
             KEEP_ENDED_TASKS => self.keep_ended_tasks = None,
             REQUEST_KEYS_MAX => self.request_keys_max = None,
-            ALARM_RECEIVERS_KEY => self.alarms = None,
+            NOTIFY => self.notify = None,
             _ => self.policy.unset(key),
         }
     }
@@ -107,8 +110,8 @@ impl Config {
         self.policy.merge(&other.policy);
         self.keep_ended_tasks = other.keep_ended_tasks.or(self.keep_ended_tasks);
         self.request_keys_max = other.request_keys_max.or(self.request_keys_max);
-        if other.alarms.is_some() {
-            self.alarms.clone_from(&other.alarms);
+        if other.notify.is_some() {
+            self.notify.clone_from(&other.notify);
         }
     }
 
@@ -117,16 +120,15 @@ impl Config {
         match key {
             KEEP_ENDED_TASKS => self.keep_ended_tasks.is_some(),
             REQUEST_KEYS_MAX => self.request_keys_max.is_some(),
-            ALARM_RECEIVERS_KEY => self.alarms.is_some(),
+            NOTIFY => self.notify.is_some(),
             _ => self.policy.get(key).is_some(),
         }
     }
 
     /// Returns the value of a setting as text.
     pub fn value(&self, key: &str) -> String {
-        if key == ALARM_RECEIVERS_KEY {
-            let receivers = self.alarm_receivers().iter().map(NotifyTarget::to_string);
-            return receivers.collect::<Vec<_>>().join(",");
+        if key == NOTIFY {
+            return self.default_channels().join(",");
         }
         match PolicyField::from_name(key) {
             Ok(field) => field.format_values(&self.policy_defaults()).concat(),
@@ -152,24 +154,10 @@ impl Config {
         self.request_keys_max.unwrap_or(limits::REQUEST_KEYS_DEFAULT)
     }
 
-    /// Returns the receivers of alarms.
-    pub fn alarm_receivers(&self) -> &[NotifyTarget] {
-        self.alarms.as_deref().unwrap_or_default()
+    /// Returns the channels for alarms, and for the problems of tasks that name none.
+    pub fn default_channels(&self) -> &[String] {
+        self.notify.as_deref().unwrap_or_default()
     }
-}
-
-/// Reads the receivers of alarms, separated by commas.
-fn parse_receivers(text: &str) -> Result<Vec<NotifyTarget>, String> {
-    let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    let receivers = parts.map(str::parse).collect::<Result<Vec<NotifyTarget>, String>>()?;
-    if receivers.is_empty() || receivers.len() > limits::ALARM_RECEIVERS_MAX {
-        let most = limits::ALARM_RECEIVERS_MAX;
-        return Err(format!(
-            "{} receivers; expected 1 to {most}, for example https://example.org/hook,mailto:ann@example.org",
-            receivers.len()
-        ));
-    }
-    Ok(receivers)
 }
 
 #[cfg(test)]
@@ -185,7 +173,7 @@ mod tests {
             ("OVERLAP", Some("overlap")),
             ("sleep_interval", None),
             // A policy without a default.
-            ("notify", None),
+            ("require", None),
             ("", None),
         ] {
             let problem = check_setting_key(key).unwrap_err().to_string();
@@ -239,23 +227,17 @@ mod tests {
     }
 
     #[test]
-    fn alarms_go_to_webhooks_and_mail_addresses() {
+    fn default_receivers_are_names_of_channels() {
         let mut config = Config::default();
-        let text = "https://example.org/hook?a=b,mailto:ann@example.org";
-        config.set(ALARM_RECEIVERS_KEY, &text.replace(',', " , ")).unwrap();
-        assert!(config.is_set(ALARM_RECEIVERS_KEY) && config.value(ALARM_RECEIVERS_KEY) == text);
-        for bad in [
-            "",
-            ",",
-            "ann@example.org",
-            "ftp://x",
-            "http://a,http://b,http://c,http://d,http://e",
-        ] {
-            let problem = config.set(ALARM_RECEIVERS_KEY, bad).unwrap_err().to_string();
-            assert!(problem.starts_with("config.alarms: "), "{problem}");
+        let text = "ops,pager";
+        config.set(NOTIFY, &text.replace(',', " , ")).unwrap();
+        assert!(config.is_set(NOTIFY) && config.value(NOTIFY) == text);
+        for bad in ["", ",", "ann@example.org", "ftp://x", "a,b,c,d,e"] {
+            let problem = config.set(NOTIFY, bad).unwrap_err().to_string();
+            assert!(problem.starts_with("config.notify: "), "{problem}");
         }
-        assert_eq!(config.value(ALARM_RECEIVERS_KEY), text, "bad values change nothing");
-        config.unset(ALARM_RECEIVERS_KEY);
+        assert_eq!(config.value(NOTIFY), text, "bad values change nothing");
+        config.unset(NOTIFY);
         assert_eq!(config, Config::default());
     }
 }

@@ -161,16 +161,16 @@ pub const SOURCE_PROBLEM_CHARS_MAX: usize = 500;
 pub const TASK_CALENDARS_MAX: usize = 8;
 /// Tasks named in the error when a calendar is in use and cannot be deleted.
 pub const CALENDAR_USERS_NAMED_MAX: usize = 5;
-/// Notifications of one task: the policy is copied into its status.
-pub const TASK_NOTIFICATIONS_MAX: usize = 4;
+/// Receivers that a task, a namespace or the cluster names.
+pub const RECEIVERS_MAX: usize = 4;
 /// Longest address of a webhook or of a calendar's source in bytes.
 pub const NOTIFY_URL_BYTES_MAX: usize = 1024;
 /// Age at which a notification is given up.
 pub const NOTICE_AGE_MS_MAX: i64 = 24 * 60 * 60 * 1000;
-/// Receivers of alarms.
-pub const ALARM_RECEIVERS_MAX: usize = 4;
-/// Alarms at a time: one for each member and each kind of problem, and many more.
-pub const ALARMS_MAX: u64 = 200;
+/// Channels of a cluster: a few for each team.
+pub const CHANNELS_MAX: usize = 200;
+/// Problems of one kind in one namespace that the leader may open. Those that `apply` opens are bounded by the number of tasks.
+pub const PROPOSED_PROBLEMS_MAX: usize = 200;
 /// Log entries between two comparisons of the replicas.
 pub const COMPARE_INTERVAL_ENTRIES: u64 = 10_000;
 /// Comparison points that are remembered, so that a member that lags a little has one in common with the others.

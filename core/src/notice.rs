@@ -1,11 +1,11 @@
-//! Notifications that wait to be sent, and alarms.
+//! Notifications that wait to be sent.
 //!
 //! A command that causes a notification stores it in the same step, so it is not lost when the leader changes. The leader sends it, and deletes
 //! it when the receiver has accepted it. After a change of the leader it can be sent again, with the same id.
 
-use crate::ids::{RunId, TaskId};
+use crate::problem::{Problem, ProblemId, Report};
 use crate::run::RunState;
-use crate::task::{NotifyEvent, NotifyTarget};
+use crate::task::NotifyTarget;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -18,20 +18,27 @@ pub struct Notification {
     pub namespace: String,
     /// When it was caused.
     pub at: Timestamp,
-    /// What happened.
+    /// Cause.
     pub event: Event,
+    /// Content.
+    pub report: Report,
 }
 
-/// What a notification reports.
+/// The cause of a notification.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Event {
-    /// A run ended or was lost.
-    Run {
-        /// Event that the receiver asked for.
-        on: NotifyEvent,
-        /// Run.
-        run: RunId,
-        /// State at that time.
+    /// A problem has opened, is still open, or has closed.
+    Problem {
+        /// Problem.
+        id: ProblemId,
+        /// When it opened.
+        since: Timestamp,
+        /// Stage of its life.
+        stage: Stage,
+    },
+    /// A run has ended.
+    End {
+        /// Final state.
         state: RunState,
         /// Explanation of the state.
         reason: String,
@@ -41,42 +48,41 @@ pub enum Event {
         attempts: u32,
         /// Due time.
         scheduled_at: Timestamp,
-        /// When the run ended.
-        ended_at: Option<Timestamp>,
-    },
-    /// Occurrences were missed or skipped.
-    Miss {
-        /// Task.
-        task: TaskId,
-        /// Number of the ledger line.
-        line: u64,
-        /// First occurrence.
-        first: Timestamp,
-        /// Last occurrence.
-        last: Timestamp,
-        /// Number of occurrences.
-        count: u64,
-        /// Reason.
-        reason: String,
-    },
-    /// An alarm was raised, or is over.
-    Alarm {
-        /// Alarm.
-        alarm: Alarm,
-        /// Whether it is over.
-        over: bool,
     },
 }
 
-/// A problem of the cluster that needs an operator.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Alarm {
-    /// Kind and subject, for example `behind:n3`. There is one alarm of a name at a time.
-    pub name: String,
-    /// What is wrong.
-    pub text: String,
-    /// What to do.
-    pub advice: String,
-    /// When it was raised.
-    pub since: Timestamp,
+/// The stages of a problem that its receivers hear of.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Stage {
+    /// It is new to the receiver.
+    Opened,
+    /// It has been open for another day.
+    Reminder,
+    /// It is over.
+    Closed,
+}
+
+impl Stage {
+    /// Returns the word used by webhooks.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Stage::Opened => "opened",
+            Stage::Reminder => "reminder",
+            Stage::Closed => "closed",
+        }
+    }
+}
+
+impl Notification {
+    /// Returns the notification about a stage of a problem.
+    pub fn for_problem(to: &NotifyTarget, problem: &Problem, stage: Stage, at: Timestamp) -> Self {
+        let (id, since) = (problem.id.clone(), problem.since);
+        Self {
+            to: to.clone(),
+            namespace: id.namespace.clone(),
+            at,
+            event: Event::Problem { id, since, stage },
+            report: problem.report.clone(),
+        }
+    }
 }

@@ -12,7 +12,7 @@ mod value;
 
 pub use action::{EncodedAction, ExecutionLocation};
 pub use compile::{catch_panic, compile_schedule};
-pub use notify::{NotifyEvent, NotifyRule, NotifyTarget};
+pub use notify::{NotifyRule, NotifyTarget, check_address, signing_secrets};
 pub use params::{ParamSpec, ParamSpecs, with_param_defaults};
 pub use placement::{ConcurrencyGroup, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};

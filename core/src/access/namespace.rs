@@ -83,6 +83,8 @@ pub struct NamespaceRules {
     pub images: AllowList,
     /// Maximum number of runs that have a slot. The leader assigns no further ones.
     pub running_max: Option<u64>,
+    /// Channels for the problems of tasks that name none. If it is empty, the default channels of the cluster get them.
+    pub notify: Vec<String>,
 }
 
 impl Default for NamespaceRules {
@@ -96,6 +98,7 @@ impl Default for NamespaceRules {
             tasks_max: None,
             images: AllowList::ANY,
             running_max: None,
+            notify: Vec::new(),
         }
     }
 }
@@ -235,6 +238,7 @@ impl NamespaceRules {
 
     /// Checks new rules.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
+        crate::channel::check_names(&self.notify).map_err(|problem| Rejection::invalid("notify", problem))?;
         for (field, list) in [
             ("actions", &self.actions),
             ("users", &self.users),

@@ -101,7 +101,7 @@ impl<V: View> ApplyContext<'_, V> {
         }
         if let Some(reason) = status.fail_reason.clone() {
             status.is_orphan = true;
-            self.record_not_followed(id, status, (self.now(), self.now()), 1, reason);
+            self.record_not_followed(id, status, (self.now(), self.now()), 1, reason)?;
         } else if status.waits_for.is_empty() {
             status.fail_reason = Some("all tasks that it follows have ended".to_owned());
         }
@@ -202,7 +202,8 @@ impl<V: View> ApplyContext<'_, V> {
             self.delete(&Key::Dependent(parent, child));
             new.waits_for.retain(|id| *id != parent);
             if is_lost {
-                self.record_not_followed(child, &mut new, (self.now(), self.now()), 1, reason.clone());
+                new.is_orphan = new.waits_for.is_empty();
+                self.record_not_followed(child, &mut new, (self.now(), self.now()), 1, reason.clone())?;
             }
             if new.waits_for.is_empty() {
                 // Runs that it still has to follow come first; it ends after the last of them.
@@ -255,7 +256,7 @@ impl<V: View> ApplyContext<'_, V> {
             let mut new = old.clone();
             match old.kind {
                 ScheduleKind::Chained if old.waits_on.is_met_by(is_success) => {
-                    self.add_run_to_follow(child, &mut new, run, &input);
+                    self.add_run_to_follow(child, &mut new, run, &input)?;
                 }
                 ScheduleKind::Chained => {
                     let (ended_as, wanted) = (run.state.as_str(), old.waits_on.as_str());

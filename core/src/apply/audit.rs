@@ -105,6 +105,7 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
         (Command::SessionOpen { worker, .. }, Reply::Session { id, bound, .. }) if id.0 == *bound => {
             format!("worker {worker}")
         }
+        (Command::DismissProblem(id), _) => format!("problem {}/{id}", id.namespace),
         (Command::Configure { .. }, _) => "settings".to_owned(),
         (Command::ClearSpool { .. }, _) => "spool".to_owned(),
         (Command::Shutdown { .. } | Command::Start, _) => "scheduler".to_owned(),

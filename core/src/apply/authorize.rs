@@ -8,6 +8,7 @@ use crate::access::{Access, Principal};
 use crate::call::Call;
 use crate::command::{AccessChange, Command, CommandWithOrigin};
 use crate::error::Rejection;
+use crate::problem::Problem;
 use crate::session::NODE_QUEUE;
 use crate::tables::View;
 use std::rc::Rc;
@@ -98,6 +99,9 @@ fn changes_node_queue_task<V: View>(ctx: &ApplyContext<'_, V>, command: &Command
         Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. } => ctx
             .run(*run)
             .and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?)),
+        Command::DismissProblem(id) => Problem::read(&*ctx.staged, id)?
+            .and_then(|problem| problem.report.task)
+            .map_or(Ok(false), of_task),
         command => command
             .task()
             .map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),

@@ -434,13 +434,10 @@ fn mark_run_lost<V: View>(
     }
     ctx.set_run(new.id, Some(old), Some(&new))?;
     super::retry::insert_sorted(&mut status.lost, new.id.number);
-    let shows_health = status.shows_health(old);
-    if shows_health {
-        // So that a later success is notified as a recovery.
+    if status.shows_health(old) {
         status.recent.failing_since.get_or_insert(ctx.now());
-        status.recent.health_run = new.id.number;
+        ctx.record_health(status, &new)?;
     }
-    ctx.notify_of_run(status, &new, shows_health, false);
     status.remove_live_run(new.id.number);
     ctx.release_next_deferred_run(status, new.id.task)?;
     if status.lost.len() > limits::LOST_RUNS_MAX {

@@ -11,6 +11,9 @@ pub(super) fn configure<V: View>(
     set: &Config,
     unset: &[String],
 ) -> Result<Reply, HandlerError> {
+    for channel in set.default_channels() {
+        ctx.require_channel("config.notify", channel)?;
+    }
     let mut config = Config::read(&*ctx.staged)?;
     for key in unset {
         config.unset(key);

@@ -296,7 +296,6 @@ impl<'a, V: View> ApplyContext<'a, V> {
         if missed {
             let line = status.ledger_lines;
             self.emit_effect(LeaderHint::OccurrencesMissed { task, line });
-            self.notify_of_missed_occurrences(task, status, &fact);
         }
         let line = LedgerLine { at: self.now(), fact };
         self.put(&Key::Ledger(task, status.ledger_lines), Kind::LedgerLine, &line);

@@ -105,6 +105,7 @@ fn fire_task<V: View>(
     let is_end = status.kind == ScheduleKind::Chained && status.fail_reason.is_some() && followed.is_none();
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
         ctx.record_missed_occurrences(id, &mut status, missed)?;
+        ctx.report_missed(id, &status, missed)?;
     }
     if let Some(closed) = &item.closed {
         ctx.record_calendar_skipped_occurrences(id, &mut status, closed)?;

@@ -3,6 +3,7 @@
 use super::ctx::ApplyContext;
 use super::runs::NewRun;
 use crate::codec::Kind;
+use crate::command::MissedRange;
 use crate::error::StorageFault;
 use crate::follow::FollowedRun;
 use crate::ids::TaskId;
@@ -45,7 +46,7 @@ impl<V: View> ApplyContext<'_, V> {
         status: &mut TaskStatus,
         run: &Run,
         input: &(String, Vec<u8>),
-    ) {
+    ) -> Result<(), StorageFault> {
         let followed = FollowedRun {
             origin: Some(RunOrigin::After {
                 run: run.id,
@@ -64,13 +65,14 @@ impl<V: View> ApplyContext<'_, V> {
                 "run {} is not followed: {most} others still wait, which is the maximum",
                 run.id
             );
-            self.record_not_followed(id, status, (at, at), 1, reason);
+            self.record_not_followed(id, status, (at, at), 1, reason)?;
         } else {
             self.push_run_to_follow(id, status, &followed);
             if status.next == NextRun::Never {
                 status.next = NextRun::At(followed.ended_at);
             }
         }
+        Ok(())
     }
 
     /// Keeps the result of a parent for the only run of a task. The task fails if its inputs become too large.
@@ -163,12 +165,12 @@ impl<V: View> ApplyContext<'_, V> {
             times.extend(followed.origin.is_some().then(|| followed.follower_scheduled_at()));
         }
         if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
-            self.record_not_followed(id, status, (*first, *last), times.len() as u64, reason.to_owned());
+            self.record_not_followed(id, status, (*first, *last), times.len() as u64, reason.to_owned())?;
         }
         Ok(())
     }
 
-    /// Records a miss of a follower, which its `miss` notifications report.
+    /// Records a miss of a follower, and opens its problem.
     pub(super) fn record_not_followed(
         &mut self,
         id: TaskId,
@@ -176,8 +178,18 @@ impl<V: View> ApplyContext<'_, V> {
         (first, last): (Timestamp, Timestamp),
         count: u64,
         reason: String,
-    ) {
+    ) -> Result<(), StorageFault> {
         status.recent.missed_at = Some(self.now());
+        self.report_missed(
+            id,
+            status,
+            &MissedRange {
+                first,
+                last,
+                count,
+                reason: reason.clone(),
+            },
+        )?;
         let fact = LedgerLineContent::Missed {
             first,
             last,
@@ -185,5 +197,6 @@ impl<V: View> ApplyContext<'_, V> {
             reason,
         };
         self.append_ledger_line(id, status, fact);
+        Ok(())
     }
 }

@@ -181,6 +181,9 @@ impl<V: View> ApplyContext<'_, V> {
         }
         self.update_task_list_indexes(id, old, new);
         self.update_task_count(old, new)?;
+        if let Some(old) = old.filter(|_| new.is_none_or(|new| new.state == TaskState::Terminated)) {
+            self.close_task_problems(id, new.unwrap_or(old))?;
+        }
         let waits = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::Waiting(..))));
         self.meta.waiting = self.meta.waiting + waits(&after) - waits(&before);
         let is_over = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::EndedTask(..))));

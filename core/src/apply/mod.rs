@@ -29,6 +29,7 @@ mod notice;
 mod outcomes;
 mod overlap;
 mod pause;
+mod problems;
 mod requests;
 mod resolve;
 mod retain;
@@ -294,7 +295,8 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         // The entry itself has closed the minute before.
         Command::Beat => Ok(Reply::Done),
         Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
-        Command::Alarms { raised, over } => notice::update_alarms(ctx, raised, over),
+        Command::Problems { open, close, review } => problems::update(ctx, open, close, review),
+        Command::DismissProblem(id) => problems::dismiss(ctx, id),
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
         Command::Restored { message, skipped_ids } => upgrade::mark_restored(ctx, message, *skipped_ids),
         Command::SourceRead {

@@ -69,6 +69,7 @@ impl<V: View> ApplyContext<'_, V> {
             InitialRunState::Deferred => status.deferred.push(id.number),
         }
         self.set_run(id, None, Some(&run))?;
+        self.close_missed_problem(status, &run)?;
         Ok(id)
     }
 
@@ -155,17 +156,16 @@ impl<V: View> ApplyContext<'_, V> {
         new.reason = reason;
         new.ended_at = Some(self.now());
         self.set_run(new.id, Some(old), Some(&new))?;
-        let recovered = status.recent.failing_since.is_some() && state == RunState::Finished;
         let now = self.now();
         let shows_health = status.shows_health(old);
         if shows_health {
             status.recent.record_run_end(state, new.ran_ms, now);
         }
         if shows_health && state != RunState::Terminated {
-            status.recent.health_run = new.id.number;
+            self.record_health(status, &new)?;
         }
         self.meta.minute.count_run_end(state);
-        self.notify_of_run(status, &new, shows_health, recovered);
+        self.notify_of_end(status, &new)?;
         if status.policy.heartbeat_url.is_some() && shows_health {
             self.emit_effect(LeaderHint::Heartbeat {
                 run: new.id,

@@ -31,6 +31,7 @@ pub(super) fn submit<V: View>(
     (spec, policy): (&TaskSpec, &Policy),
     first: NextRun,
 ) -> Result<Reply, HandlerError> {
+    ctx.require_task_channels(policy)?;
     let id = TaskId(ctx.meta.last_task + 1);
     ctx.check_needs(id, (spec, policy), None)?;
     if let Some(name) = &spec.name {

@@ -24,6 +24,7 @@ pub(super) fn update<V: View>(
     (spec, policy): (&TaskSpec, &Policy),
     (next, due): (Option<NextRun>, Option<&DueOccurrences>),
 ) -> Result<Reply, HandlerError> {
+    ctx.require_task_channels(policy)?;
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     let stored = ctx.task(id)?;

@@ -5,6 +5,7 @@ use crate::access::{
     AllowList, EncryptedValue, NamespaceRules, NewToken, Person, Principal, Provider, Refusal, RefusalCounter,
 };
 use crate::call::Call;
+use crate::channel::Format;
 use crate::ids::NodeId;
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
@@ -62,6 +63,24 @@ pub enum AccessChange {
     DeleteSecret {
         /// Namespace.
         namespace: String,
+        /// Name.
+        name: String,
+    },
+    /// Sets a channel.
+    SetChannel {
+        /// Name.
+        name: String,
+        /// Format.
+        format: Format,
+        /// Public part of the address.
+        destination: String,
+        /// Version that the address was encrypted for; rejected if it is not the next one.
+        version: u64,
+        /// Address.
+        address: EncryptedValue,
+    },
+    /// Deletes a channel.
+    DeleteChannel {
         /// Name.
         name: String,
     },
@@ -154,6 +173,8 @@ impl AccessChange {
             AccessChange::DeleteNamespace { .. } => Call::DeleteNamespace,
             AccessChange::SetSecret { .. } => Call::SetSecret,
             AccessChange::DeleteSecret { .. } => Call::DeleteSecret,
+            AccessChange::SetChannel { .. } => Call::SetChannel,
+            AccessChange::DeleteChannel { .. } => Call::DeleteChannel,
             AccessChange::AddKey { .. } => Call::RotateKey,
             AccessChange::KeyStored { .. }
             | AccessChange::SealAgain { .. }
@@ -175,6 +196,9 @@ impl AccessChange {
             }
             (AccessChange::SignOn { person, name, .. }, Reply::AccessToken { id }) => {
                 format!("token {id} {}:{name}, subject {}", person.provider, person.subject)
+            }
+            (AccessChange::SetChannel { name, .. } | AccessChange::DeleteChannel { name }, _) => {
+                format!("channel {name}")
             }
             (AccessChange::SetNamespace { namespace, .. } | AccessChange::DeleteNamespace { namespace }, _) => {
                 format!("namespace {namespace}")

@@ -170,8 +170,10 @@ pub enum Key<'a> {
     Minute(Timestamp),
     /// A notification that waits to be sent.
     Notice(u64),
-    /// An alarm, by name.
-    Alarm(&'a str),
+    /// An open problem, by kind, namespace and subject.
+    Problem(u8, &'a str, &'a str),
+    /// A channel, by name.
+    Channel(&'a str),
 }
 
 /// Returns bytes that sort like the signed number.
@@ -290,7 +292,8 @@ const TAG_PERSON_TOKEN: u8 = 12;
 /// After the two keys that are a single byte, 0 and 1.
 const TAG_MINUTE: u8 = 2;
 const TAG_NOTICE: u8 = 1;
-const TAG_ALARM: u8 = 2;
+const TAG_PROBLEM: u8 = 2;
+const TAG_CHANNEL: u8 = 3;
 
 impl Key<'_> {
     /// Returns the table the key belongs to.
@@ -326,7 +329,7 @@ impl Key<'_> {
             Key::Provider(_) | Key::PersonToken(..) => Table::Access,
             Key::Listed(..) => Table::Lists,
             Key::Minute(_) => Table::Meta,
-            Key::Notice(_) | Key::Alarm(_) => Table::Notices,
+            Key::Notice(_) | Key::Problem(..) | Key::Channel(_) => Table::Notices,
         }
     }
 
@@ -530,7 +533,11 @@ impl Key<'_> {
                 out.push(TAG_NOTICE);
                 out.extend_from_slice(&number.to_be_bytes());
             }
-            Key::Alarm(name) => push_tagged_texts(&mut out, TAG_ALARM, &[name]),
+            Key::Problem(kind, namespace, subject) => {
+                out.push(TAG_PROBLEM);
+                push_tagged_texts(&mut out, kind, &[namespace, subject]);
+            }
+            Key::Channel(name) => push_tagged_texts(&mut out, TAG_CHANNEL, &[name]),
         }
         out
     }
@@ -867,9 +874,24 @@ impl Key<'_> {
         (Key::Notice(first).encode(), vec![TAG_NOTICE + 1])
     }
 
-    /// Returns the range of all alarms.
-    pub fn alarms_range() -> (Vec<u8>, Vec<u8>) {
-        (vec![TAG_ALARM], vec![TAG_ALARM + 1])
+    /// Returns the range of all problems.
+    pub fn all_problems_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_PROBLEM], vec![TAG_PROBLEM + 1])
+    }
+
+    /// Returns the range of the problems of a kind: those of a namespace, or all.
+    pub fn problems_range(kind: u8, namespace: Option<&str>) -> (Vec<u8>, Vec<u8>) {
+        let mut from = vec![TAG_PROBLEM, kind];
+        let Some(namespace) = namespace else {
+            return (from, vec![TAG_PROBLEM, kind + 1]);
+        };
+        push_text(&mut from, namespace);
+        prefix_range(from)
+    }
+
+    /// Returns the range of all channels.
+    pub fn channels_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_CHANNEL], vec![TAG_CHANNEL + 1])
     }
 
     /// Returns the range of all sessions.

@@ -95,7 +95,7 @@ tables! {
     Audit = "audit",
     /// Tasks that need attention, in several lists by time.
     Lists = "lists",
-    /// Notifications that wait to be sent, in order, and alarms by name.
+    /// Notifications that wait to be sent, in order; open problems; channels.
     Notices = "notices",
     /// Earlier definitions of tasks, by task and number.
     Revisions = "revisions",
@@ -234,8 +234,8 @@ pub struct SchedulerMetadata {
     pub notice_head: u64,
     /// Number of the next notification.
     pub notice_tail: u64,
-    /// Alarms in the tables.
-    pub alarms: u64,
+    /// Open problems of each kind.
+    pub problems: [u64; 7],
     /// Feature level that the cluster uses, see [`crate::level`]. 0 before the first leader has set it.
     pub level: u32,
     /// A higher feature level that all members support, and since when.

@@ -1,86 +1,130 @@
-//! Notification settings of a task: events and receivers.
+//! The receivers that a task names.
 
+use crate::channel::{NO_CHANNEL, check_name};
+use crate::limits::NOTIFY_URL_BYTES_MAX;
+use crate::text::{is_http_url, is_mail_address, truncate_for_message};
 use serde::{Deserialize, Serialize};
-
-/// The events of a notification.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum NotifyEvent {
-    /// A run failed, or is LOST: an operator may have to set its outcome.
-    Failure,
-    /// A run finished, the first one after one that failed or was LOST.
-    Recovery,
-    /// Occurrences were missed or skipped: one notification for each such ledger line.
-    Miss,
-    /// A run ended, however.
-    End,
-}
-
-impl NotifyEvent {
-    /// All events, in display order.
-    pub const ALL: [NotifyEvent; 4] = [
-        NotifyEvent::Failure,
-        NotifyEvent::Recovery,
-        NotifyEvent::Miss,
-        NotifyEvent::End,
-    ];
-
-    /// Returns the word used by API, command line and messages.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            NotifyEvent::Failure => "failure",
-            NotifyEvent::Recovery => "recovery",
-            NotifyEvent::Miss => "miss",
-            NotifyEvent::End => "end",
-        }
-    }
-}
-
-/// Receiver of a notification.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum NotifyTarget {
-    /// A POST of JSON.
-    Webhook {
-        /// Absolute `http` or `https` address.
-        url: String,
-    },
-    /// A mail through the relay of the leader's node.
-    Mail {
-        /// The address.
-        to: String,
-    },
-}
+use std::fmt;
+use std::str::FromStr;
 
 /// Maximum number of secrets that sign one webhook: the new and the old one, while they are exchanged.
 const SIGNING_SECRETS_MAX: usize = 2;
 
+/// Receiver of a notification.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum NotifyTarget {
+    /// A [channel](crate::channel), by name.
+    Channel(String),
+    /// An `http`, `https` or `mailto` address. The rules of the task's namespace must allow it.
+    Address(String),
+}
+
 impl NotifyTarget {
-    /// Returns the names of the secrets that sign a webhook. They follow its address, in the part that is never sent:
-    /// `https://example.org/hook#secret=new,old`.
-    ///
-    /// # Errors
-    /// That part has another form.
-    pub fn signing_secrets(&self) -> Result<Vec<&str>, String> {
-        let NotifyTarget::Webhook { url } = self else {
-            return Ok(Vec::new());
-        };
-        let Some((_, part)) = url.split_once('#') else {
-            return Ok(Vec::new());
-        };
-        let names: Vec<&str> = part.strip_prefix("secret=").unwrap_or_default().split(',').collect();
-        if names.len() > SIGNING_SECRETS_MAX || names.contains(&"") {
-            return Err(format!(
-                "{part:?} after # is not secret=NAME, the secret that signs the notification"
-            ));
+    /// Returns the name of the channel, if it is one.
+    pub fn channel(&self) -> Option<&str> {
+        match self {
+            Self::Channel(name) => Some(name),
+            Self::Address(_) => None,
         }
-        Ok(names)
     }
 }
 
-/// A receiver of notifications about a task's runs.
+/// Checks the form of an address.
+///
+/// # Errors
+/// Says what is accepted.
+pub fn check_address(address: &str) -> Result<(), String> {
+    match address.strip_prefix("mailto:") {
+        Some(to) if is_mail_address(to) => Ok(()),
+        Some(to) => Err(format!("{:?} is not a mail address", truncate_for_message(to))),
+        None if is_http_url(address) && address.len() <= NOTIFY_URL_BYTES_MAX => Ok(()),
+        None => Err(format!(
+            "{:?} is not an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes, or mailto:",
+            truncate_for_message(address)
+        )),
+    }
+}
+
+/// Returns the names of the secrets that sign a webhook. They follow its address, in the part that is never sent:
+/// `https://example.org/hook#secret=new,old`.
+///
+/// # Errors
+/// That part has another form.
+pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
+    let Some((_, part)) = address.split_once('#').filter(|_| is_http_url(address)) else {
+        return Ok(Vec::new());
+    };
+    let names: Vec<&str> = part.strip_prefix("secret=").unwrap_or_default().split(',').collect();
+    if names.len() > SIGNING_SECRETS_MAX || names.contains(&"") {
+        return Err(format!(
+            "{part:?} after # is not secret=NAME, the secret that signs the notification"
+        ));
+    }
+    Ok(names)
+}
+
+/// An item of the policy `notify`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NotifyRule {
-    /// Of what.
-    pub on: NotifyEvent,
-    /// Receiver.
-    pub to: NotifyTarget,
+pub enum NotifyRule {
+    /// `TO`: the receiver gets the task's [problems](crate::problem).
+    Problems(NotifyTarget),
+    /// `end=TO`: the receiver gets the end of every run.
+    End(NotifyTarget),
+    /// `none`: the default channels get nothing.
+    NoDefault,
+}
+
+impl NotifyRule {
+    /// Returns the receiver.
+    pub fn target(&self) -> Option<&NotifyTarget> {
+        match self {
+            Self::Problems(to) | Self::End(to) => Some(to),
+            Self::NoDefault => None,
+        }
+    }
+}
+
+impl fmt::Display for NotifyTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Channel(text) | Self::Address(text)) = self;
+        f.write_str(text)
+    }
+}
+
+impl fmt::Display for NotifyRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Problems(to) => write!(f, "{to}"),
+            Self::End(to) => write!(f, "end={to}"),
+            Self::NoDefault => f.write_str(NO_CHANNEL),
+        }
+    }
+}
+
+impl FromStr for NotifyTarget {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if !text.contains([':', '@', '/']) {
+            return check_name(text).map(|()| Self::Channel(text.to_owned()));
+        }
+        check_address(text)?;
+        signing_secrets(text).map(|_| Self::Address(text.to_owned()))
+    }
+}
+
+impl FromStr for NotifyRule {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.split_once('=').filter(|(event, _)| !event.contains(':')) {
+            Some(("end", to)) => to.trim().parse().map(Self::End),
+            Some((event, _)) => Err(format!(
+                "{:?} is not an event: TO alone gets failures, recoveries and other problems, and end=TO gets every run",
+                truncate_for_message(event)
+            )),
+            None if text == NO_CHANNEL => Ok(Self::NoDefault),
+            None => text.parse().map(Self::Problems),
+        }
+    }
 }

@@ -42,6 +42,8 @@ pub struct Policy {
     pub retention: Retention,
     /// Notifications.
     pub notify: Vec<NotifyRule>,
+    /// Number of failed or lost runs in a row that opens a problem.
+    pub alert_after: u32,
     /// Address of a monitoring service that is notified when each run starts and ends. It raises an alarm when a notification is missing.
     pub heartbeat_url: Option<String>,
     /// Maximum number of children that run at once.
@@ -83,6 +85,7 @@ impl Default for Policy {
             time_limit_ms: None,
             retention: Retention::default(),
             notify: Vec::new(),
+            alert_after: 1,
             heartbeat_url: None,
             parallel: None,
             stop_after: None,
@@ -189,8 +192,10 @@ pub static POLICIES: &[PolicyField] = &[
         "Age at which ended runs are deleted"),
     policy!(KEEP_FAILED_FOR "D" "30d" |policy| PolicyValue::Duration(&mut policy.retention.failed_age_ms_max),
         "Age at which failed runs are deleted, if it differs from `policy.keep_for`"),
-    policy!("notify" "EVENT=TO" "failure=mailto:ann@example.org" |policy| PolicyValue::Notify(&mut policy.notify),
-        "Notify an address (https://host/path, mailto:ann@example.org) of an event: failure, recovery, miss, end; may be repeated"),
+    policy!("notify" "TO" "mailto:ann@example.org" |policy| PolicyValue::Notify(&mut policy.notify),
+        "Send problems to this channel (or none) instead of the default ones, or also to this address (https://…, mailto:…); end=TO gets every run; may be repeated"),
+    policy!("alert_after" "N" "3" |policy| PolicyValue::Number(&mut policy.alert_after, 1..=TRIES_MAX),
+        "Number of failed or lost runs in a row that opens a problem"),
     policy!("heartbeat_url" "URL" "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa" |policy| PolicyValue::Url(&mut policy.heartbeat_url),
         "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
 ];

@@ -83,6 +83,8 @@ pub struct RecentActivity {
     pub missed_at: Option<Timestamp>,
     /// Time of the first of the newest consecutive runs that failed or have an unknown outcome. Cancelled runs do not count.
     pub failing_since: Option<Timestamp>,
+    /// Number of these runs.
+    pub failures: u32,
     /// Number of the run that last finished, failed or was lost, and showed the health of its task; 0 before the first.
     pub health_run: u64,
     /// Usual duration of runs that finish: a moving average, in milliseconds.

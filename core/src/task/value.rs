@@ -1,16 +1,13 @@
 //! Values of policies, and how they are read and written as text.
 
-use super::{
-    ConcurrencyGroup, DeliveryGuarantee, MissedRunPolicy, NotifyEvent, NotifyRule, NotifyTarget, OverlapPolicy,
-    PolicyValueKind,
-};
+use super::{ConcurrencyGroup, DeliveryGuarantee, MissedRunPolicy, NotifyRule, OverlapPolicy, PolicyValueKind};
 use crate::lease;
 use crate::limits::{
     CATCH_UP_MAX, CHILDREN_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NEEDS_MAX, NOTIFY_URL_BYTES_MAX,
-    TASK_NOTIFICATIONS_MAX,
+    RECEIVERS_MAX,
 };
 use crate::schedule::{format_duration, parse_duration};
-use crate::text::{is_http_url, is_mail_address, is_valid_name, truncate_for_message};
+use crate::text::{is_http_url, is_valid_name, truncate_for_message};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
@@ -190,9 +187,9 @@ impl PolicyValue<'_> {
             }
             PolicyValue::Notify(list) => {
                 list.push(text.parse()?);
-                if list.len() > TASK_NOTIFICATIONS_MAX {
+                if list.len() > RECEIVERS_MAX {
                     return Err(format!(
-                        "{} given, at most {TASK_NOTIFICATIONS_MAX}; a mailing list reaches more",
+                        "{} given, at most {RECEIVERS_MAX}; a mailing list reaches more",
                         list.len()
                     ));
                 }
@@ -264,59 +261,4 @@ fn parse_keyword<T: Keyword>(text: &str) -> Result<T, String> {
         let known: Vec<&str> = T::ALL.iter().map(|row| row.1).collect();
         format!("{:?} is not one of {}", truncate_for_message(text), known.join(", "))
     })
-}
-
-/// `EVENT=TO`.
-impl std::fmt::Display for NotifyRule {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}={}", self.on.as_str(), self.to)
-    }
-}
-
-impl std::fmt::Display for NotifyTarget {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            NotifyTarget::Webhook { url } => f.write_str(url),
-            NotifyTarget::Mail { to } => write!(f, "mailto:{to}"),
-        }
-    }
-}
-
-impl FromStr for NotifyRule {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (event, to) = text.split_once('=').unwrap_or((text, ""));
-        let on = NotifyEvent::ALL.into_iter().find(|on| on.as_str() == event.trim());
-        let events = NotifyEvent::ALL.map(NotifyEvent::as_str).join(", ");
-        let on = on.filter(|_| !to.is_empty());
-        let on = on.ok_or_else(|| {
-            format!(
-                "{:?} is not EVENT=TO with an event of {events}",
-                truncate_for_message(text)
-            )
-        })?;
-        Ok(Self { on, to: to.parse()? })
-    }
-}
-
-impl FromStr for NotifyTarget {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let to = text.trim();
-        match to.strip_prefix("mailto:") {
-            Some(address) if is_mail_address(address) => Ok(Self::Mail { to: address.to_owned() }),
-            Some(address) => Err(format!("{:?} is not a mail address", truncate_for_message(address))),
-            None if is_http_url(to) && to.len() <= NOTIFY_URL_BYTES_MAX => {
-                let to = Self::Webhook { url: to.to_owned() };
-                to.signing_secrets()?;
-                Ok(to)
-            }
-            None => Err(format!(
-                "{:?} is not an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes, or mailto:",
-                truncate_for_message(to)
-            )),
-        }
-    }
 }

@@ -2,6 +2,7 @@
 
 mod add_key;
 mod calls_refused;
+mod channel;
 mod create_token;
 mod enter;
 mod key_stored;
@@ -44,6 +45,14 @@ pub(super) fn apply_change<V: View>(
             hosts,
         } => secret::set(ctx, (namespace, name), *version, value, hosts),
         AccessChange::DeleteSecret { namespace, name } => secret::delete(ctx, namespace, name),
+        AccessChange::SetChannel {
+            name,
+            format,
+            destination,
+            version,
+            address,
+        } => channel::set(ctx, (name, *format, destination), *version, address),
+        AccessChange::DeleteChannel { name } => channel::delete(ctx, name),
         AccessChange::AddKey {
             fingerprint,
             alone,

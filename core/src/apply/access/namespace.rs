@@ -17,6 +17,9 @@ pub(super) fn set<V: View>(
 ) -> Result<Reply, HandlerError> {
     validate::validate_name("namespace", name)?;
     rules.validate()?;
+    for channel in &rules.notify {
+        ctx.require_channel("notify", channel)?;
+    }
     let old: Option<Namespace> = ctx.get(&Key::Namespace(name), Kind::Namespace)?;
     let actual = old.as_ref().map_or(0, |old| old.generation);
     if let Some(expected) = generation.filter(|expected| *expected != actual) {

@@ -1,6 +1,6 @@
 //! Sets and deletes secrets.
 
-use crate::access::{AllowList, EncryptedValue, Provider, Secret};
+use crate::access::{AllowList, EncryptedValue, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
@@ -18,6 +18,17 @@ pub(super) fn set<V: View>(
     validate::validate_name("namespace", namespace)?;
     validate::validate_name("name", name)?;
     hosts.check("hosts")?;
+    store(ctx, (namespace, name), version, value, hosts)
+}
+
+/// Sets a secret, also in a namespace that the cluster reserves for itself.
+pub(super) fn store<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    (namespace, name): (&str, &str),
+    version: u64,
+    value: &EncryptedValue,
+    hosts: &AllowList,
+) -> Result<Reply, HandlerError> {
     check_size(value)?;
     let key = Key::Secret(namespace, name);
     let old: Option<Secret> = ctx.get(&key, Kind::Secret)?;
@@ -52,8 +63,18 @@ pub(super) fn delete<V: View>(
     namespace: &str,
     name: &str,
 ) -> Result<Reply, HandlerError> {
+    validate::validate_name("namespace", namespace)?;
+    remove(ctx, namespace, name)
+}
+
+/// Deletes a secret, also in a namespace that the cluster reserves for itself.
+pub(super) fn remove<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    namespace: &str,
+    name: &str,
+) -> Result<Reply, HandlerError> {
     let key = Key::Secret(namespace, name);
-    if namespace == Provider::SECRET_NAMESPACE || ctx.get::<Secret>(&key, Kind::Secret)?.is_none() {
+    if ctx.get::<Secret>(&key, Kind::Secret)?.is_none() {
         return Err(secret_not_found(namespace, name));
     }
     ctx.delete(&key);

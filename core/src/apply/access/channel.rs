@@ -1,0 +1,109 @@
+//! Sets and deletes channels, and checks references to them.
+
+use super::secret;
+use crate::access::{AllowList, EncryptedValue, Namespace};
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
+use crate::codec::Kind;
+use crate::command::Reply;
+use crate::config::Config;
+use crate::error::Rejection;
+use crate::limits::{CHANNELS_MAX, NAMESPACES_MAX};
+use crate::problem::{ProblemId, ProblemKind};
+use crate::tables::{Key, Table, View, decode_namespace, decode_record};
+use crate::task::{NotifyRule, NotifyTarget, Policy};
+use crate::text::closest_match;
+
+pub(super) fn set<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    (name, format, destination): (&str, Format, &str),
+    version: u64,
+    address: &EncryptedValue,
+) -> Result<Reply, HandlerError> {
+    check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
+    let all = Channel::read_all(&*ctx.staged)?;
+    if all.len() >= CHANNELS_MAX && all.iter().all(|channel| channel.name != name) {
+        return Err(Rejection::invalid(
+            "name",
+            format!("there are {CHANNELS_MAX} channels, which is the maximum"),
+        )
+        .into());
+    }
+    let channel = Channel {
+        name: name.to_owned(),
+        format,
+        destination: destination.to_owned(),
+        changed_at: ctx.now(),
+    };
+    ctx.put(&Key::Channel(name), Kind::Channel, &channel);
+    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), |_| {
+        "was set again.".to_owned()
+    })?;
+    secret::store(ctx, (ADDRESS_NAMESPACE, name), version, address, &AllowList::ANY)
+}
+
+/// Deletes a channel, unless it is a default. Tasks that name it fall back to the defaults.
+pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<Reply, HandlerError> {
+    check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
+    let what = format!("channel {name:?}");
+    if Channel::read(&*ctx.staged, name)?.is_none() {
+        return Err(Rejection::not_found(what).into());
+    }
+    if Config::read(&*ctx.staged)?
+        .default_channels()
+        .iter()
+        .any(|used| used == name)
+    {
+        return Err(Rejection::wrong_state(what, "a default of the cluster", "change the setting notify first").into());
+    }
+    let (from, to) = Key::namespaces_range();
+    for (key, value) in ctx.staged.scan(Table::Access, &from, &to, NAMESPACES_MAX as usize)? {
+        let namespace: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value)?;
+        if namespace.rules.notify.iter().any(|used| used == name) {
+            let state = format!(
+                "a default of namespace {:?}",
+                decode_namespace(&key).unwrap_or_default()
+            );
+            return Err(Rejection::wrong_state(what, state, "change its rule notify first").into());
+        }
+    }
+    ctx.delete(&Key::Channel(name));
+    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), |_| {
+        "was deleted.".to_owned()
+    })?;
+    secret::remove(ctx, ADDRESS_NAMESPACE, name)
+}
+
+impl<V: View> ApplyContext<'_, V> {
+    /// Returns the channel that a field names, or rejects the field.
+    pub(in crate::apply) fn require_channel(&self, field: &str, name: &str) -> Result<Channel, HandlerError> {
+        if let Some(channel) = Channel::read(&*self.staged, name)? {
+            return Ok(channel);
+        }
+        let all = Channel::read_all(&*self.staged)?;
+        let names: Vec<&str> = all.iter().map(|channel| channel.name.as_str()).collect();
+        let advice = match closest_match(name, &names) {
+            Some(meant) => format!("did you mean {meant:?}?"),
+            None => "create it with `schedcli channel set`".to_owned(),
+        };
+        Err(Rejection::invalid(field, format!("channel {name:?} does not exist; {advice}")).into())
+    }
+
+    /// Rejects a task whose notifications would reach no channel.
+    pub(in crate::apply) fn require_task_channels(&self, policy: &Policy) -> Result<(), HandlerError> {
+        for rule in &policy.notify {
+            let Some(name) = rule.target().and_then(NotifyTarget::channel) else {
+                continue;
+            };
+            let format = self.require_channel("policy.notify", name)?.format;
+            if format.tracks_incidents() && matches!(rule, NotifyRule::End(_)) {
+                let problem = format!(
+                    "channel {name:?} has the format {}, which takes only problems",
+                    format.as_str()
+                );
+                return Err(Rejection::invalid("policy.notify", problem).into());
+            }
+        }
+        Ok(())
+    }
+}

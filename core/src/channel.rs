@@ -1,0 +1,160 @@
+//! Channels: named receivers of notifications, for the whole cluster.
+//!
+//! The address of a channel is enough to post to it. So it is stored as a [secret](crate::access::Secret), and follows changes of the
+//! cluster key like all others.
+
+use crate::access::NamespaceRules;
+use crate::codec::Kind;
+use crate::config::Config;
+use crate::error::StorageFault;
+use crate::limits::{CHANNELS_MAX, RECEIVERS_MAX};
+use crate::tables::{Key, Table, View, decode_record, read_record};
+use crate::text::truncate_for_message;
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::str::FromStr;
+
+/// Namespace of the secrets that hold addresses. It is not a valid name, so no task and no call on secrets reaches it.
+pub const ADDRESS_NAMESPACE: &str = " channels";
+/// The word for "no channel".
+pub const NO_CHANNEL: &str = "none";
+const NAME_BYTES_MAX: usize = 64;
+
+/// The form of the messages that a receiver understands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Format {
+    /// JSON for programs, with the headers of Standard Webhooks.
+    Webhook,
+    /// An incoming webhook of Slack or Mattermost.
+    Slack,
+    /// A webhook of Discord.
+    Discord,
+    /// A workflow of Microsoft Teams.
+    Teams,
+    /// A topic of ntfy.
+    Ntfy,
+    /// The Events API v2 of PagerDuty.
+    PagerDuty,
+    /// The API v2 of Prometheus Alertmanager.
+    Alertmanager,
+    /// A mail through the relay of the leader's node.
+    Mail,
+}
+
+impl Format {
+    /// All formats.
+    pub const ALL: [Self; 8] = [
+        Self::Webhook,
+        Self::Slack,
+        Self::Discord,
+        Self::Teams,
+        Self::Ntfy,
+        Self::PagerDuty,
+        Self::Alertmanager,
+        Self::Mail,
+    ];
+
+    /// Returns the word used by API and command line.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Webhook => "webhook",
+            Self::Slack => "slack",
+            Self::Discord => "discord",
+            Self::Teams => "teams",
+            Self::Ntfy => "ntfy",
+            Self::PagerDuty => "pagerduty",
+            Self::Alertmanager => "alertmanager",
+            Self::Mail => "mail",
+        }
+    }
+
+    /// Whether the receiver keeps incidents, which open and close. It has no use for the end of a run.
+    pub fn tracks_incidents(self) -> bool {
+        matches!(self, Self::PagerDuty | Self::Alertmanager)
+    }
+}
+
+impl FromStr for Format {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let known = Self::ALL.map(Self::as_str).join(", ");
+        let found = Self::ALL.into_iter().find(|format| format.as_str() == text);
+        found.ok_or_else(|| format!("{:?} is not one of {known}", truncate_for_message(text)))
+    }
+}
+
+/// The record of a channel.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Channel {
+    /// Name.
+    pub name: String,
+    /// Format.
+    pub format: Format,
+    /// The public part of the address: scheme, host and port, or `mailto:` with the recipient.
+    pub destination: String,
+    /// Time of the last change.
+    pub changed_at: Timestamp,
+}
+
+impl Channel {
+    /// Reads a channel.
+    ///
+    /// # Errors
+    /// The tables cannot be read.
+    pub fn read(view: &impl View, name: &str) -> Result<Option<Self>, StorageFault> {
+        read_record(view, &Key::Channel(name), Kind::Channel)
+    }
+
+    /// Reads all channels, by name.
+    ///
+    /// # Errors
+    /// The tables cannot be read.
+    pub fn read_all(view: &impl View) -> Result<Vec<Self>, StorageFault> {
+        let (from, to) = Key::channels_range();
+        let pairs = view.scan(Table::Notices, &from, &to, CHANNELS_MAX)?;
+        pairs
+            .iter()
+            .map(|(key, value)| decode_record(Table::Notices, key, Kind::Channel, value))
+            .collect()
+    }
+}
+
+/// Checks the name of a channel. It cannot be mistaken for an address, or for a list.
+///
+/// # Errors
+/// Says what is accepted.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_plain = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) && name != NO_CHANNEL {
+        return Ok(());
+    }
+    let name = truncate_for_message(name);
+    Err(format!(
+        "{name:?} is not the name of a channel: 1 to {NAME_BYTES_MAX} letters, digits, - and _, other than {NO_CHANNEL}"
+    ))
+}
+
+/// Checks the default channels of the cluster or of a namespace.
+pub(crate) fn check_names(names: &[String]) -> Result<(), String> {
+    if names.len() > RECEIVERS_MAX {
+        return Err(format!("{} channels, at most {RECEIVERS_MAX}", names.len()));
+    }
+    names.iter().try_for_each(|name| check_name(name))
+}
+
+/// Returns the channels for tasks that name none: those of their namespace, or else of the cluster. Alarms have an empty namespace.
+pub(crate) fn default_channels(view: &impl View, namespace: &str) -> Result<Vec<String>, StorageFault> {
+    let mut names = match namespace {
+        "" => Vec::new(),
+        _ => NamespaceRules::read(view, namespace)?.notify,
+    };
+    if names.is_empty() {
+        names = Config::read(view)?.default_channels().to_vec();
+    }
+    names.sort();
+    names.dedup();
+    Ok(names)
+}

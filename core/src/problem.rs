@@ -1,0 +1,397 @@
+//! Problems: the one list of what needs attention. Front ends, metrics and [channels](crate::channel) all show it.
+//!
+//! `apply` opens and closes the problems that follow from the end of a run or a missed occurrence, in the same step. The leader looks for
+//! those that depend on time or on connections, and proposes them. A receiver hears of a problem when it opens, each day, and when it closes.
+
+use crate::channel::{Channel, default_channels};
+use crate::codec::Kind;
+use crate::error::StorageFault;
+use crate::hash::stable_hash;
+use crate::ids::{RunId, TaskId};
+use crate::session::ACTION_KIND_QUEUE_PREFIX;
+use crate::tables::{Key, Table, View, decode_record, read_record};
+use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, Task, TaskStatus};
+use crate::text::is_safe_to_display;
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+const HOUR_MS: i64 = 3_600_000;
+/// Time between two messages about a problem that stays open.
+const REMINDER_INTERVAL_MS: i64 = 24 * HOUR_MS;
+/// Output in a report: enough for the end of a stack trace, and half of what the strictest chat accepts.
+const OUTPUT_BYTES_MAX: usize = 1000;
+const OUTPUT_LINES_MAX: usize = 10;
+
+/// The kinds of problems, worst first. The numbers are part of the disk format.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[repr(u8)]
+pub enum ProblemKind {
+    /// An alarm: the scheduler itself needs an operator.
+    Cluster,
+    /// A receiver does not accept its notifications.
+    Undelivered,
+    /// The runs of a task fail or are lost.
+    Failing,
+    /// No connected worker can take a run.
+    Waiting,
+    /// Occurrences of a task were missed.
+    Missed,
+    /// A run takes much longer than usual.
+    Slow,
+    /// Tasks of a queue that run once have failed.
+    Queue,
+}
+
+impl ProblemKind {
+    /// All kinds.
+    pub const ALL: [Self; 7] = [
+        Self::Cluster,
+        Self::Undelivered,
+        Self::Failing,
+        Self::Waiting,
+        Self::Missed,
+        Self::Slow,
+        Self::Queue,
+    ];
+    /// The kinds that the leader observes. They close only when their cause ends, so they cannot be dismissed.
+    pub const OBSERVED: [Self; 3] = [Self::Cluster, Self::Waiting, Self::Slow];
+
+    /// Returns the word used by API, command line, metrics and messages.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Undelivered => "undelivered",
+            Self::Failing => "failing",
+            Self::Waiting => "waiting",
+            Self::Missed => "missed",
+            Self::Slow => "slow",
+            Self::Queue => "queue",
+        }
+    }
+}
+
+/// The identity of a problem. It is written `KIND:SUBJECT`, within its namespace.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct ProblemId {
+    /// Kind.
+    pub kind: ProblemKind,
+    /// Namespace; empty for alarms and channels.
+    pub namespace: String,
+    /// Task id, queue, receiver, or the name of an alarm such as `behind:n3`.
+    pub subject: String,
+}
+
+impl ProblemId {
+    /// Returns the id with these parts.
+    pub fn new(kind: ProblemKind, namespace: &str, subject: impl ToString) -> Self {
+        Self {
+            kind,
+            namespace: namespace.to_owned(),
+            subject: subject.to_string(),
+        }
+    }
+
+    /// Reads `KIND:SUBJECT`.
+    pub fn parse(namespace: &str, text: &str) -> Option<Self> {
+        let (kind, subject) = text.split_once(':')?;
+        let kind = ProblemKind::ALL.into_iter().find(|known| known.as_str() == kind)?;
+        (!subject.contains(char::is_control)).then(|| Self::new(kind, namespace, subject))
+    }
+
+    /// Returns the id for a task. The tasks of a [`TaskStatus::shared_queue`] have one in common, as far as their receivers are the same.
+    pub fn for_task(kind: ProblemKind, task: TaskId, status: &TaskStatus) -> Self {
+        let Some(queue) = status.shared_queue() else {
+            return Self::new(kind, &status.namespace, task);
+        };
+        let own = status
+            .policy
+            .notify
+            .iter()
+            .filter(|rule| !matches!(rule, NotifyRule::End(_)));
+        let own: Vec<String> = own.map(NotifyRule::to_string).collect();
+        let subject = format!("{queue}-{:08x}", stable_hash(own.join(" ").as_bytes()) as u32);
+        let kind = if kind == ProblemKind::Waiting {
+            kind
+        } else {
+            ProblemKind::Queue
+        };
+        Self::new(kind, &status.namespace, subject)
+    }
+
+    /// Returns the id for a receiver that does not accept the notifications of a namespace.
+    pub fn for_receiver(namespace: &str, to: &NotifyTarget) -> Self {
+        match to {
+            NotifyTarget::Channel(name) => Self::new(ProblemKind::Undelivered, "", name),
+            // The address is a secret.
+            NotifyTarget::Address(address) => {
+                let subject = format!("{:016x}", stable_hash(address.as_bytes()));
+                Self::new(ProblemKind::Undelivered, namespace, subject)
+            }
+        }
+    }
+
+    /// Returns the key of the record.
+    pub fn key(&self) -> Key<'_> {
+        Key::Problem(self.kind as u8, &self.namespace, &self.subject)
+    }
+}
+
+impl fmt::Display for ProblemId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.kind.as_str(), self.subject)
+    }
+}
+
+impl TaskStatus {
+    /// Returns the queue whose problem the task shares: an application submits thousands of tasks that run once, and they fail together.
+    /// Tasks without a queue that run once and have no name share the empty one.
+    pub fn shared_queue(&self) -> Option<&str> {
+        let queue = self
+            .queue
+            .as_deref()
+            .filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
+        queue
+            .or((!self.is_named).then_some(""))
+            .filter(|_| self.kind == ScheduleKind::OneShot)
+    }
+}
+
+/// What has happened, for people. It is complete without the task and the run, which may be deleted before it is read.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// The task, queue or receiver in words; empty for an alarm.
+    pub name: String,
+    /// Text that follows the name. Its instants are in RFC 3339.
+    pub text: String,
+    /// What to do.
+    pub advice: String,
+    /// Last lines of the run's output.
+    pub output: String,
+    /// Task.
+    pub task: Option<TaskId>,
+    /// Run.
+    pub run: Option<RunId>,
+    /// First and last missed occurrence, if a backfill can make up for them.
+    pub missed: Option<(Timestamp, Timestamp)>,
+}
+
+impl Report {
+    /// Returns a report about a task.
+    ///
+    /// # Errors
+    /// The tables cannot be read.
+    pub fn for_task(view: &impl View, id: TaskId, text: String) -> Result<Self, StorageFault> {
+        let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
+        let name = task
+            .and_then(|task| task.spec.name)
+            .unwrap_or_else(|| format!("task {id}"));
+        Ok(Self {
+            name,
+            text,
+            task: Some(id),
+            ..Self::default()
+        })
+    }
+
+    /// Returns name and text.
+    pub fn sentence(&self) -> String {
+        format!("{} {}", self.name, self.text).trim_start().to_owned()
+    }
+
+    /// Returns the report that closes the problem of this one.
+    #[must_use]
+    pub fn into_closing(self, text: String) -> Self {
+        Self {
+            name: self.name,
+            text,
+            task: self.task,
+            ..Self::default()
+        }
+    }
+}
+
+/// Returns the last lines of an output, as a terminal would show them, without colours.
+pub(crate) fn last_lines(output: &[u8]) -> String {
+    let output = output.trim_ascii_end();
+    let text = String::from_utf8_lossy(&output[output.len().saturating_sub(OUTPUT_BYTES_MAX)..]);
+    let clean = |line: &str| {
+        let mut parts = line.rsplit('\r').next().unwrap_or_default().split("\u{1b}[");
+        let first = parts.next();
+        let rest = parts.map(|part| part.split_once(|c| ('@'..='~').contains(&c)).unwrap_or_default().1);
+        let shown = first.into_iter().chain(rest).flat_map(str::chars);
+        shown
+            .filter(|c| *c == '\t' || is_safe_to_display(*c))
+            .collect::<String>()
+    };
+    let lines: Vec<String> = text.lines().map(clean).filter(|line| !line.trim().is_empty()).collect();
+    lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..].join("\n")
+}
+
+/// An open problem.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Problem {
+    /// Identity.
+    pub id: ProblemId,
+    /// Newest report.
+    pub report: Report,
+    /// Number of reports since it opened.
+    pub reports: u64,
+    /// When it opened.
+    pub since: Timestamp,
+    /// Time of the newest report.
+    pub reported_at: Timestamp,
+    /// Receivers that have got it, and will get its end.
+    pub receivers: Vec<NotifyTarget>,
+    /// When a receiver last got it.
+    pub announced_at: Timestamp,
+}
+
+/// The messages that are due about an open problem.
+pub(crate) struct Announcement {
+    /// All present receivers.
+    pub(crate) receivers: Vec<NotifyTarget>,
+    /// Receivers that do not know the problem, or have a new address.
+    pub(crate) new: Vec<NotifyTarget>,
+    /// Whether the others get a reminder.
+    pub(crate) is_reminder: bool,
+}
+
+impl Problem {
+    /// Returns a problem that no receiver has got yet.
+    pub fn new(id: ProblemId, report: Report, since: Timestamp) -> Self {
+        Self {
+            id,
+            report,
+            reports: 1,
+            since,
+            reported_at: since,
+            receivers: Vec::new(),
+            announced_at: since,
+        }
+    }
+
+    /// Reads an open problem.
+    ///
+    /// # Errors
+    /// The tables cannot be read.
+    pub fn read(view: &impl View, id: &ProblemId) -> Result<Option<Self>, StorageFault> {
+        read_record(view, &id.key(), Kind::Problem)
+    }
+
+    /// Reads the first problems in a range of keys.
+    ///
+    /// # Errors
+    /// The tables cannot be read.
+    pub fn scan(view: &impl View, (from, to): (Vec<u8>, Vec<u8>), limit: usize) -> Result<Vec<Self>, StorageFault> {
+        let pairs = view.scan(Table::Notices, &from, &to, limit)?;
+        pairs
+            .iter()
+            .map(|(key, value)| decode_record(Table::Notices, key, Kind::Problem, value))
+            .collect()
+    }
+
+    /// Whether a review would close the problem, or send a message about it.
+    ///
+    /// # Errors
+    /// The tables cannot be read.
+    pub fn needs_review(&self, view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
+        let due = self.due_announcement(view, now)?;
+        Ok(self.is_quiet(now) || due.is_reminder || !due.new.is_empty() || due.receivers != self.receivers)
+    }
+
+    /// Returns how long the problem stays open without a report, if no success can be expected to close it.
+    pub(crate) fn quiet_ms(&self) -> Option<i64> {
+        match self.id.kind {
+            ProblemKind::Queue => Some(HOUR_MS),
+            ProblemKind::Undelivered if !self.id.namespace.is_empty() => Some(2 * REMINDER_INTERVAL_MS),
+            _ => None,
+        }
+    }
+
+    /// Differences of times count in both directions, here and below: the clock may have been set back.
+    pub(crate) fn is_quiet(&self, now: Timestamp) -> bool {
+        self.quiet_ms()
+            .is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
+    }
+
+    pub(crate) fn due_announcement(&self, view: &impl View, now: Timestamp) -> Result<Announcement, StorageFault> {
+        let namespace = &self.id.namespace;
+        let mut receivers = match self.report.task {
+            None => find_receivers(view, namespace, &[])?,
+            Some(task) => match read_record::<TaskStatus>(view, &Key::Status(task), Kind::TaskStatus)? {
+                Some(status) => find_receivers(view, namespace, &status.policy.notify)?,
+                None => self.receivers.clone(),
+            },
+        };
+        receivers.retain(|to| ProblemId::for_receiver(namespace, to) != self.id);
+        let mut new = Vec::new();
+        for to in &receivers {
+            let channel = to
+                .channel()
+                .map(|name| Channel::read(view, name))
+                .transpose()?
+                .flatten();
+            let has_changed =
+                channel.is_some_and(|channel| self.announced_at < channel.changed_at && channel.changed_at <= now);
+            if has_changed || !self.receivers.contains(to) {
+                new.push(to.clone());
+            }
+        }
+        let is_reminder = !receivers.is_empty() && now.millis_since(self.announced_at).abs() >= REMINDER_INTERVAL_MS;
+        Ok(Announcement {
+            receivers,
+            new,
+            is_reminder,
+        })
+    }
+}
+
+/// Returns the receivers of the problems of a task with these rules.
+///
+/// The task's channels replace the default ones, unless they were deleted. Its addresses do not: an imported `MAILTO` must not keep the
+/// task out of the chat.
+///
+/// # Errors
+/// The tables cannot be read.
+pub fn find_receivers(
+    view: &impl View,
+    namespace: &str,
+    rules: &[NotifyRule],
+) -> Result<Vec<NotifyTarget>, StorageFault> {
+    let mut receivers = Vec::new();
+    for rule in rules {
+        match rule {
+            NotifyRule::Problems(NotifyTarget::Channel(name)) if Channel::read(view, name)?.is_none() => {}
+            NotifyRule::Problems(to) if !receivers.contains(to) => receivers.push(to.clone()),
+            _ => {}
+        }
+    }
+    if !rules.contains(&NotifyRule::NoDefault) && receivers.iter().all(|to| to.channel().is_none()) {
+        receivers.extend(
+            default_channels(view, namespace)?
+                .into_iter()
+                .map(NotifyTarget::Channel),
+        );
+    }
+    Ok(receivers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_lines_are_plain_and_bounded() {
+        for (output, expected) in [
+            ("", ""),
+            ("a\r\n\n\tb\r\n\n", "a\n\tb"),
+            ("10 %\r50 %\rdisk full\n", "disk full"),
+            ("\u{1b}[1;31mred\u{1b}[0m \u{7}\u{202e}x\u{1b}[", "red x"),
+            ("0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n10", "1\n2\n3\n4\n5\n6\n7\n8\n9\n10"),
+        ] {
+            assert_eq!(last_lines(output.as_bytes()), expected);
+        }
+        assert_eq!(last_lines(&[b'x'; 5000]).len(), OUTPUT_BYTES_MAX);
+    }
+}
