@@ -3,9 +3,11 @@
 use sched_core::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Rights, Role, TokenExchangeTerms};
 use sched_core::calendar::CalendarSpec;
 use sched_core::call::Call;
+use sched_core::channel::Format;
 use sched_core::command::{AccessChange, LostRunOutcome};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
+use sched_core::problem::{ProblemId, ProblemKind};
 use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 use sched_core::{Command, NodeId, RunId, TaskId, Timestamp};
@@ -113,6 +115,19 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             hosts: AllowList::ANY,
         }),
         Call::DeleteSecret => access(AccessChange::DeleteSecret { namespace, name }),
+        Call::SetChannel => access(AccessChange::SetChannel {
+            name,
+            format: Format::Slack,
+            destination: String::new(),
+            version: 1,
+            address: EncryptedValue {
+                epoch: 0,
+                salt: [0; 16],
+                ciphertext: Vec::new(),
+            },
+        }),
+        Call::DeleteChannel => access(AccessChange::DeleteChannel { name }),
+        Call::DismissProblem => Command::DismissProblem(ProblemId::new(ProblemKind::Failing, &namespace, 1)),
         Call::ClearSpool => Command::ClearSpool { upto: 0 },
         Call::Shutdown => Command::Shutdown { message: String::new() },
         Call::Start => Command::Start,
@@ -189,6 +204,8 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         | Call::ListGroups
         | Call::ListRevisions
         | Call::ListOutcomes
+        | Call::ListChannels
+        | Call::TestChannel
         | Call::Watch
         | Call::ShowSpool
         | Call::GetConfig

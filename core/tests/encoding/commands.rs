@@ -256,9 +256,11 @@ pub(super) fn commands() -> Vec<Command> {
         },
         Command::Beat,
         Command::NoticesDone { numbers: vec![1, 2] },
-        Command::Alarms {
-            raised: vec![alarm()],
-            over: vec!["quorum".into()],
+        Command::DismissProblem(problem().id),
+        Command::Problems {
+            open: vec![(problem().id, problem().report)],
+            close: vec![problem().id],
+            review: vec![problem().id],
         },
         Command::Upgrade { level: 2, now: true },
         Command::Restored {
@@ -317,6 +319,14 @@ fn changes() -> Vec<AccessChange> {
             value: sealed_value(),
             hosts: AllowList::ANY,
         },
+        AccessChange::SetChannel {
+            name: "ops".into(),
+            format: sched_core::channel::Format::Slack,
+            destination: "https://x".into(),
+            version: 1,
+            address: sealed_value(),
+        },
+        AccessChange::DeleteChannel { name: "ops".into() },
         AccessChange::DeleteSecret {
             namespace: namespace.clone(),
             name: name.clone(),

@@ -17,6 +17,7 @@ use sched_core::access::{
     TokenExchangeTerms,
 };
 use sched_core::call::Call;
+use sched_core::channel::{Channel, Format};
 use sched_core::children::{Child, Children};
 use sched_core::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::command::{
@@ -26,7 +27,8 @@ use sched_core::command::{
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::minute::MinuteTotals;
-use sched_core::notice::{Alarm, Event, Notification};
+use sched_core::notice::{Event, Notification};
+use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
 use sched_core::run::{
     Attempt, AttemptEnd, LedgerLine, LedgerLineContent, Need, ResourceUsage, Run, RunOrigin, RunResult, RunState,
     Verdict,
@@ -35,8 +37,8 @@ use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, Required
 use sched_core::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
 use sched_core::tables::{AuditLogPosition, BacklogPeriod, ClockReset, GroupCapacity, SchedulerMetadata};
 use sched_core::task::{
-    DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyEvent, NotifyTarget, OccurrenceOutcome,
-    OutcomeHistory, Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
+    DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyTarget, OccurrenceOutcome, OutcomeHistory,
+    Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
 };
 use sched_core::trace::TraceContext;
 use sched_core::{
@@ -84,7 +86,7 @@ fn spec() -> TaskSpec {
         ("group", "g:2"),
         ("require", "gpu=yes"),
         ("prefer", "zone=x"),
-        ("notify", "failure=http://x"),
+        ("notify", "http://x"),
         ("notify", "end=mailto:a@b"),
         ("heartbeat_url", "https://hc.example.org/ping/5"),
     ];
@@ -208,6 +210,7 @@ fn recent_activity() -> RecentActivity {
         failed_at: Some(t(2)),
         missed_at: Some(t(3)),
         failing_since: Some(t(4)),
+        failures: 2,
         health_run: 2,
         usual_ms: Some(5),
     }
@@ -339,12 +342,19 @@ const AUDIT: AuditLogPosition = AuditLogPosition {
     hash: [9; 32],
 };
 
-fn alarm() -> Alarm {
-    Alarm {
-        name: "behind:n3".into(),
+fn problem() -> Problem {
+    let report = Report {
+        name: "n".into(),
         text: "t".into(),
         advice: "a".into(),
-        since: t(4),
+        output: "o".into(),
+        task: Some(RUN.task),
+        run: Some(RUN),
+        missed: Some((t(1), t(2))),
+    };
+    Problem {
+        receivers: vec![NotifyTarget::Channel("ops".into())],
+        ..Problem::new(ProblemId::new(ProblemKind::Missed, "shop", 7), report, t(4))
     }
 }
 
@@ -399,6 +409,7 @@ fn rules() -> NamespaceRules {
         tasks_max: Some(100),
         images: AllowList::from_names(["ghcr.io/acme/"]),
         running_max: Some(8),
+        notify: vec!["ops".into()],
     }
 }
 
@@ -592,24 +603,29 @@ fn encodings_match_the_golden_files() {
         note: "disk".into(),
     };
     assert_golden(Kind::Drained, &drained);
-    let event = Event::Run {
-        on: NotifyEvent::Failure,
-        run: RUN,
+    let event = Event::End {
         state: RunState::Failed,
         reason: "r".into(),
         exit_code: Some(1),
         attempts: 2,
         scheduled_at: t(1),
-        ended_at: Some(t(2)),
     };
     let notice = Notification {
-        to: NotifyTarget::Webhook { url: "http://x".into() },
+        to: NotifyTarget::Address("http://x".into()),
+        report: problem().report,
         namespace: "default".into(),
         at: t(3),
         event,
     };
     assert_golden(Kind::Notice, &notice);
-    assert_golden(Kind::Alarm, &alarm());
+    assert_golden(Kind::Problem, &problem());
+    let channel = Channel {
+        name: "ops".into(),
+        format: Format::Ntfy,
+        destination: "https://x".into(),
+        changed_at: t(5),
+    };
+    assert_golden(Kind::Channel, &channel);
 }
 
 #[test]

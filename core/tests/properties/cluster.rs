@@ -11,7 +11,7 @@ use sched_core::codec::{self, Kind as Record};
 use sched_core::command::{DueOccurrences, FireItem, LeaderHint, MissedRange, SpoolAction, SpoolOp};
 use sched_core::explain::{NextOccurrenceFacts, explain_task};
 use sched_core::ids::TaskRef;
-use sched_core::notice::{Event, Notification};
+use sched_core::notice::{Event, Notification, Stage};
 use sched_core::outcomes::outcome_at;
 use sched_core::plan::{self, WorkerRequirements};
 use sched_core::revisions::read_revisions;
@@ -20,7 +20,7 @@ use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Sche
 use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry};
 use sched_core::task::{
-    NextRun, NotifyEvent, OccurrenceOutcome, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec, TaskStatus,
+    NextRun, OccurrenceOutcome, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec, TaskStatus,
     compile_schedule,
 };
 use sched_core::validate::validate_task_spec;
@@ -177,12 +177,11 @@ impl Records {
         let runs = self.all::<Run>(Table::Runs, everything(), Record::Run);
         let notifications = self.all::<Notification>(Table::Notices, Key::notices_range_from(0), Record::Notice);
         let event = |(_, notification): (_, Notification)| match notification.event {
-            Event::Run {
-                on: NotifyEvent::Recovery,
-                run,
+            Event::Problem {
+                id,
+                stage: Stage::Closed,
                 ..
-            } => Some((run.task.0, "recovery")),
-            Event::Miss { task, .. } => Some((task.0, "miss")),
+            } if notification.report.text.starts_with("has recovered") => Some((id.subject.parse().ok()?, "recovery")),
             _ => None,
         };
         State {

@@ -39,18 +39,11 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
     ("parallel", &["1", "2"]),
     ("stop_after", &["1", "2"]),
     ("keep_finished", &["0", "2"]),
+    ("alert_after", &["1", "2"]),
     ("keep_failed", &["0", "2"]),
     ("keep_for", &["2s", "3u"]),
     ("keep_failed_for", &["2s", "6u"]),
-    (
-        "notify",
-        &[
-            "recovery=http://h/",
-            "miss=http://h/",
-            "failure=http://h/",
-            "end=http://h/",
-        ],
-    ),
+    ("notify", &["http://h/", "none", "end=http://h/"]),
     ("heartbeat_url", &["http://h/"]),
     ("needs", &["#0,#3", "#0", "#1", "#0,#1", "#0,#1,#4", "#1,#2,#4"]),
 ];

@@ -66,6 +66,7 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
                 actions: parse_allow_list(line, "actions"),
                 tasks_max: line.number("tasks_max"),
                 running_max: line.number("running_max"),
+                notify: Vec::from_iter(line.options.get("notify").map(|name| (*name).to_owned())),
                 ..NamespaceRules::default()
             }),
             generation: line.number("gen"),
@@ -83,6 +84,14 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
                 hosts: parse_allow_list(line, "hosts"),
             }
         }
+        "channel" => AccessChange::SetChannel {
+            name: word(0).into(),
+            format: word(1).parse().expect("a format"),
+            destination: String::new(),
+            version: line.number("version").unwrap_or(1),
+            address: sealed_value(line),
+        },
+        "delete-channel" => AccessChange::DeleteChannel { name: word(0).into() },
         "delete-secret" => {
             let (namespace, name) = parse_secret_name(word(0));
             AccessChange::DeleteSecret { namespace, name }

@@ -4,6 +4,7 @@
 
 mod access;
 mod needs;
+mod problems;
 mod recent;
 mod show;
 mod words;
@@ -106,6 +107,7 @@ impl ScriptRunner {
                 "explain" => self.explain(&mut out, line.plain[0]),
                 "access" => access::show(&self.tables, &mut out),
                 "audit" => access::show_audit(&self.tables, &mut out),
+                "problems" => problems::show(&self.tables, &mut out),
                 "lists" => recent::show(&self.tables, &mut out),
                 "outcomes" => recent::show_outcomes(&self.tables, &mut out, line.plain[0]),
                 "minutes" => recent::show_minutes(&self.tables, &mut out),
@@ -299,6 +301,10 @@ impl ScriptRunner {
                 due: due_occurrences(line),
             },
             "update" => update(line, word(0), generation),
+            "review" => problems::plan_review(&self.tables, self.now),
+            "dismiss" => {
+                Command::DismissProblem(sched_core::problem::ProblemId::parse("default", word(0)).expect("an id"))
+            }
             "configure" => configure(line),
             "delete-history" => Command::DeleteHistory {
                 task: nth_task(),

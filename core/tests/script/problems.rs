@@ -1,0 +1,40 @@
+//! Problems and notifications in scripts.
+
+use sched_core::codec::{Kind, decode};
+use sched_core::notice::{Event, Notification};
+use sched_core::problem::Problem;
+use sched_core::tables::{Key, MemTables, Table, View};
+use sched_core::time::rewrite_instants;
+use sched_core::{Command, Timestamp};
+use std::fmt::Write;
+
+fn open_problems(tables: &MemTables) -> Vec<Problem> {
+    Problem::scan(tables, Key::all_problems_range(), usize::MAX).expect("readable")
+}
+
+/// Shows all notifications about problems so far, and the open problems.
+pub(super) fn show(tables: &MemTables, out: &mut String) {
+    let short = |text: String| rewrite_instants(&text, |at| at.as_millis().to_string());
+    let (from, to) = Key::notices_range_from(0);
+    for (_, value) in tables.scan(Table::Notices, &from, &to, usize::MAX).expect("readable") {
+        let Notification { to, event, report, .. } = decode(Kind::Notice, &value).expect("a notification");
+        if let Event::Problem { stage, .. } = event {
+            let _ = writeln!(out, "  to {to}, {}: {}", stage.as_str(), short(report.sentence()));
+        }
+    }
+    for problem in open_problems(tables) {
+        let _ = writeln!(out, "  open {}: {}", problem.id, short(problem.report.sentence()));
+    }
+}
+
+/// Returns the review that the leader would propose.
+pub(super) fn plan_review(tables: &MemTables, now: Timestamp) -> Command {
+    let due = open_problems(tables)
+        .into_iter()
+        .filter(|problem| problem.needs_review(tables, now).expect("readable"));
+    Command::Problems {
+        open: Vec::new(),
+        close: Vec::new(),
+        review: due.map(|problem| problem.id).collect(),
+    }
+}
