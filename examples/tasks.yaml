@@ -20,7 +20,7 @@
     tries: 3
     retry_delay: 5m
     time_limit: 2h
-    # notify: "failure=mailto:ops@example.org"   # needs a mail server: schednode run --smtp-relay HOST:PORT
+    # notify: "mailto:ops@example.org"   # needs a mail server: schednode run --smtp-relay HOST:PORT
 
 # Deletes backups older than 14 days, after each successful backup.
 - name: delete-old-backups

@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .skip_debug([
             ".sched.worker.v1.Run",
             ".sched.v1.SetSecretRequest",
+            ".sched.v1.SetChannelRequest",
             ".sched.v1.BackupRequest",
             ".sched.v1.SetProviderRequest",
         ])

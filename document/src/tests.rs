@@ -97,7 +97,7 @@ policy:
   keep_failed: 6
   keep_for: 2d
   keep_failed_for: 3d
-  notify: [failure=https://example.org/hook, end=mailto:ann@example.org]
+  notify: [https://example.org/hook, end=mailto:ann@example.org]
 late_ok: true
 request_id: r-1
 "#;
@@ -392,7 +392,7 @@ fn task_errors_name_the_field() {
         assert_refused(&text, &format!("schedule.{field}"), part);
     }
     for (policy, field, part) in [
-        ("notify: always=https://x", "notify", "failure=mailto:ann@example.org"),
+        ("notify: always=https://x", "notify", "mailto:ann@example.org"),
         ("notify: 'end=mailto:ann'", "notify", "ann@example.org"),
         ("missed: 'all:x'", "missed", "all:N"),
         ("retry_factor: 0.5", "retry_factor", "1 to 100"),

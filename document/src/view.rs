@@ -6,6 +6,7 @@
 
 mod access;
 mod action;
+mod alerts;
 mod calendar;
 mod change;
 mod cluster;
@@ -20,6 +21,7 @@ mod workers;
 
 pub use access::{AuditLineView, ClusterKeyView, NamespaceView, SecretView, TokenView, TrustView};
 pub use action::{format_action, shell_quote};
+pub use alerts::{ChannelTestView, ChannelView, ProblemView};
 pub use calendar::{
     CalendarSummary, CalendarView, ChangedCalendarView, IntervalView, SourceView, format_epoch_day, parse_epoch_day,
 };
@@ -128,9 +130,4 @@ pub fn format_run_id(run: v1::RunId) -> String {
 /// Writes an amount of memory: `1.5 MiB`.
 pub fn format_memory(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1_u32 << 20))
-}
-
-/// Whether a run takes much longer than is usual for its task: twice as long, and at least 30 s more.
-pub fn is_much_longer_than_usual(ran_ms: u64, usual_ms: u64) -> bool {
-    ran_ms > usual_ms.saturating_mul(2).max(usual_ms.saturating_add(30_000))
 }

@@ -157,7 +157,7 @@ impl JobDraft {
 
     /// Sends a mail to an address when a run fails.
     pub(crate) fn mail_on_failure(&mut self, to: &str) {
-        if self.policy.add("notify", &format!("failure=mailto:{to}")).is_err() {
+        if self.policy.add("notify", &format!("mailto:{to}")).is_err() {
             self.left_out.push(format!("mail to {to:?}"));
         }
     }

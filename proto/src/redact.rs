@@ -31,7 +31,7 @@ pub fn redact(task: &mut v1::TaskSpec) {
 /// Hides the address of a webhook or heartbeat, which is enough to use it. Mail addresses stay.
 fn redact_address(policy: &mut v1::Param) {
     let address = match policy.key.as_str() {
-        "notify" => policy.value.split_once('=').map_or("", |(_, address)| address),
+        "notify" => policy.value.strip_prefix("end=").unwrap_or(&policy.value),
         "heartbeat_url" => policy.value.as_str(),
         _ => return,
     };
@@ -267,7 +267,7 @@ mod tests {
                 "action.kubernetes: the Job is hidden",
             ),
             (
-                policy("notify", "failure=https://example.org/hook"),
+                policy("notify", "https://example.org/hook"),
                 "policy.notify: the address is hidden",
             ),
             (

@@ -36,6 +36,14 @@ impl fmt::Debug for v1::SetSecretRequest {
     }
 }
 
+impl fmt::Debug for v1::SetChannelRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SetChannelRequest")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
 impl fmt::Debug for v1::BackupRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BackupRequest")

@@ -58,6 +58,7 @@ class Rules:
     tasks_max: Optional[int] = None
     images: Names = None
     running_max: Optional[int] = None
+    notify: "tuple[str, ...]" = ()
 
 
 @dataclass(frozen=True)
@@ -179,6 +180,7 @@ class Access:
             mail_domains=_allowed(rules.mail_domains),
             tasks_max=rules.tasks_max,
             running_max=rules.running_max,
+            notify=rules.notify,
             images=_allowed(rules.images),
         )
         self._client._change("SetNamespace", pb.SetNamespaceRequest(name=name, rules=wire))

@@ -70,6 +70,8 @@ pub struct NamespaceView {
     pub mail_domains: Option<Vec<String>>,
     pub tasks_max: Option<u64>,
     pub running_max: Option<u64>,
+    /// Channels for tasks that name none; empty for the cluster's.
+    pub notify: Vec<String>,
     pub images: Option<Vec<String>>,
     pub generation: u64,
 }
@@ -85,6 +87,7 @@ impl From<v1::Namespace> for NamespaceView {
             mail_domains: allowed_names(rules.mail_domains),
             tasks_max: rules.tasks_max,
             running_max: rules.running_max,
+            notify: rules.notify,
             images: allowed_names(rules.images),
             generation: namespace.generation,
         }

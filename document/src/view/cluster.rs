@@ -1,6 +1,6 @@
 //! The cluster as a whole.
 
-use super::{Instant, State, format_instant, strip_enum_prefix};
+use super::{Instant, ProblemView, State, format_instant, strip_enum_prefix};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -11,8 +11,10 @@ pub struct StatusView {
     /// `RUNNING`, `SHUTDOWN`, or `NO QUORUM` when no majority confirms anything: then no task is started.
     pub state: String,
     pub shutdown_message: Option<String>,
-    /// What is wrong with the scheduler itself, worst first; empty if it is healthy.
-    pub problems: Vec<String>,
+    /// Open problems, the worst kind first, and at most 100 of each; empty if all is well.
+    pub problems: Vec<ProblemView>,
+    /// Number of further problems.
+    pub problems_omitted: u64,
     /// A node's id.
     pub leader: Option<String>,
     pub term: u64,
@@ -146,6 +148,7 @@ impl StatusView {
             tasks: _,
             state_unix_ms: _,
             problems,
+            problems_omitted,
             replica: _,
         } = reply;
         let counted = |number: u64| (!counts_hidden).then_some(number);
@@ -160,7 +163,8 @@ impl StatusView {
             },
             shutdown_message: Some(shutdown_message).filter(|message| !message.is_empty()),
             leader: leader.map(|leader| leader.to_string()),
-            problems,
+            problems: problems.into_iter().map(ProblemView::from).collect(),
+            problems_omitted,
             term,
             nodes: nodes.into_iter().map(NodeView::new).collect(),
             spooled: counted(spooled),

@@ -183,7 +183,6 @@ impl TaskView {
             missed_at_unix_ms: _,
             failing_since_unix_ms: _,
             usual_ms: _,
-            last_failure: _,
             next_needs: _,
         } = task;
 

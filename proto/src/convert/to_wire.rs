@@ -286,7 +286,6 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         failing_since_unix_ms: status.failing_since().map(Timestamp::as_millis),
         usual_ms: status.recent.usual_ms,
         // Only some lists have it.
-        last_failure: None,
     }
 }
 
