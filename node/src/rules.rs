@@ -19,10 +19,11 @@ pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Polic
     redact::check_not_redacted(&action, &spec.policy)?;
     params::check_declarations(spec)?;
     with_action_summary(&action, |activity| rules.check(&spec.namespace, activity))?;
-    // The recipients of the cluster's default are not the caller's choice.
-    let stated = spec.policy.get("notify").and(Some(&policy.notify));
-    let mut stated = stated.into_iter().flatten();
-    stated.try_for_each(|notify| check_recipient(rules, &notify.to))?;
+    for rule in &policy.notify {
+        if let Some(NotifyTarget::Address(address)) = rule.target() {
+            check_recipient(rules, address)?;
+        }
+    }
     policy.heartbeat_url.iter().try_for_each(|url| check_url(rules, url))
 }
 
@@ -30,10 +31,10 @@ pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Polic
 ///
 /// # Errors
 /// Names the rule, and what it allows.
-pub(crate) fn check_recipient(rules: &NamespaceRules, to: &NotifyTarget) -> Result<(), Rejection> {
-    match to {
-        NotifyTarget::Webhook { url } => check_url(rules, url),
-        NotifyTarget::Mail { to } => rules.check_recipient(to),
+pub(crate) fn check_recipient(rules: &NamespaceRules, address: &str) -> Result<(), Rejection> {
+    match address.strip_prefix("mailto:") {
+        Some(to) => rules.check_recipient(to),
+        None => check_url(rules, address),
     }
 }
 

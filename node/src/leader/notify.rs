@@ -1,93 +1,116 @@
-//! Notifications about runs, and alarms, by webhook and mail.
+//! Sends notifications to channels and addresses.
 //!
-//! `apply` stores each notification together with the change that causes it. This duty sends them, and deletes those that were accepted. So none is
-//! lost when the leader changes, and one whose answer was lost is sent again under the same key. A receiver that does not answer is asked less
-//! and less often. After a day, or when it refuses, the notification is given up.
+//! `apply` stores each notification together with the change that causes it. This duty gathers them into messages ([`lanes`]), sends those
+//! in turn ([`Outbox`]), and deletes what was accepted. So none is lost when the leader changes, and one whose answer was lost is sent
+//! again. A receiver that does not answer is asked less and less often. After a day, or when it refuses, the message is given up. Such a
+//! receiver is a problem of its own.
 
-mod notice;
+mod endpoint;
+mod formats;
+mod lanes;
+mod message;
 mod sender;
 mod signature;
 
+pub(crate) use endpoint::Endpoint;
+pub(crate) use sender::check_relay;
+
 use super::outbox::{Outbox, OutboxLimits, Route};
-use super::{LeaderTerm, RETRY_DELAY};
-use crate::shared::{SharedNodeState, StopOnFault};
+use super::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::shares::Holder;
 use crate::state;
-use notice::{Notice, direct_alarm_notice, read_notice, read_notice_page};
-use sched_core::StorageFault;
-use sched_core::access::NamespaceRules;
+use lanes::{Batch, Lanes, Way};
+use message::Message;
+use sched_core::channel::{ADDRESS_NAMESPACE, Channel, Format};
+use sched_core::codec::Kind;
 use sched_core::command::{Command, CommandWithOrigin};
-use sched_core::config::Config;
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
-use sched_core::notice::Alarm;
-use sched_core::tables::View;
+use sched_core::notice::{Event, Notification, Stage};
+use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+use sched_core::tables::{Key, Table, View, decode_notice, decode_record, read_record};
+use sched_core::task::NotifyTarget;
+use sched_core::{StorageFault, TaskId, Timestamp};
 use sender::{SendOutcome, Sender};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Delay after the first attempt. Each further delay is three times as long, up to [`RETRY_DELAY_MAX`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Longest delay between two attempts.
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// Longest delay between two attempts. It is short, because newer problems wait behind the message.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
+/// Failed attempts after which a receiver is a problem: 40 s, longer than its restart.
+const TRIES_UNTIL_PROBLEM: u32 = 5;
+/// Time without a failure after which the accepted end of a run closes that problem. A receiver may refuse only some runs.
+const CALM_MS: i64 = 10 * 60_000;
 /// Those beyond `waiting` are dropped: their receivers have not answered for very long.
 const LIMITS: OutboxLimits = OutboxLimits {
     waiting: 50_000,
     in_flight: 32,
     in_flight_per_host: 4,
 };
+/// Notifications read at once.
+const NOTICES_PER_PAGE: usize = 1024;
 /// Notifications deleted at once: more than a few log entries create.
 const DELETED_PER_ROUND_MAX: usize = 32 * ITEMS_PER_COMMAND_MAX;
-
-/// A notification that waits for its next attempt. Its content is in the tables.
-struct PendingNotice {
-    number: u64,
-    route: Route,
-    /// Failed attempts of this leader.
-    tries: u32,
-    /// Earliest time of the next attempt.
-    not_before: Option<Instant>,
-}
+/// Interval at which Alertmanager gets the open problems again. It resolves those that are not repeated, and a restart forgets them.
+pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// Problems of each kind that are repeated.
+const REPEATED_PER_KIND_MAX: usize = 2000;
 
 /// Sends notifications until the term ends.
 pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let sender = Arc::new(Sender::new(&shared));
-    let (mut queue, mut in_flight, mut done) = (Outbox::new(LIMITS), JoinSet::new(), Vec::new());
-    let (mut next, mut arrived) = (0, Vec::new());
+    let (mut lanes, mut outbox, mut in_flight) = (Lanes::new(LIMITS.waiting), Outbox::new(LIMITS), JoinSet::new());
+    let (mut next, mut repeat_at) = (0, Instant::now());
+    let (mut done, mut finished, mut again) = (Vec::new(), Vec::new(), Vec::new());
     loop {
-        read_new_notices(&shared.replica.view(), &mut next, &mut arrived).or_stop();
-        for dropped in arrived.drain(..).filter_map(|new| queue.push(new.route, new)) {
-            let problem = "it was dropped, because too many of its namespace were waiting";
-            *term.last_undelivered_notice() = Some((Instant::now(), problem.to_owned()));
-            shared.counters.notices_dropped.add(1);
-            done.push(dropped.number);
-        }
         if !done.is_empty() {
             done = delete_notices(&shared, done).await;
         }
-        let now = Instant::now();
-        while let Some((waiting, places)) = queue.take(|waiting| waiting.not_before.is_none_or(|at| at <= now)) {
-            let view = shared.replica.view();
-            let Some(notice) = read_notice(&view, waiting.number).or_stop() else {
-                continue;
-            };
-            let rules = rules_for_notice(&view, &notice).or_stop();
-            let sender = sender.clone();
-            let secrets = signature::load_signing_secrets(&shared, &view, &notice).or_stop();
+        // A lane continues only after the deletion, so that a new leader repeats at most its last message.
+        if done.is_empty() {
+            finished.drain(..).for_each(|lane| lanes.finish(lane));
+        }
+        let (now, deleted_later) = (Instant::now(), done.len());
+        for (way, number) in read_work(&shared.replica.view(), &mut next, now >= repeat_at).or_stop() {
+            done.extend(lanes.push(way, number, now));
+        }
+        if now >= repeat_at {
+            repeat_at = now + REPEAT_INTERVAL;
+        }
+        for dropped in again
+            .drain(..)
+            .chain(lanes.take_due(now))
+            .filter_map(|batch: Batch| outbox.push(batch.way.route, batch))
+        {
+            finished.push(dropped.way.lane);
+            done.extend(dropped.numbers);
+        }
+        shared.counters.notices_dropped.add((done.len() - deleted_later) as u64);
+        while let Some((mut batch, places)) = outbox.take(|batch| batch.not_before <= now) {
+            let (shared, sender) = (shared.clone(), sender.clone());
             in_flight.spawn(async move {
-                let sent = sender.send(&notice, &rules, secrets).await;
+                let is_done = deliver(&shared, &sender, &mut batch).await;
                 drop(places);
-                (waiting, notice, sent)
+                (batch, is_done)
             });
         }
-        let due = queue.sendable().filter_map(|waiting| waiting.not_before).min();
+        let due = outbox
+            .sendable()
+            .map(|batch| batch.not_before)
+            .chain(lanes.next_due())
+            .fold(repeat_at, Instant::min);
         let mut ended = None;
         tokio::select! {
             () = term.notify.notified() => {}
             Some(first) = in_flight.join_next() => ended = Some(first),
-            () = sleep_until_due(due) => {}
+            () = sleep_until(due) => {}
             // What was sent must be deleted, even if nothing else happens.
-            () = tokio::time::sleep(RETRY_DELAY), if !done.is_empty() => {}
+            () = sleep(RETRY_DELAY), if !done.is_empty() => {}
         }
         // All that have ended share one deletion.
         for ended in ended
@@ -95,73 +118,283 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             .chain(std::iter::from_fn(|| in_flight.try_join_next()))
         {
             match ended {
-                Ok((waiting, notice, sent)) => {
-                    done.extend(handle_send_outcome(
-                        (&shared, &term),
-                        &mut arrived,
-                        waiting,
-                        &notice,
-                        sent,
-                    ));
+                Ok((batch, true)) => {
+                    finished.push(batch.way.lane);
+                    done.extend(batch.numbers);
                 }
-                // A bug. The other duties continue, and the next leader sends this notification again.
+                Ok((batch, false)) => again.push(batch),
+                // A bug. The other lanes continue, and the next leader sends this message again.
                 Err(e) => tracing::error!(error = %e, "notification task failed"),
             }
         }
     }
 }
 
-/// Sends an alarm from this node, without the cluster. Returns whether all receivers got it.
-pub(super) async fn send_alarm_directly(shared: &SharedNodeState, alarm: &Alarm, over: bool) -> bool {
-    let receivers = Config::read(&shared.replica.view())
-        .or_stop()
-        .alarm_receivers()
-        .to_vec();
-    let (sender, rules) = (Sender::new(shared), NamespaceRules::default());
-    let mut all = true;
-    for to in receivers {
-        let notice = direct_alarm_notice(to, alarm, over);
-        let secrets = signature::load_signing_secrets(shared, &shared.replica.view(), &notice).or_stop();
-        match sender.send(&notice, &rules, secrets).await {
-            SendOutcome::Taken => shared.counters.notices_sent.add(1),
-            SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {
-                tracing::warn!(key = notice.key, problem, "alarm not sent");
-                all = false;
-            }
+/// Reads the notifications from the number `next` on, and advances it. A repetition for Alertmanager has no number. There is no work before
+/// a restored cluster is started.
+fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Way, Option<u64>)>, StorageFault> {
+    let (meta, mut work) = (state::read_counters_and_flags(view)?, Vec::new());
+    if meta.restored_from.is_some() {
+        return Ok(work);
+    }
+    while *next < meta.notice_tail {
+        let (from, to) = Key::notices_range_from(meta.notice_head.max(*next));
+        *next = meta.notice_tail;
+        for (key, value) in view.scan(Table::Notices, &from, &to, NOTICES_PER_PAGE)? {
+            let notice: Notification = decode_record(Table::Notices, &key, Kind::Notice, &value)?;
+            let number =
+                decode_notice(&key).ok_or_else(|| StorageFault::Inconsistent("key of a notification".into()))?;
+            let ended_task = notice.report.task.filter(|_| matches!(notice.event, Event::End { .. }));
+            work.push((find_way(view, notice.to, notice.namespace, ended_task)?, Some(number)));
+            *next = number + 1;
         }
     }
-    all
+    if repeats {
+        for channel in Channel::read_all(view)?
+            .into_iter()
+            .filter(|channel| channel.format == Format::Alertmanager)
+        {
+            work.push((
+                find_way(view, NotifyTarget::Channel(channel.name), String::new(), None)?,
+                None,
+            ));
+        }
+    }
+    Ok(work)
 }
 
-async fn sleep_until_due(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
+/// Decides which notifications keep their order and share messages. `ended_task` is set for the end of a run.
+fn find_way(
+    view: &impl View,
+    to: NotifyTarget,
+    namespace: String,
+    ended_task: Option<TaskId>,
+) -> Result<Way, StorageFault> {
+    let found = match &to {
+        NotifyTarget::Channel(name) => Channel::read(view, name)?.map(|channel| (channel.format, channel.destination)),
+        NotifyTarget::Address(address) => Endpoint::parse_own(address)
+            .ok()
+            .map(|to| (to.format, to.destination())),
+    };
+    let (format, destination) = found.unwrap_or((Format::Webhook, String::new()));
+    let is_alarm = namespace.is_empty();
+    let (scope, sender) = match (ended_task, format) {
+        (Some(task), _) => (format!("task {task}"), namespace.as_str()),
+        // Each of its messages has the whole state.
+        (_, Format::Alertmanager) => ("all".to_owned(), ""),
+        // A channel's problems share messages across namespaces, so they wait for the share of none.
+        _ if to.channel().is_some() && !is_alarm && format != Format::PagerDuty => {
+            ("all".to_owned(), ADDRESS_NAMESPACE)
+        }
+        _ => (format!("namespace {namespace}"), namespace.as_str()),
+    };
+    Ok(Way {
+        lane: Holder::from_name(&format!("{to} {scope}")),
+        route: Route::new(sender, &destination),
+        gathers: !is_alarm,
+        is_end: ended_task.is_some(),
+        items_max: if ended_task.is_some() {
+            1
+        } else {
+            formats::items_max(format)
+        },
+        to,
+        namespace,
+    })
+}
+
+/// Makes one attempt. Returns whether the batch is done, or else sets the time of the next attempt.
+async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Batch) -> bool {
+    let (node, way, numbers) = (shared.clone(), batch.way.clone(), batch.numbers.clone());
+    let composed = offload(move || compose(&node, &way, &numbers)).await;
+    // A panic is logged.
+    let Ok(Some((composed, newest))) = composed else {
+        return true;
+    };
+    let outcome = match composed {
+        Ok((endpoint, messages)) => sender.send_all(&endpoint, &messages).await,
+        // A new leader may still lack the key for the address of a channel.
+        Err(problem) if batch.way.to.channel().is_some() => SendOutcome::Later(problem),
+        Err(problem) => SendOutcome::Refused(problem),
+    };
+    batch.tries += 1;
+    let (count, tries) = (batch.numbers.len() as u64, batch.tries);
+    let receiver = describe_receiver(&batch.way.to);
+    let (is_done, failure) = match outcome {
+        SendOutcome::Taken(_) => {
+            shared.counters.notices_sent.add(count);
+            (true, None)
+        }
+        SendOutcome::Later(problem) if shared.clock.now().millis_since(newest) < NOTICE_AGE_MS_MAX => {
+            tracing::info!(receiver, tries, problem, "notification failed, will retry");
+            batch.not_before = Instant::now() + retry_delay(tries);
+            if tries < TRIES_UNTIL_PROBLEM {
+                return false;
+            }
+            (false, Some(problem))
+        }
+        SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {
+            shared.counters.notices_failed.add(count);
+            tracing::warn!(receiver, tries, problem, "notification given up");
+            (true, Some(problem))
+        }
+    };
+    let calm_ms = if batch.way.is_end { CALM_MS } else { 0 };
+    record_receiver(shared, (&batch.way.namespace, &batch.way.to), failure, calm_ms).await;
+    is_done
+}
+
+/// An endpoint with its messages, or why nothing can be sent.
+type Composed = Result<(Endpoint, Vec<Message>), String>;
+
+/// Reads a batch, and the time of its newest notification. Returns `None` if there is nothing to send.
+fn compose(shared: &SharedNodeState, way: &Way, numbers: &[u64]) -> Option<(Composed, Timestamp)> {
+    let (view, now) = (shared.replica.view(), shared.clock.now());
+    let format = match way.to.channel() {
+        // A deleted channel gets nothing more.
+        Some(name) => Channel::read(&view, name).or_stop()?.format,
+        None => Format::Webhook,
+    };
+    let read = |number: &u64| read_record(&view, &Key::Notice(*number), Kind::Notice).or_stop();
+    let mut notices: Vec<Notification> = numbers.iter().filter_map(read).collect();
+    let newest = notices.last().map_or(now, |notice| notice.at);
+    if format.tracks_incidents() && notices.iter().any(|notice| matches!(notice.event, Event::End { .. })) {
+        return Some((
+            Err("its format takes only problems, but a task sends it the end of each run".to_owned()),
+            newest,
+        ));
+    }
+    if format == Format::Alertmanager {
+        notices = read_alert_state(&view, &way.to, notices, now).or_stop();
+    }
+    notices.first()?;
+    let composed = Endpoint::resolve(shared, &view, &way.namespace, &way.to).map(|endpoint| {
+        let parts = notices.chunks(formats::items_max(endpoint.format));
+        (
+            endpoint,
+            parts.map(|part| Message::new(shared, &view, part.to_vec())).collect(),
+        )
+    });
+    Some((composed, newest))
+}
+
+/// Returns the present state of the problems in `notices`, and of all open ones of a receiver. Alertmanager must not get an old message:
+/// it would fire an alert that is over, or resolve a newer one.
+fn read_alert_state(
+    view: &impl View,
+    to: &NotifyTarget,
+    notices: Vec<Notification>,
+    now: Timestamp,
+) -> Result<Vec<Notification>, StorageFault> {
+    let (mut alerts, mut open) = (BTreeMap::new(), Vec::new());
+    for mut notice in notices {
+        if let Event::Problem { id, stage, .. } = &mut notice.event {
+            *stage = Stage::Closed;
+            open.extend(Problem::read(view, id)?);
+            alerts.insert(id.clone(), notice);
+        }
+    }
+    for kind in ProblemKind::ALL {
+        open.extend(Problem::scan(
+            view,
+            Key::problems_range(kind as u8, None),
+            REPEATED_PER_KIND_MAX,
+        )?);
+    }
+    for problem in open.into_iter().filter(|problem| problem.receivers.contains(to)) {
+        let notice = Notification::for_problem(to, &problem, Stage::Opened, now);
+        alerts.insert(problem.id, notice);
+    }
+    Ok(alerts.into_values().collect())
+}
+
+fn describe_receiver(to: &NotifyTarget) -> String {
+    match to {
+        NotifyTarget::Channel(name) => format!("Channel {name}"),
+        NotifyTarget::Address(address) => {
+            Endpoint::parse_own(address).map_or("An address".to_owned(), |to| to.destination())
+        }
     }
 }
 
-/// Reads the notifications from the number `next` on, and advances it. There are none before a restored cluster is started.
-fn read_new_notices(view: &impl View, next: &mut u64, arrived: &mut Vec<PendingNotice>) -> Result<(), StorageFault> {
-    let meta = state::read_counters_and_flags(view)?;
-    while meta.restored_from.is_none() && *next < meta.notice_tail {
-        let found = read_notice_page(view, meta.notice_head.max(*next))?;
-        *next = found.last().map_or(meta.notice_tail, |(last, _)| last + 1);
-        arrived.extend(found.into_iter().map(|(number, route)| PendingNotice {
-            number,
-            route,
-            tries: 0,
-            not_before: None,
-        }));
+/// Opens the problem of a receiver that has failed, or closes it after `calm_ms` without a failure.
+/// If the proposal is lost, the next message makes it again.
+async fn record_receiver(
+    shared: &SharedNodeState,
+    (namespace, to): (&str, &NotifyTarget),
+    failure: Option<String>,
+    calm_ms: i64,
+) {
+    let id = ProblemId::for_receiver(namespace, to);
+    let known = Problem::read(&shared.replica.view(), &id).or_stop();
+    let (mut open, mut close, review) = (Vec::new(), Vec::new(), Vec::new());
+    match (
+        failure,
+        known.map(|known| shared.clock.now().millis_since(known.reported_at).abs()),
+    ) {
+        (None, Some(age_ms)) if age_ms >= calm_ms => close.push(id),
+        (None, _) => return,
+        // One log entry a minute is enough for a receiver that refuses every run.
+        (Some(_), Some(..60_000)) => return,
+        (Some(failure), _) => {
+            let report = Report {
+                name: describe_receiver(to),
+                text: format!("does not accept notifications: {failure}"),
+                advice: "check its address and format, and whether the nodes can reach it".to_owned(),
+                ..Report::default()
+            };
+            open.push((id, report));
+        }
     }
-    Ok(())
+    if let Err(e) = propose_one(shared, Command::Problems { open, close, review }).await {
+        tracing::info!(error = %e, "state of a receiver not recorded");
+    }
 }
 
-/// Returns the rules that say where a notification may be sent. Alarms go to receivers that an operator of the whole cluster has named.
-fn rules_for_notice(view: &impl View, notice: &Notice) -> Result<NamespaceRules, StorageFault> {
-    if notice.namespace.is_empty() {
-        return Ok(NamespaceRules::default());
+/// Sends a problem that is not in the state to a channel, once and from this node. Returns the answer, as an error unless it accepts.
+pub(super) async fn send_directly(
+    shared: &SharedNodeState,
+    channel: &str,
+    problem: &Problem,
+    stage: Stage,
+) -> Result<String, String> {
+    let to = NotifyTarget::Channel(channel.to_owned());
+    let (endpoint, message) = {
+        let (view, notice) = (
+            shared.replica.view(),
+            Notification::for_problem(&to, problem, stage, problem.since),
+        );
+        (
+            Endpoint::resolve(shared, &view, "", &to)?,
+            Message::new(shared, &view, vec![notice]),
+        )
+    };
+    match Sender::new(shared).send_all(&endpoint, &[message]).await {
+        SendOutcome::Taken(answer) => Ok(answer),
+        SendOutcome::Later(answer) | SendOutcome::Refused(answer) => Err(answer),
     }
-    NamespaceRules::read(view, &notice.namespace)
+}
+
+/// Sends a test message. Returns the answer, as an error unless it accepts.
+pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, String> {
+    let name = &channel.name;
+    let text = format!("this is a test of the channel {name}, by {by}. Nothing is wrong.");
+    let report = Report {
+        text,
+        ..Report::default()
+    };
+    let problem = Problem::new(
+        ProblemId::new(ProblemKind::Cluster, "", "test"),
+        report,
+        shared.clock.now(),
+    );
+    let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
+    // Alertmanager resolves it by itself, and would not pass on an alert that is resolved at once.
+    if channel.format == Format::PagerDuty {
+        send_directly(shared, name, &problem, Stage::Closed).await?;
+    }
+    record_receiver(shared, ("", &NotifyTarget::Channel(name.clone())), None, 0).await;
+    Ok(answer)
 }
 
 /// Deletes notifications. Returns those that must be deleted later.
@@ -180,37 +413,6 @@ async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<
     }
 }
 
-/// Updates the metrics, and queues a failed notification again. Returns its number if it is done.
-fn handle_send_outcome(
-    (shared, term): (&SharedNodeState, &LeaderTerm),
-    arrived: &mut Vec<PendingNotice>,
-    mut waiting: PendingNotice,
-    notice: &Notice,
-    sent: SendOutcome,
-) -> Option<u64> {
-    waiting.tries += 1;
-    let (number, key, tries) = (waiting.number, &notice.key, waiting.tries);
-    let is_old = shared.clock.now().millis_since(notice.at) >= NOTICE_AGE_MS_MAX;
-    match sent {
-        SendOutcome::Taken => shared.counters.notices_sent.add(1),
-        SendOutcome::Later(problem) if !is_old => {
-            tracing::info!(key, tries, problem, "notification failed, will retry");
-            waiting.not_before = Some(Instant::now() + retry_delay(tries));
-            arrived.push(waiting);
-            return None;
-        }
-        SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {
-            shared.counters.notices_failed.add(1);
-            tracing::warn!(key, tries, problem, "notification given up");
-            // An alarm about a lost alarm would go the same way.
-            if !notice.namespace.is_empty() {
-                *term.last_undelivered_notice() = Some((Instant::now(), format!("{}: {problem}", notice.subject)));
-            }
-        }
-    }
-    Some(number)
-}
-
 fn retry_delay(tries: u32) -> Duration {
     FIRST_RETRY_DELAY
         .saturating_mul(3u32.saturating_pow(tries.saturating_sub(1)))
@@ -222,8 +424,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_delay_grows_up_to_an_hour() {
-        let pauses = [1, 2, 3, 8, 9, 100].map(|tries| retry_delay(tries).as_secs());
-        assert_eq!(pauses, [1, 3, 9, 2187, 3600, 3600]);
+    fn retry_delay_grows_up_to_two_minutes() {
+        let pauses = [1, 2, 3, 5, 6, 100].map(|tries| retry_delay(tries).as_secs());
+        assert_eq!(pauses, [1, 3, 9, 81, 120, 120]);
     }
 }

@@ -5,60 +5,99 @@
 use super::{clocks, notify};
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
+use futures::future::join_all;
+use sched_core::channel::{Channel, Format};
 use sched_core::config::Config;
-use sched_core::notice::Alarm;
+use sched_core::notice::Stage;
+use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
 use sched_raft::BootstrapState;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 /// Interval between two looks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long there must be no majority: many elections.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// Interval between attempts to send the alarm.
-const RESEND_INTERVAL: Duration = Duration::from_secs(60);
+/// Attempts to tell a channel that the alarm is over: for an hour.
+const CLOSING_TRIES_MAX: u32 = 60;
 
 /// Watches for a majority until it is aborted.
 pub(super) async fn run(shared: Arc<SharedNodeState>) {
-    let (mut since, mut told, mut next_try) = (None, None::<Alarm>, Instant::now());
+    let mut closings = JoinSet::new();
     loop {
         sleep(CHECK_INTERVAL).await;
-        let belongs = matches!(
-            &*shared.replica.watch_bootstrap_state().borrow(),
-            BootstrapState::Done { .. }
-        );
-        if !belongs || shared.replica.read_barrier().await.is_ok() {
-            since = None;
-            if let Some(alarm) = told.take() {
-                notify::send_alarm_directly(&shared, &alarm, true).await;
+        let (alarm, mut told) = (no_quorum_alarm(&shared), BTreeMap::new());
+        let mut next_try = Instant::now() + ALARM_DELAY;
+        while !has_quorum(&shared).await {
+            if Instant::now() >= next_try && should_send_alarm(&shared).await {
+                next_try = Instant::now() + notify::REPEAT_INTERVAL;
+                // The end of an earlier alarm must not follow this one.
+                closings.shutdown().await;
+                tracing::error!(text = alarm.report.text, advice = alarm.report.advice, "alarm");
+                send_alarm(&shared, &alarm, &mut told).await;
             }
-            continue;
+            sleep(CHECK_INTERVAL).await;
         }
-        let began = *since.get_or_insert_with(Instant::now);
-        let is_due = began.elapsed() >= ALARM_DELAY && Instant::now() >= next_try;
-        if !is_due || told.is_some() || !should_send_alarm(&shared).await {
-            continue;
-        }
-        next_try = Instant::now() + RESEND_INTERVAL;
-        let alarm = no_quorum_alarm(&shared, began.elapsed());
-        tracing::error!(text = alarm.text, advice = alarm.advice, "alarm");
-        if notify::send_alarm_directly(&shared, &alarm, false).await {
-            told = Some(alarm);
+        // A message without an answer may have arrived.
+        for channel in told.into_keys() {
+            closings.spawn(send_end(shared.clone(), channel, alarm.clone()));
         }
     }
 }
 
-fn no_quorum_alarm(shared: &SharedNodeState, lasted: Duration) -> Alarm {
+async fn has_quorum(shared: &SharedNodeState) -> bool {
+    let belongs = matches!(
+        &*shared.replica.watch_bootstrap_state().borrow(),
+        BootstrapState::Done { .. }
+    );
+    !belongs || shared.replica.read_barrier().await.is_ok()
+}
+
+/// Sends the alarm to the default channels that have not accepted it yet, and repeats it for Alertmanager.
+async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeMap<String, bool>) {
+    let config = Config::read(&shared.replica.view()).or_stop();
+    let mut channels = Channel::read_all(&shared.replica.view()).or_stop();
+    channels.retain(|Channel { name, format, .. }| {
+        config.default_channels().contains(name) && (told.get(name) != Some(&true) || *format == Format::Alertmanager)
+    });
+    let sent = channels
+        .iter()
+        .map(|channel| notify::send_directly(shared, &channel.name, alarm, Stage::Opened));
+    for (answer, channel) in join_all(sent).await.into_iter().zip(channels) {
+        if let Err(problem) = &answer {
+            tracing::warn!(channel = channel.name, problem, "alarm not sent");
+        }
+        told.insert(channel.name, answer.is_ok());
+    }
+}
+
+async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Problem) {
+    alarm.report.advice.clear();
+    for _ in 0..CLOSING_TRIES_MAX {
+        let Err(problem) = notify::send_directly(&shared, &channel, &alarm, Stage::Closed).await else {
+            return;
+        };
+        tracing::warn!(channel, problem, "end of an alarm not sent");
+        sleep(notify::REPEAT_INTERVAL).await;
+    }
+}
+
+fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
     let name = &shared.config.name;
-    let lasted_ms = i64::try_from(lasted.as_millis()).unwrap_or(i64::MAX);
-    Alarm {
-        name: format!("quorum:{name}"),
+    let report = Report {
         text: format!("no quorum: node {name} reaches no majority of the nodes; without one, no task starts"),
         advice: "start the other nodes, or check the network between them; `schedcli nodes` shows who answers"
             .to_owned(),
-        since: shared.clock.now().plus_millis(-lasted_ms),
-    }
+        ..Report::default()
+    };
+    Problem::new(
+        ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")),
+        report,
+        shared.clock.now(),
+    )
 }
 
 /// Whether this node speaks for those that it reaches. A restored cluster says nothing before it is started.
@@ -67,7 +106,7 @@ async fn should_send_alarm(shared: &SharedNodeState) -> bool {
         let view = shared.replica.view();
         let config = Config::read(&view).or_stop();
         let is_restored = state::read_counters_and_flags(&view).or_stop().restored_from.is_some();
-        (config.alarm_receivers().len(), is_restored)
+        (config.default_channels().len(), is_restored)
     };
     if receivers == 0 || restored {
         return false;

@@ -46,8 +46,7 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
     let (url, mut received) = start_webhook_server(["500 Broken", "200 OK", "204 No Content"]).await;
     let mut task = shell(manual(), "exit $SCHED_PARAM_CODE");
     task.params.insert("CODE".to_owned(), Default::default());
-    let notify = |event: &str| v1::Param::new("notify", format!("{event}={url}"));
-    task.policy = vec![notify("failure"), notify("recovery")];
+    task.policy = vec![v1::Param::new("notify", url)];
     let id = one.submit(task).await.unwrap().id;
     let mut notifications = Vec::new();
     // The first run causes no notification. The failure is sent twice, because the first response is an error.
@@ -61,18 +60,13 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
     }
     let [first, second, third] = notifications.try_into().unwrap();
     assert_eq!(first, second, "a retry has the same key and body");
-    for ((key, body), event, number, state) in [(second, "failure", 2, "FAILED"), (third, "recovery", 3, "FINISHED")] {
-        assert!(key.starts_with(&format!("{id}:{number}:{event}:")), "{key}");
-        assert_eq!(body["event"], event);
-        assert_eq!(body["task"], id);
-        assert_eq!(body["run"], format!("{id}:{number}"));
-        assert_eq!(body["state"], state);
-        assert_eq!(body["attempts"], 1);
-        assert_eq!(body["exit_code"], if event == "failure" { 3 } else { 0 });
-        assert!(
-            body["scheduled_at"].is_string() && body["ended_at"].is_string(),
-            "{body}"
-        );
+    assert_ne!(second.0, third.0);
+    for ((_, body), event, text) in [(second, "opened", "exit code 3"), (third, "closed", "has recovered")] {
+        let problem = &body["problems"][0];
+        assert_eq!(problem["event"], event);
+        assert_eq!(problem["task"], id);
+        assert_eq!(problem["problem"], format!("failing:{id}"));
+        assert!(body["text"].as_str().unwrap().contains(text), "{body}");
     }
     one.node.stop().await;
 }
@@ -123,9 +117,9 @@ async fn mails_are_sent_for_a_failure_and_for_every_end() {
         settings.common.smtp_from = Some("sched@example.org".into());
     })
     .await;
-    let mut task = shell(now(), "exit 3");
+    let mut task = shell(now(), "echo disk full; exit 3");
     task.name = Some("books".into());
-    task.policy = ["failure=mailto:ann", "end=mailto:bob", "recovery=mailto:nobody"]
+    task.policy = ["mailto:ann", "end=mailto:bob"]
         .map(|to| v1::Param::new("notify", format!("{to}@example.org")))
         .into();
     let id = one.submit(task).await.unwrap().id;
@@ -133,26 +127,27 @@ async fn mails_are_sent_for_a_failure_and_for_every_end() {
     for _ in 0..2 {
         mails.push(timeout(WAIT_TIMEOUT, received.recv()).await.unwrap().unwrap());
     }
-    for (to, event) in [("ann@example.org", "failure"), ("bob@example.org", "end")] {
+    for to in ["ann@example.org", "bob@example.org"] {
         let envelope = format!("RCPT TO:<{to}>");
         let mail = mails.iter().find(|mail| mail.contains(&envelope)).unwrap();
         for line in [
             "MAIL FROM:<sched@example.org>".to_owned(),
             format!("To: {to}"),
             "Auto-Submitted: auto-generated".to_owned(),
-            format!("event: {event}"),
-            format!("run: {id}:1"),
-            "name: books".to_owned(),
-            "state: FAILED".to_owned(),
-            "exit_code: 3".to_owned(),
+            "disk full".to_owned(),
         ] {
             assert!(mail.contains(&line), "{line:?} is not among {mail:#?}");
         }
-        let id = mail
-            .iter()
-            .find(|line| line.starts_with("Message-ID: <notify-"))
-            .unwrap();
-        assert!(id.contains(event), "{id}");
+        for part in [
+            "Subject: books failed at ",
+            "Message-ID: <notify-",
+            &format!("/ui/runs/{id}:1"),
+        ] {
+            assert!(
+                mail.iter().any(|line| line.contains(part)),
+                "{part:?} is not in {mail:#?}"
+            );
+        }
     }
     one.node.stop().await;
 }

@@ -3,50 +3,12 @@
 //! The receiver and the cluster share a secret, `whsec_` with a key in base64. The signature covers the id, the time and the body. While the
 //! secret is exchanged, two of them sign each notification.
 
-use super::notice::Notice;
-use crate::leader::starts::decrypt_secret;
-use crate::shared::SharedNodeState;
 use bytes::Bytes;
 use data_encoding::{BASE64, BASE64_NOPAD};
-use reqwest::Url;
 use ring::hmac;
-use sched_core::StorageFault;
-use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::tables::View;
-use sched_core::task::NotifyTarget;
 
 /// Beginning of a secret whose rest is base64.
 const SECRET_PREFIX: &str = "whsec_";
-
-/// Returns the secrets that sign a notification: those of the task's namespace, or of the default namespace for an alarm. The inner error says
-/// why one cannot be used.
-pub(super) fn load_signing_secrets(
-    shared: &SharedNodeState,
-    view: &impl View,
-    notice: &Notice,
-) -> Result<Result<Vec<Bytes>, String>, StorageFault> {
-    let names = match notice.to.signing_secrets() {
-        Ok(names) => names,
-        Err(problem) => return Ok(Err(problem)),
-    };
-    let host = match &notice.to {
-        NotifyTarget::Webhook { url } => Url::parse(url).ok().and_then(|url| Some(url.host_str()?.to_owned())),
-        NotifyTarget::Mail { .. } => None,
-    };
-    let host = host.unwrap_or_default();
-    let namespace = match notice.namespace.as_str() {
-        "" => DEFAULT_NAMESPACE,
-        namespace => namespace,
-    };
-    let mut secrets = Vec::with_capacity(names.len());
-    for name in names {
-        match decrypt_secret(shared, view, (namespace, name), |secret| secret.hosts.allows(&host))? {
-            Ok(value) => secrets.push(value),
-            Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
-        }
-    }
-    Ok(Ok(secrets))
-}
 
 /// Returns the key of a secret. One that is not base64 is the key itself.
 fn hmac_key(secret: &[u8]) -> hmac::Key {

@@ -1,0 +1,347 @@
+//! The body of a message in each [`Format`]. docs/alerts.md has the sources of the limits.
+
+use super::endpoint::Endpoint;
+use super::message::{Item, Message, Text, defuse, hash_to_id};
+use sched_core::channel::Format;
+use sched_core::notice::Event;
+use sched_core::text::shortened_to;
+use serde_json::{Value, json};
+
+/// Lifetime of an alert that is not repeated. It is short, because Alertmanager never shortens it for an end in the future.
+const ALERT_LIFETIME_MS: i64 = 5 * 60_000;
+/// How far the end of an alert is dated back, in case Alertmanager's clock is behind.
+const ALERT_END_MARGIN_MS: i64 = 10_000;
+const SLACK_SECTION_CHARS_MAX: usize = 3000;
+const DISCORD_CONTENT_CHARS_MAX: usize = 2000;
+const TEAMS_BODY_BYTES_MAX: usize = 28_000;
+/// ntfy turns a message of 4,096 bytes into a file. A whole body below that also stays below its limit for JSON.
+const NTFY_BODY_BYTES_MAX: usize = 4095;
+const PAGERDUTY_SUMMARY_BYTES_MAX: usize = 1024;
+const MAIL_SUBJECT_CHARS_MAX: usize = 150;
+
+/// What is sent.
+pub(super) enum Body {
+    Json(Value),
+    Mail { subject: String, text: String },
+}
+
+/// Returns the number of notifications that one message can have.
+pub(super) fn items_max(format: Format) -> usize {
+    match format {
+        Format::PagerDuty => 1,
+        // These get all details of each, and web servers usually accept 1 MiB.
+        Format::Webhook | Format::Alertmanager => 200,
+        _ => 2000,
+    }
+}
+
+pub(super) fn write(to: &Endpoint, message: &Message) -> Body {
+    Body::Json(match to.format {
+        Format::Webhook => webhook(message),
+        Format::Slack => slack(message),
+        Format::Discord => discord(message),
+        Format::Teams => teams(message),
+        Format::Ntfy => ntfy(message, &to.recipient),
+        Format::PagerDuty => message
+            .items
+            .iter()
+            .find_map(|item| pagerduty(message, item, &to.recipient))
+            .into(),
+        Format::Alertmanager => message
+            .items
+            .iter()
+            .filter_map(|item| alertmanager(message, item))
+            .collect(),
+        Format::Mail => return message.fit(mail, |_| true),
+    })
+}
+
+fn plain(text: &Text) -> String {
+    let parts = [&text.headline, &text.details, &text.url].map(String::as_str);
+    parts
+        .into_iter()
+        .filter(|part| !part.is_empty())
+        .collect::<Vec<_>>()
+        .join("\n\n")
+}
+
+/// Returns headline and details in Markdown.
+fn markdown(text: &Text) -> String {
+    match text.details.as_str() {
+        "" => text.headline.clone(),
+        details => format!("{}\n```\n{details}\n```", text.headline),
+    }
+}
+
+/// Returns the text for Slack, and for the chats that imitate it.
+fn slack_text(message: &Message, chars_max: usize) -> String {
+    let write = |text: &Text| {
+        let escaped = markdown(text)
+            .replace('&', "&amp;")
+            .replace('<', "&lt;")
+            .replace('>', "&gt;");
+        format!("{escaped}\n<{}>", text.url)
+    };
+    message.fit(write, |text| text.encode_utf16().count() <= chars_max)
+}
+
+fn webhook(message: &Message) -> Value {
+    let mut body = match &message.items[..] {
+        [item] if matches!(item.notice.event, Event::End { .. }) => webhook_fields(item),
+        items => json!({"event": "problems", "problems": items.iter().map(webhook_fields).collect::<Value>()}),
+    };
+    // The address may belong to a chat, of which Discord has the lowest limit.
+    body["text"] = slack_text(message, DISCORD_CONTENT_CHARS_MAX).into();
+    body
+}
+
+fn webhook_fields(item: &Item) -> Value {
+    let (notice, report) = (&item.notice, &item.notice.report);
+    let mut fields = match &notice.event {
+        Event::Problem { id, since, stage } => json!({
+            "event": stage.as_str(),
+            "problem": id.to_string(),
+            "kind": id.kind.as_str(),
+            "since": since.to_string(),
+            "text": report.sentence(),
+            "advice": report.advice,
+        }),
+        Event::End {
+            state,
+            reason,
+            exit_code,
+            attempts,
+            scheduled_at,
+        } => json!({
+            "event": "end",
+            "state": state.as_str(),
+            "reason": reason,
+            "exit_code": exit_code,
+            "attempts": attempts,
+            "scheduled_at": scheduled_at.to_string(),
+            "ended_at": notice.at.to_string(),
+        }),
+    };
+    fields["id"] = item.id().into();
+    fields["namespace"] = json!(notice.namespace);
+    fields["name"] = json!(report.name);
+    fields["task"] = report.task.map(|task| task.0).into();
+    fields["run"] = report.run.map(|run| run.to_string()).into();
+    fields["output"] = json!(report.output);
+    fields["url"] = json!(item.url);
+    fields
+}
+
+/// Slack shows the block, in which `verbatim` keeps host names from becoming links. Mattermost shows `text`.
+fn slack(message: &Message) -> Value {
+    let text = slack_text(message, SLACK_SECTION_CHARS_MAX);
+    let section = json!({"type": "section", "text": {"type": "mrkdwn", "text": text, "verbatim": true}});
+    json!({"text": text, "blocks": [section], "unfurl_links": false})
+}
+
+fn discord(message: &Message) -> Value {
+    let write = |text: &Text| format!("{}\n<{}>", markdown(text), text.url);
+    let content = message.fit(write, |text| text.encode_utf16().count() <= DISCORD_CONTENT_CHARS_MAX);
+    json!({"content": content, "allowed_mentions": {"parse": []}})
+}
+
+/// Unlike a `TextBlock`, a `TextRun` has no Markdown.
+fn teams(message: &Message) -> Value {
+    let block = |text: &str, font: &str| json!({"type": "RichTextBlock", "spacing": "Small", "inlines": [{"type": "TextRun", "text": text, "fontType": font}]});
+    let write = |text: &Text| {
+        let details = text
+            .details
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(|line| block(line, "Monospace"));
+        let body: Value = [block(&text.headline, "Default")].into_iter().chain(details).collect();
+        let open = json!({"type": "Action.OpenUrl", "title": "Open the dashboard", "url": text.url});
+        let card = json!({"type": "AdaptiveCard", "version": "1.2", "body": body, "actions": [open]});
+        json!({"type": "message", "attachments": [{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}]})
+    };
+    message.fit(write, |body| body.to_string().len() <= TEAMS_BODY_BYTES_MAX)
+}
+
+fn ntfy(message: &Message, topic: &str) -> Value {
+    let is_urgent = message
+        .items
+        .iter()
+        .any(|item| !item.is_closed() && item.severity() == "critical");
+    let priority = if is_urgent { 4 } else { 3 };
+    let write = |text: &Text| json!({"topic": topic, "message": plain(text), "click": text.url, "priority": priority});
+    message.fit(write, |body| body.to_string().len() <= NTFY_BODY_BYTES_MAX)
+}
+
+fn pagerduty(message: &Message, item: &Item, routing_key: &str) -> Option<Value> {
+    let Event::Problem { id, .. } = &item.notice.event else {
+        return None;
+    };
+    let summary = defuse(&item.sentence);
+    Some(json!({
+        "routing_key": routing_key,
+        "event_action": if item.is_closed() { "resolve" } else { "trigger" },
+        "dedup_key": hash_to_id(&format!("{} {} {id}", message.cluster, id.namespace)),
+        "payload": {
+            "summary": summary[..summary.floor_char_boundary(PAGERDUTY_SUMMARY_BYTES_MAX)],
+            "source": message.dashboard,
+            "severity": item.severity(),
+            "class": id.kind.as_str(),
+            "custom_details": {"output": defuse(&item.notice.report.output)},
+        },
+        "links": [{"href": item.url, "text": "Open the dashboard"}],
+    }))
+}
+
+fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
+    let Event::Problem { id, since, .. } = &item.notice.event else {
+        return None;
+    };
+    let ends_at = message.now.plus_millis(if item.is_closed() {
+        -ALERT_END_MARGIN_MS
+    } else {
+        ALERT_LIFETIME_MS
+    });
+    // Its templates pass text on to Slack without escaping it.
+    let annotation = |text: &str| defuse(text).replace("<!", "< !");
+    Some(json!({
+        "labels": {
+            "alertname": "SchedProblem",
+            "cluster": message.cluster,
+            "kind": id.kind.as_str(),
+            "namespace": id.namespace,
+            "problem": id.to_string(),
+            "name": item.notice.report.name,
+            "severity": item.severity(),
+        },
+        "annotations": {"summary": annotation(&item.sentence), "description": annotation(&item.notice.report.output)},
+        "startsAt": since.to_string(),
+        "endsAt": ends_at.max(*since).to_string(),
+        "generatorURL": item.url,
+    }))
+}
+
+fn mail(text: &Text) -> Body {
+    Body::Mail {
+        subject: shortened_to(&text.headline, MAIL_SUBJECT_CHARS_MAX),
+        text: plain(text) + "\n",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jiff::tz::TimeZone;
+    use sched_core::notice::{Notification, Stage};
+    use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+    use sched_core::task::NotifyTarget;
+    use sched_core::{RunId, TaskId, Timestamp};
+
+    const DASHBOARD: &str = "https://sched.example.org/ui";
+
+    fn message(count: u64, stage: Stage, text: &str, output: &str) -> Message {
+        let item = |task| {
+            let report = Report {
+                name: "backup".to_owned(),
+                text: text.to_owned(),
+                output: output.to_owned(),
+                run: Some(RunId::new(TaskId(task), 87)),
+                ..Report::default()
+            };
+            let problem = Problem::new(
+                ProblemId::new(ProblemKind::Failing, "shop", task),
+                report,
+                Timestamp::EPOCH,
+            );
+            let notice =
+                Notification::for_problem(&NotifyTarget::Channel("ops".into()), &problem, stage, Timestamp::EPOCH);
+            Item::new(notice, &TimeZone::get("Europe/Zurich").unwrap(), DASHBOARD)
+        };
+        Message {
+            items: (1..=count).map(item).collect(),
+            cluster: "c".to_owned(),
+            dashboard: DASHBOARD.to_owned(),
+            now: Timestamp::from_millis(3000),
+        }
+    }
+
+    #[test]
+    fn failure_has_local_time_output_and_link() {
+        let message = message(1, Stage::Opened, "failed at 2027-01-05T01:31:07.000Z.", "disk full");
+        let expected =
+            format!("[shop] backup failed at 02:31 CET (5 Jan).\n```\ndisk full\n```\n<{DASHBOARD}/runs/1:87>");
+        assert_eq!(slack(&message)["text"], expected);
+        assert_eq!(discord(&message)["content"], expected);
+    }
+
+    #[test]
+    fn long_texts_are_cut_to_each_limit_and_keep_link_and_last_output() {
+        let units = |text: &Value| text.as_str().unwrap().encode_utf16().count();
+        for filler in ["x", "&", "@", "\"", "\u{1f4be}"] {
+            for count in [1, 2, 500] {
+                let message = message(
+                    count,
+                    Stage::Opened,
+                    &filler.repeat(1500),
+                    &(filler.repeat(1000 / filler.len()) + "END"),
+                );
+                let bodies = [slack(&message), discord(&message), teams(&message), ntfy(&message, "t")];
+                assert!(units(&bodies[0]["blocks"][0]["text"]["text"]) <= 3000);
+                assert!(units(&bodies[1]["content"]) <= 2000);
+                assert!(bodies[2].to_string().len() <= 28_000 && bodies[3].to_string().len() < 4096);
+                for body in bodies.map(|body| body.to_string()) {
+                    assert!(
+                        body.contains(DASHBOARD) && (count > 1 || body.contains("END")),
+                        "{body}"
+                    );
+                }
+                let event = pagerduty(&message, &message.items[0], "k").unwrap();
+                assert!(event["payload"]["summary"].as_str().unwrap().len() <= 1024);
+            }
+        }
+    }
+
+    #[test]
+    fn text_of_a_task_forms_no_mention_and_no_link() {
+        let text = "``` @channel <!here> [a](b) https://example.com www.example.com {{DATE}}";
+        for message in [1, 3].map(|count| message(count, Stage::Opened, text, text)) {
+            let slack = slack(&message)["text"].to_string();
+            assert!(!slack.contains("<!") && slack.matches("```").count() == 2, "{slack}");
+            for body in [
+                slack.into(),
+                webhook(&message)["text"].take(),
+                discord(&message),
+                teams(&message),
+                ntfy(&message, "t"),
+            ] {
+                for active in ["@channel", "](", "://example", "www.", "{{"] {
+                    assert!(!body.to_string().contains(active), "{active} in {body}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn closing_resolves_the_same_incident() {
+        let stages = [Stage::Opened, Stage::Closed].map(|stage| message(2, stage, stage.as_str(), ""));
+        let [opened, closed] = stages
+            .each_ref()
+            .map(|message| pagerduty(message, &message.items[0], "k").unwrap());
+        assert_eq!(
+            [&opened["event_action"], &closed["event_action"]],
+            ["trigger", "resolve"]
+        );
+        assert_eq!(opened["dedup_key"], closed["dedup_key"]);
+        assert_ne!(
+            opened["dedup_key"],
+            pagerduty(&stages[0], &stages[0].items[1], "k").unwrap()["dedup_key"]
+        );
+        let [opened, closed] = stages
+            .each_ref()
+            .map(|message| alertmanager(message, &message.items[0]).unwrap());
+        assert_eq!(opened["labels"], closed["labels"]);
+        assert_eq!(
+            closed["endsAt"], closed["startsAt"],
+            "an end before the start is refused"
+        );
+    }
+}
