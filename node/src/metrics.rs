@@ -4,7 +4,6 @@
 //! runs come from this node's tables: every node has them, but they are outdated on a node without contact. Most others concern this node,
 //! or what it did as the leader.
 
-mod monitored;
 mod text;
 
 use crate::leader::LeaderTerm;
@@ -18,10 +17,15 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
+use sched_core::problem::{Problem, ProblemKind};
+use sched_core::tables::Key;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use text::TextFormat;
+
+/// Problems of each kind that get a series of their own.
+const PROBLEM_SERIES_MAX: usize = 500;
 
 /// Labels of a series.
 type Labels = Vec<(&'static str, String)>;
@@ -64,7 +68,7 @@ fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Regis
     if let Some(term) = term {
         add_leader_metrics(term, &mut page);
     }
-    monitored::add_metrics(shared, &mut page);
+    add_problem_metrics(shared, &mut page);
     page.0
 }
 
@@ -199,6 +203,31 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let runs = runs.map(|(state, runs)| (vec![("state", state.to_owned())], runs));
     let help = "Runs kept: ready for a worker, running, waiting for a delay or another run, with unknown outcome, finished, failed";
     page.add_labeled_gauges("runs", help, runs.into());
+}
+
+fn add_problem_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
+    let view = shared.replica.view();
+    let (mut counts, mut open) = (Vec::new(), Vec::new());
+    for (kind, count) in ProblemKind::ALL
+        .into_iter()
+        .zip(state::read_counters_and_flags(&view).or_stop().problems)
+    {
+        let label = ("kind", kind.as_str().to_owned());
+        for Problem { id, report, since, .. } in
+            Problem::scan(&view, Key::problems_range(kind as u8, None), PROBLEM_SERIES_MAX).or_stop()
+        {
+            let labels = vec![
+                label.clone(),
+                ("problem", id.to_string()),
+                ("namespace", id.namespace),
+                ("name", report.name),
+            ];
+            open.push((labels, since.as_millis() as f64 / 1000.0));
+        }
+        counts.push((vec![label], count));
+    }
+    page.add_labeled_gauges("problems", "Open problems", counts);
+    page.add_labeled_gauges("problem_start_timestamp_seconds", "When a problem opened", open);
 }
 
 /// Adds the metrics that only the leader knows.

@@ -300,7 +300,7 @@ async fn build_apply_reply(
         (false, false) => ApplyResult::Updated,
     };
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
-    let warnings = warnings::for_task(&view, id).or_stop();
+    let warnings = warnings::for_task(api, &view, id).or_stop();
     let read = move || reads::read_task_with_next_occurrence(&view, &zones, &access, id);
     // The change was made, even if the task is gone by now.
     let task = api.auth.effort.run(caller.principal, read).await?;
@@ -321,12 +321,13 @@ async fn build_apply_reply(
 async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
     let ApplyPlan { result, changed, items } = plan;
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
+    let shared = api.shared.clone();
     let work = move || {
         let mut tables = StagedView::new(&view);
         let Reply::Task { id, .. } = apply_to_staged_tables(&mut tables, now, items)? else {
             return Err(status::internal_error("a dry run without a task"));
         };
-        let warnings = warnings::for_task(&tables, id).or_stop();
+        let warnings = warnings::for_task(&shared, &tables, id).or_stop();
         reads::read_task_with_next_occurrence(&tables, &zones, &access, id).map(|task| (task, warnings))
     };
     let (mut task, warnings) = api.auth.effort.run(caller.principal, work).await??;

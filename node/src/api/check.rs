@@ -1,8 +1,8 @@
 //! Checks the cluster for problems and says how to fix them.
 
-use super::ApiContext;
 use super::members::wait_for_member_contact;
 use super::overview::{self, forwarded_request, remote_leader_client};
+use super::{ApiContext, problems};
 use crate::auth::Caller;
 use crate::leader::{self, clocks};
 use crate::shared::{StopOnFault, offload};
@@ -15,7 +15,7 @@ use sched_core::codec::Kind;
 use sched_core::explain::describe_worker_requirements;
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{
-    Key, ReadyPosition, SchedulerMetadata, Table, TaskList, View, WaitingEntry, decode_trailing_task_id,
+    Key, ReadyPosition, SchedulerMetadata, Table, View, WaitingEntry, decode_trailing_task_id,
     decode_waiting_queue_key, read_record,
 };
 use sched_core::task::NextRun;
@@ -45,8 +45,6 @@ const LAG_ENTRIES_MAX: u64 = 10_000;
 const FINDINGS_PER_AREA_MAX: usize = 20;
 /// Maximum number of running runs checked.
 const CHECKED_RUNNING_RUNS_MAX: usize = 20_000;
-/// Tasks with the newest misses, among which followers without a parent are looked for.
-const CHECKED_MISSED_TASKS_MAX: usize = 1000;
 /// How long a run may exceed its time limit: its process tree must be killed, and its session's lease may have to expire first.
 const OVERTIME_MS_MAX: i64 = 30_000;
 const DAY_MS: i64 = 86_400_000;
@@ -93,9 +91,6 @@ pub(super) async fn check_cluster(
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::read_counters_and_flags(&view).or_stop();
     check_workers(api, &meta, &mut findings);
-    if sees_all {
-        report_alarms(&view, &mut findings).or_stop();
-    }
     let now = api.clock.now();
     let (runs, complete) = offload(move || {
         let mut found = Findings::default();
@@ -106,7 +101,7 @@ pub(super) async fn check_cluster(
         }
         check_calendars(seen, now, &mut found).or_stop();
         check_calendar_sources(seen, &mut found).or_stop();
-        check_followers(seen, &mut found).or_stop();
+        report_problems(seen, &mut found).or_stop();
         // They concern all namespaces.
         let all = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut found).or_stop());
         (found, complete && all)
@@ -335,14 +330,27 @@ fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Find
     }
 }
 
-/// Repeats the alarms that a check does not find by itself.
-fn report_alarms(view: &impl View, findings: &mut Findings) -> Result<(), StorageFault> {
-    for alarm in leader::alarms::active_alarms(view)? {
-        let kind = alarm.name.split(':').next().unwrap_or_default();
-        if !leader::alarms::KINDS_FOUND_BY_CHECK.contains(&kind) {
-            let text = format!("{} (since {})", alarm.text, alarm.since);
-            findings.error("alarms", text, &alarm.advice);
-        }
+/// Repeats the open problems that a check does not find by itself. Those of tasks are warnings: they are no reason to stop an upgrade.
+fn report_problems((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), StorageFault> {
+    let (open, omitted) = problems::read_visible(view, access)?;
+    for problem in open
+        .iter()
+        .filter(|problem| !problems::is_alarm_of(problem, &leader::alarms::KINDS_FOUND_BY_CHECK))
+    {
+        let severity = if problem.id.namespace.is_empty() {
+            Severity::Error
+        } else {
+            Severity::Warning
+        };
+        findings.add(
+            severity,
+            problem.id.kind.as_str(),
+            problem.report.sentence(),
+            &problem.report.advice,
+        );
+    }
+    if omitted > 0 {
+        findings.warn("problems", format!("{omitted} more problems are open"), "");
     }
     Ok(())
 }
@@ -533,36 +541,6 @@ fn check_calendars(
             let text = format!("calendar {name:?} in namespace {namespace:?} has no closed days after {end}");
             findings.warn("calendars", text, advice);
         }
-    }
-    Ok(())
-}
-
-/// Reports followers that have lost the tasks that they followed, until they are dequeued or deleted.
-fn check_followers((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), StorageFault> {
-    let (from, to) = Key::task_list_range(TaskList::Missed, None);
-    let keys = view.scan_back(Table::Lists, &from, &to, CHECKED_MISSED_TASKS_MAX)?;
-    let mut orphans = Vec::new();
-    for id in keys.iter().filter_map(|(key, _)| decode_trailing_task_id(key)) {
-        if let Some(status) = state::read_task_status(view, id)?
-            && status.is_orphan
-            && access.can_access_namespace(&status.namespace)
-        {
-            let name = state::task(view, id)?.and_then(|task| task.spec.name);
-            let name = name.map_or_else(String::new, |name| format!(" {name:?}"));
-            let reason = status.fail_reason.unwrap_or_default();
-            orphans.push(format!("task {id}{name} runs no more: {reason}"));
-        }
-    }
-    if let more @ 1.. = orphans.len().saturating_sub(FINDINGS_PER_AREA_MAX) {
-        orphans.truncate(FINDINGS_PER_AREA_MAX);
-        orphans.push(format!("{more} more tasks have lost the tasks that they followed"));
-    }
-    for text in orphans {
-        findings.warn(
-            "schedules",
-            text,
-            "dequeue it, and enqueue it again if it is to follow another task",
-        );
     }
     Ok(())
 }

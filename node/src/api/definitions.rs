@@ -14,7 +14,7 @@ use crate::zones::SystemZones;
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
-use sched_core::config::{ALARM_RECEIVERS_KEY, Config};
+use sched_core::config::Config;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
 use sched_core::plan::{first_run, keeps_due_cursor};
@@ -25,7 +25,6 @@ use sched_core::task::{Policy, RunOutcome, Task, TaskSpec, compile_schedule};
 use sched_core::{Rejection, StorageFault, Timestamp, validate};
 use sched_document::differences;
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::redact::REDACTED_VALUE;
 use sched_proto::v1::{
     self, ConfigReply, DeleteHistoryReply, DeleteHistoryRequest, GetConfigRequest, RunState, SetConfigRequest,
     TaskReply, UpdateRequest,
@@ -52,7 +51,7 @@ pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRe
         move |zones, seen, now| basis.build_update_command(zones, seen, &call, &by, now),
     )
     .await?;
-    let warnings = warnings::for_task(&api.replica.view(), TaskId(reply.id)).or_stop();
+    let warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
     Ok(reads::adjust_reply_for_pause(api, TaskReply { warnings, ..reply }).await?)
 }
 
@@ -304,19 +303,8 @@ pub(super) async fn get_config(
 ) -> Result<ConfigReply, ApiError> {
     reads::read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.authorize(&view, Call::GetConfig)?;
-    let mut reply = to_wire::config(&Config::read(&view).or_stop());
-    if access.check_call(Call::SetConfig, None).is_err() {
-        for setting in reply
-            .settings
-            .iter_mut()
-            .filter(|setting| setting.key == ALARM_RECEIVERS_KEY && setting.set)
-        {
-            // Addresses of webhooks can contain secrets.
-            setting.value = REDACTED_VALUE.to_owned();
-        }
-    }
-    Ok(reply)
+    caller.authorize(&view, Call::GetConfig)?;
+    Ok(to_wire::config(&Config::read(&view).or_stop()))
 }
 
 pub(super) async fn set_config(
@@ -333,12 +321,7 @@ pub(super) async fn set_config(
     let done = propose(api, &asked, command).await;
     let reply = to_wire::config_reply(&done?).ok_or_else(key_reused_error)?;
     for param in &call.set {
-        let value = if param.key == ALARM_RECEIVERS_KEY {
-            REDACTED_VALUE
-        } else {
-            &param.value
-        };
-        tracing::info!(setting = param.key, value, "setting changed");
+        tracing::info!(setting = param.key, value = param.value, "setting changed");
     }
     for setting in &call.unset {
         tracing::info!(setting, "setting reset to its default");

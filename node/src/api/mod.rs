@@ -4,6 +4,7 @@ mod access;
 mod apply;
 mod calendars;
 mod changes;
+mod channels;
 mod check;
 mod definitions;
 mod forwarding;

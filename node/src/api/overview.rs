@@ -3,7 +3,7 @@
 
 use super::ApiContext;
 use super::members::wait_for_member_contact;
-use super::problems::find_problems;
+use super::problems;
 use crate::auth::Caller;
 use crate::auth::origin::reads_skip_quorum_check;
 use crate::channels::Channel;
@@ -54,7 +54,10 @@ pub(super) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, mes
 
 pub(super) async fn status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
     let mut reply = read_status(api, caller, metadata).await?;
-    reply.problems = find_problems(&reply);
+    // The node that has forwarded the call knows more about itself.
+    if !is_forwarded(metadata) {
+        problems::add_faults(&mut reply);
+    }
     Ok(reply)
 }
 
@@ -62,7 +65,9 @@ async fn read_status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) 
     if reads_skip_quorum_check() {
         let view = api.replica.view();
         let access = caller.authorize(&view, Call::Status)?;
-        return Ok(local_status(api, &view, &access, false));
+        let mut reply = local_status(api, &view, &access, false);
+        problems::add_open(&mut reply, &view, &access).or_stop();
+        return Ok(reply);
     }
     if let Some(mut leader) = remote_leader_client(api, metadata) {
         let request = forwarded_request(api, metadata, StatusRequest {});
@@ -72,12 +77,16 @@ async fn read_status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) 
         }
     }
     // A forwarded call asks for this node's own view, so do not wait for a quorum.
-    let confirmed = !is_forwarded(metadata) || api.replica.watch_role().borrow().leading;
-    let confirmed = confirmed && quorum_confirms_read(api).await;
+    let is_for_client = !is_forwarded(metadata) || api.replica.watch_role().borrow().leading;
+    let confirmed = is_for_client && quorum_confirms_read(api).await;
     wait_for_member_contact(api).await;
     let view = api.replica.view();
     let access = caller.authorize(&view, Call::Status)?;
-    Ok(local_status(api, &view, &access, confirmed))
+    let mut reply = local_status(api, &view, &access, confirmed);
+    if is_for_client {
+        problems::add_open(&mut reply, &view, &access).or_stop();
+    }
+    Ok(reply)
 }
 
 async fn quorum_confirms_read(api: &ApiContext) -> bool {
@@ -147,6 +156,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         tasks: meta.tasks,
         state_unix_ms: meta.now.as_millis(),
         problems: Vec::new(),
+        problems_omitted: 0,
         replica: Some(replica_state(view)),
     };
     if access.rights.namespaces.is_any() {

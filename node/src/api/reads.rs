@@ -208,7 +208,7 @@ pub(super) async fn explain_task_or_run(
             let ahead = load_next_occurrence(api, id).await?;
             let lines = explain::explain_task(&view, id, &ahead).or_stop();
             let mut lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
-            let warnings = warnings::for_task(&view, id).or_stop();
+            let warnings = warnings::for_task(api, &view, id).or_stop();
             lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
             let live = task_and_status(&view, id)?.1.live;
             let shown = live.iter().take(EXPLAINED_RUNS_MAX);

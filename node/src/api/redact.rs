@@ -114,7 +114,7 @@ mod tests {
                 assert_eq!(text.contains(REDACTED_VALUE), role == Role::Viewer, "{text}");
             }
             let policy = [
-                ("notify", "failure=https://hooks.example.org/canary#secret=hook"),
+                ("notify", "https://hooks.example.org/canary#secret=hook"),
                 ("notify", "end=mailto:ann@example.org"),
                 ("heartbeat_url", "https://hc.example.org/canary"),
             ];

@@ -1,8 +1,8 @@
 //! The gRPC service for clients. Each call delegates to a function in a neighbouring module.
 
 use super::{
-    ApiContext, apply, calendars, changes, check, definitions, groups, lists, logs, members, minutes, overview, reads,
-    submit, task_lists, timeline, watch, workers,
+    ApiContext, apply, calendars, changes, channels, check, definitions, groups, lists, logs, members, minutes,
+    overview, problems, reads, submit, task_lists, timeline, watch, workers,
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
 use crate::shares::{Holder, Place, Pool};
@@ -103,6 +103,11 @@ serve! {
         get_calendar(GetCalendarRequest) -> GetCalendarReply = calendars::get;
         list_calendars(ListCalendarsRequest) -> ListCalendarsReply = calendars::list;
         list_groups(ListGroupsRequest) -> ListGroupsReply = groups::list;
+        set_channel(SetChannelRequest) -> Channel = channels::set;
+        delete_channel(DeleteChannelRequest) -> DeleteChannelReply = channels::delete;
+        test_channel(TestChannelRequest) -> TestChannelReply = channels::test;
+        list_channels(ListChannelsRequest) -> ListChannelsReply = channels::list;
+        dismiss_problem(DismissProblemRequest) -> DismissProblemReply = problems::dismiss;
     }
 
     type SubmitStreamStream = Pin<Box<dyn Stream<Item = Result<SubmitStreamReply, Status>> + Send>>;

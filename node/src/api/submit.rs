@@ -165,10 +165,13 @@ async fn submit_batch(
     let basis = SubmitContext::new(api, caller, api.replica.shared_view(), now);
     let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
     let mut calendars = CalendarCache::default();
+    let shared = api.shared.clone();
     let prepare = move |request: Result<SubmitRequest, Rejection>| {
         let item = basis.prepare(&mut calendars, request?)?;
         let warnings = match &item.command {
-            Command::Submit { spec, policy, .. } => warnings::for_definition(&basis.view, spec, policy).or_stop(),
+            Command::Submit { spec, policy, .. } => {
+                warnings::for_definition(&shared, &basis.view, spec, policy).or_stop()
+            }
             _ => Vec::new(),
         };
         Ok::<_, Rejection>((item, warnings))

@@ -1,9 +1,9 @@
 //! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the state
 //! QUEUED, which most tasks have.
 
+use super::ApiContext;
 use super::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
 use super::reads::{compute_next_occurrence, read_barrier, task_to_wire, with_next_occurrence};
-use super::{ApiContext, redact};
 use crate::auth::Caller;
 use crate::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
@@ -15,19 +15,17 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{SpoolAction, SpoolOp};
-use sched_core::ids::{RunId, TaskId};
+use sched_core::ids::TaskId;
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::plan::missed_during_pause;
-use sched_core::run::{Run, RunState};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{
     Key, Pair, Table, TaskList, View, WaitingEntry, decode_record, decode_task, decode_task_list_entry,
-    decode_trailing_task_id, decode_u64, decode_waiting_queue_key, scan_waiting_queue,
+    decode_trailing_task_id, decode_waiting_queue_key, scan_waiting_queue,
 };
-use sched_core::task::{NextRun, RunOutcome, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
+use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
-use sched_proto::convert::to_wire::RunTaskInfo;
-use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::convert::from_wire;
 use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{self, ListTasksReply, ListTasksRequest, TaskOrder};
 use std::collections::BTreeMap;
@@ -37,8 +35,6 @@ use tonic::Status;
 const NAMES_READ_MAX: usize = 50_000;
 /// Index entries read at once.
 pub(super) const INDEX_PAGE_SIZE: usize = 1024;
-/// Ended runs of a task read to find the newest one that failed: the others were cancelled.
-const FAILURES_READ_MAX: usize = 8;
 
 /// Whether a task has all of these labels.
 fn has_labels(task: &Task, labels: &BTreeMap<String, String>) -> bool {
@@ -458,9 +454,6 @@ fn read_page(
             {
                 let ahead = compute_next_occurrence(view, zones, &mut calendars, &task, &status)?;
                 let mut shown = with_next_occurrence(task_to_wire(view, access, entry.task, (&task, &status))?, ahead);
-                if order == TaskOrder::Failing {
-                    shown.last_failure = last_failure(view, access, entry.task, (&task, &status))?;
-                }
                 if let Some(pause) = shown.pause.as_mut().filter(|_| order == TaskOrder::Paused) {
                     pause.missed =
                         occurrences_missed_during_pause(view, zones, &mut calendars, (&task, &status), wanted.now)?;
@@ -523,32 +516,6 @@ fn decode_key_namespace(key: &[u8]) -> String {
 
 fn decode_key_name(key: &[u8]) -> String {
     name_key_part(key, 1)
-}
-
-/// Returns the newest run of a task that failed or is LOST.
-fn last_failure(
-    view: &impl View,
-    access: &Access,
-    id: TaskId,
-    (task, status): (&Task, &TaskStatus),
-) -> Result<Option<v1::Run>, StorageFault> {
-    let (from, to) = Key::task_ended_runs_range(id, RunOutcome::Failed);
-    let ended = view.scan_back(Table::Ended, &from, &to, FAILURES_READ_MAX)?;
-    let ended = ended.iter().filter_map(|(key, _)| decode_u64(key.get(10..)?));
-    let mut numbers: Vec<u64> = ended.chain(status.lost.last().copied()).collect();
-    numbers.sort_unstable_by(|a, b| b.cmp(a));
-    let failed = |run: &Run| matches!(run.state, RunState::Failed | RunState::Lost { .. });
-    for number in numbers {
-        if let Some(run) = state::read_run(view, RunId::new(id, number))?.filter(failed) {
-            let of_task = RunTaskInfo::from(&task.spec).with_usual_duration(Some(status));
-            return Ok(Some(redact::redact_run(
-                access,
-                &run.namespace,
-                to_wire::run(&run, &of_task),
-            )));
-        }
-    }
-    Ok(None)
 }
 
 /// Returns the occurrences that have fallen into a task's pause so far.

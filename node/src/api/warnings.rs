@@ -1,22 +1,29 @@
 //! Warnings about a task whose runs or notifications would fail. It is accepted all the same: a secret may be set later.
 
+use crate::leader::notify::{Endpoint, check_relay};
 use crate::leader::{find_secret, may_use_secret};
+use crate::shared::SharedNodeState;
 use crate::state;
 use reqwest::Url;
 use sched_core::access::{NamespaceRules, Secret};
+use sched_core::channel::{Channel, Format};
+use sched_core::problem::{Problem, ProblemId, find_receivers};
 use sched_core::tables::View;
-use sched_core::task::{NotifyTarget, Policy, TaskSpec};
+use sched_core::task::{NotifyRule, NotifyTarget, Policy, TaskSpec, signing_secrets};
 use sched_core::text::truncate_for_message;
 use sched_core::{StorageFault, TaskId};
 use sched_proto::action::{Action, secret_names, with_action_summary};
 
-/// Returns the warnings about a stored task, unless it has ended. The rules of its namespace may be newer than it is.
-pub(super) fn for_task(view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
-    let status = state::read_task_status(view, id)?.filter(|status| !status.state.is_ended());
-    let Some((task, status)) = state::task(view, id)?.zip(status) else {
+/// Returns the warnings about a stored task. The rules of its namespace may be newer than it is.
+pub(super) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
+    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
         return Ok(Vec::new());
     };
-    let mut warnings = for_definition(view, &task.spec, &status.policy)?;
+    let mut warnings = check_receivers(view, &status.namespace, &status.policy.notify)?;
+    if status.state.is_ended() {
+        return Ok(warnings);
+    }
+    warnings.extend(for_definition(shared, view, &task.spec, &status.policy)?);
     let namespace = &task.spec.namespace;
     let rules = NamespaceRules::read(view, namespace)?;
     if let Ok(action) = Action::decode(&task.spec.action.bytes)
@@ -28,11 +35,22 @@ pub(super) fn for_task(view: &impl View, id: TaskId) -> Result<Vec<String>, Stor
 }
 
 /// Returns the warnings about a definition. They say nothing about the secrets of other namespaces.
-pub(super) fn for_definition(view: &impl View, spec: &TaskSpec, policy: &Policy) -> Result<Vec<String>, StorageFault> {
+pub(super) fn for_definition(
+    shared: &SharedNodeState,
+    view: &impl View,
+    spec: &TaskSpec,
+    policy: &Policy,
+) -> Result<Vec<String>, StorageFault> {
     let Ok(action) = Action::decode(&spec.action.bytes) else {
         return Ok(Vec::new());
     };
     let mut warnings = Vec::from_iter(check_program(&action));
+    warnings.extend(
+        policy
+            .notify
+            .iter()
+            .filter_map(|rule| check_address(shared, rule).err()),
+    );
     let mut check_secret = |name: &str, may_get: &dyn Fn(&Secret) -> bool| -> Result<(), StorageFault> {
         let problem = find_secret(view, (spec.namespace.as_str(), name), may_get)?.err();
         let warning = problem.map(|problem| format!("secret {name:?} {problem}"));
@@ -44,14 +62,45 @@ pub(super) fn for_definition(view: &impl View, spec: &TaskSpec, policy: &Policy)
         check_secret(name, &|secret: &Secret| may_use_secret(secret, &action))?;
     }
     for rule in &policy.notify {
-        let NotifyTarget::Webhook { url } = &rule.to else {
+        let Some(NotifyTarget::Address(url)) = rule.target() else {
             continue;
         };
-        for name in rule.to.signing_secrets().unwrap_or_default() {
+        for name in signing_secrets(url).unwrap_or_default() {
             let url = Url::parse(url).ok();
             let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
             check_secret(name, &|secret: &Secret| secret.hosts.allows(host))?;
         }
+    }
+    Ok(warnings)
+}
+
+/// Warns of an address to which this node cannot send.
+fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), String> {
+    let Some(NotifyTarget::Address(address)) = rule.target() else {
+        return Ok(());
+    };
+    match Endpoint::parse_own(address)
+        .map_err(|problem| format!("policy.notify: {problem}"))?
+        .format
+    {
+        Format::Mail => check_relay(&shared.mail_options()),
+        _ => Ok(()),
+    }
+}
+
+/// Warns of receivers that were deleted, or do not accept notifications.
+fn check_receivers(view: &impl View, namespace: &str, rules: &[NotifyRule]) -> Result<Vec<String>, StorageFault> {
+    let mut warnings = Vec::new();
+    for to in find_receivers(view, namespace, rules)?
+        .iter()
+        .chain(rules.iter().filter_map(NotifyRule::target))
+    {
+        let warning = match to.channel() {
+            Some(name) if Channel::read(view, name)?.is_none() => Some(format!("channel {name:?} was deleted")),
+            _ => Problem::read(view, &ProblemId::for_receiver(namespace, to))?.map(|problem| problem.report.sentence()),
+        };
+        let warning = warning.filter(|warning| !warnings.contains(warning));
+        warnings.extend(warning);
     }
     Ok(warnings)
 }

@@ -1,64 +1,44 @@
-//! Alarms: problems that operators hear of without looking. They go to the receivers in the cluster's settings (`alarms`).
+//! Alarms: the [problems](super::problems) of the cluster itself.
 //!
-//! Most problems end by themselves, for example while nodes restart one after the other. So each must last for a while before it is an alarm, and
-//! be away for a while before the alarm is over. Alarms are part of the state, so a new leader does not raise them again.
+//! Most faults end by themselves, for example while nodes restart one after the other. So each must last for a while before it is an alarm.
 
-use super::{LeaderTerm, propose_one};
-use crate::shared::{SharedNodeState, StopOnFault, offload};
+use super::LeaderTerm;
+use crate::shared::SharedNodeState;
 use crate::state;
+use sched_core::StorageFault;
 use sched_core::calendar::SourceStatus;
-use sched_core::codec::Kind;
-use sched_core::command::Command;
 use sched_core::config::Config;
-use sched_core::explain::describe_worker_requirements;
-use sched_core::limits::{ALARMS_MAX, ITEMS_PER_COMMAND_MAX};
-use sched_core::notice::Alarm;
-use sched_core::plan::WorkerRequirements;
-use sched_core::schedule::format_approx_duration;
-use sched_core::tables::{Key, ReadyPosition, Table, View, decode_record};
-use sched_core::{StorageFault, Timestamp};
+use sched_core::tables::View;
 use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
-/// Interval between two looks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a problem must be away before its alarm is over.
-const RESOLVE_DELAY: Duration = Duration::from_secs(60);
 /// Patience with problems that a restart of a node causes, and with a new node that receives its first copy of the state.
 const LONG_GRACE_PERIOD: Duration = Duration::from_secs(300);
 /// Patience with problems that end within seconds, or need an operator.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Lag at which a member counts as far behind: more than a minute of a busy cluster.
 const LAG_ENTRIES_MAX: u64 = 20_000;
-/// Age at which a ready run that no connected worker can take is reported.
-const UNASSIGNABLE_RUN_WAIT_MS_MAX: i64 = 10 * 60_000;
 /// Maximum number of alarms about sources of calendars, and about request keys. One cause can be behind all of a kind, and would leave no
 /// room for other alarms.
 const ALARMS_PER_KIND_MAX: usize = 20;
 /// Kinds of alarms whose problems `schedcli check` finds by itself: their names up to a colon. It repeats all others.
-pub(crate) const KINDS_FOUND_BY_CHECK: [&str; 7] =
-    ["behind", "calendar", "clocks", "disk", "down", "waiting", "worker"];
+pub(crate) const KINDS_FOUND_BY_CHECK: [&str; 6] = ["behind", "calendar", "clocks", "disk", "down", "worker"];
 const REQUEST_KEYS_ALARM: &str = "request_keys";
 const REPLICAS_ALARM: &str = "replicas";
-const NOTIFICATIONS_ALARM: &str = "notifications";
-/// How long a notification that was given up is reported.
-const UNDELIVERED_ALARM_DURATION: Duration = Duration::from_secs(3600);
 
-/// A problem, as one look finds it.
+/// A fault of the cluster, as one look finds it.
 #[derive(Debug)]
-struct Problem {
-    name: String,
+pub(super) struct ClusterFault {
+    pub(super) name: String,
     /// How long it must last before it is an alarm.
-    patience: Duration,
-    text: String,
-    advice: &'static str,
+    pub(super) patience: Duration,
+    pub(super) text: String,
+    pub(super) advice: &'static str,
 }
 
-impl Problem {
+impl ClusterFault {
     fn new(name: impl Into<String>, patience: Duration, text: impl Into<String>, advice: &'static str) -> Self {
         Self {
             name: name.into(),
@@ -69,104 +49,13 @@ impl Problem {
     }
 }
 
-/// Since when problems last, and since when those with an alarm are away.
-#[derive(Default)]
-struct AlarmDebouncer {
-    lasting: BTreeMap<String, Instant>,
-    away: BTreeMap<String, Instant>,
-}
-
-impl AlarmDebouncer {
-    /// Returns the alarms to raise and those that are over. `known` are the names of the current ones.
-    fn update(&mut self, found: &[Problem], known: &BTreeSet<String>, now: Instant) -> (Vec<Alarm>, Vec<String>) {
-        let names: BTreeSet<&str> = found.iter().map(|problem| &*problem.name).collect();
-        self.lasting.retain(|name, _| names.contains(&**name));
-        self.away
-            .retain(|name, _| !names.contains(&**name) && known.contains(name));
-        let mut raised = Vec::new();
-        for problem in found {
-            let since = *self.lasting.entry(problem.name.clone()).or_insert(now);
-            if !known.contains(&problem.name) && now.duration_since(since) >= problem.patience {
-                raised.push(Alarm {
-                    name: problem.name.clone(),
-                    text: problem.text.clone(),
-                    advice: problem.advice.to_owned(),
-                    // `apply` sets the time.
-                    since: Timestamp::EPOCH,
-                });
-            }
-        }
-        let gone = known.iter().filter(|name| !names.contains(&***name));
-        let over = gone.filter(|name| {
-            let since = *self.away.entry((*name).clone()).or_insert(now);
-            now.duration_since(since) >= RESOLVE_DELAY
-        });
-        let over = over.cloned().collect();
-        (raised, over)
-    }
-}
-
-/// Raises and ends alarms until the term ends.
-pub(super) async fn run_alarm_checks(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
-    let mut watch = AlarmDebouncer::default();
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let view = shared.replica.view();
-        // A restored cluster sends no alarms before it is started.
-        if state::read_counters_and_flags(&view).or_stop().restored_from.is_some() {
-            continue;
-        }
-        let (node, leader) = (shared.clone(), term.clone());
-        let looked = offload(move || {
-            (
-                find_current_problems(&node, &leader, &view).or_stop(),
-                active_alarm_names(&view).or_stop(),
-            )
-        });
-        // A panic is logged.
-        let Ok((found, known)) = looked.await else { continue };
-        let (mut raised, mut over) = watch.update(&found, &known, Instant::now());
-        raised.truncate(ITEMS_PER_COMMAND_MAX);
-        over.truncate(ITEMS_PER_COMMAND_MAX);
-        if raised.is_empty() && over.is_empty() {
-            continue;
-        }
-        for Alarm { name, text, advice, .. } in &raised {
-            tracing::error!(name, text, advice, term = term.number, "alarm");
-        }
-        for name in &over {
-            tracing::info!(name, term = term.number, "alarm is over");
-        }
-        if let Err(e) = propose_one(&shared, Command::Alarms { raised, over }).await {
-            tracing::info!(error = %e, term = term.number, "alarms not recorded, retrying");
-        }
-    }
-}
-
-/// Returns the current alarms.
-pub(crate) fn active_alarms(view: &impl View) -> Result<Vec<Alarm>, StorageFault> {
-    let (from, to) = Key::alarms_range();
-    let pairs = view.scan(
-        Table::Notices,
-        &from,
-        &to,
-        usize::try_from(ALARMS_MAX).unwrap_or(usize::MAX),
-    )?;
-    let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Notices, key, Kind::Alarm, value);
-    pairs.iter().map(decode).collect()
-}
-
-fn active_alarm_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {
-    Ok(active_alarms(view)?.into_iter().map(|alarm| alarm.name).collect())
-}
-
-fn find_current_problems(
+pub(super) fn find_faults(
     shared: &SharedNodeState,
     term: &LeaderTerm,
     view: &impl View,
-) -> Result<Vec<Problem>, StorageFault> {
+) -> Result<Vec<ClusterFault>, StorageFault> {
     let members = shared.replica.members();
-    let mut found: Vec<Problem> = members.iter().filter_map(find_member_problem).collect();
+    let mut found: Vec<ClusterFault> = members.iter().filter_map(find_member_problem).collect();
     let name_of = |node: u64| {
         let member = members.iter().find(|member| member.node.0 == node);
         member.map_or_else(|| node.to_string(), member_display_name)
@@ -174,7 +63,7 @@ fn find_current_problems(
     for node in term.voters_with_low_disk().iter() {
         let name = name_of(*node);
         let text = format!("the disk of node {name} has less free than its reserve");
-        found.push(Problem::new(
+        found.push(ClusterFault::new(
             format!("disk:{name}"),
             SHORT_GRACE_PERIOD,
             text,
@@ -184,7 +73,7 @@ fn find_current_problems(
     for (node, fault) in term.faulty_workers().iter() {
         let text = format!("the worker of node {} takes no runs: {}", name_of(*node), fault.reason);
         let advice = "follow that advice, and restart the node";
-        found.push(Problem::new(
+        found.push(ClusterFault::new(
             format!("worker:{}", name_of(*node)),
             SHORT_GRACE_PERIOD,
             text,
@@ -193,7 +82,7 @@ fn find_current_problems(
     }
     if term.has_clock_skew() {
         let text = "no majority of the nodes' clocks agrees: no scheduled task starts";
-        found.push(Problem::new(
+        found.push(ClusterFault::new(
             "clocks",
             SHORT_GRACE_PERIOD,
             text,
@@ -201,16 +90,8 @@ fn find_current_problems(
         ));
     }
     found.extend(find_diverged_replicas(&collect_replica_hashes(term, view)?, name_of));
-    found.extend(find_unassignable_run(term, view, shared.clock.now())?);
     found.extend(find_failing_calendar_sources(view)?);
     found.extend(find_request_key_shortages(view)?);
-    if let Some((at, text)) = &*term.last_undelivered_notice()
-        && at.elapsed() < UNDELIVERED_ALARM_DURATION
-    {
-        let text = format!("a notification was given up: {text}");
-        let advice = "check its address, and whether the receiver accepts requests from the nodes";
-        found.push(Problem::new(NOTIFICATIONS_ALARM, Duration::ZERO, text, advice));
-    }
     Ok(found)
 }
 
@@ -223,16 +104,21 @@ fn member_display_name(member: &Member) -> String {
 }
 
 /// Looks at a member as the leader sees it.
-fn find_member_problem(member: &Member) -> Option<Problem> {
+fn find_member_problem(member: &Member) -> Option<ClusterFault> {
     let name = member_display_name(member);
     if member.reachable == Some(false) {
         let text = format!("node {name} at {} does not answer the leader", member.peer_address);
         let advice = "start it, or replace it: `schedcli cluster replace`";
-        return Some(Problem::new(format!("down:{name}"), LONG_GRACE_PERIOD, text, advice));
+        return Some(ClusterFault::new(
+            format!("down:{name}"),
+            LONG_GRACE_PERIOD,
+            text,
+            advice,
+        ));
     }
     if member.needs_snapshot {
         let text = format!("node {name} needs a snapshot of the state, and has not received it yet");
-        return Some(Problem::new(
+        return Some(ClusterFault::new(
             format!("behind:{name}"),
             LONG_GRACE_PERIOD,
             text,
@@ -242,7 +128,12 @@ fn find_member_problem(member: &Member) -> Option<Problem> {
     let lag = member.lag_entries.filter(|lag| *lag > LAG_ENTRIES_MAX)?;
     let text = format!("node {name} is {lag} log entries behind the leader");
     let advice = "check its disk, processor and network; the cluster tolerates fewer failures until it has caught up";
-    Some(Problem::new(format!("behind:{name}"), SHORT_GRACE_PERIOD, text, advice))
+    Some(ClusterFault::new(
+        format!("behind:{name}"),
+        SHORT_GRACE_PERIOD,
+        text,
+        advice,
+    ))
 }
 
 /// What to do about a member that waits for a snapshot.
@@ -271,7 +162,7 @@ fn collect_replica_hashes(
 fn find_diverged_replicas(
     replicas: &BTreeMap<u64, Vec<ComparePoint>>,
     name_of: impl Fn(u64) -> String,
-) -> Option<Problem> {
+) -> Option<ClusterFault> {
     let mut by_index: BTreeMap<u64, BTreeMap<u64, Vec<u64>>> = BTreeMap::new();
     for (node, points) in replicas {
         for point in points.iter().filter(|point| point.log_index > 0) {
@@ -300,34 +191,11 @@ fn find_diverged_replicas(
         .collect();
     let text = format!("replicas differ at log entry {index}: {}", names.join(", "));
     let advice = "keep the data folders and report a bug; then replace the nodes that differ by new ones, so that no answer depends on who leads";
-    Some(Problem::new(REPLICAS_ALARM, Duration::ZERO, text, advice))
-}
-
-/// Finds the oldest run that has waited for long, and that no connected worker can take, busy or not.
-fn find_unassignable_run(term: &LeaderTerm, view: &impl View, now: Timestamp) -> Result<Option<Problem>, StorageFault> {
-    if state::read_counters_and_flags(view)?.shutdown.is_some() {
-        return Ok(None);
-    }
-    for ReadyPosition { due, run: id, .. } in state::oldest_ready_runs(view)? {
-        let waited = now.millis_since(due);
-        if waited > UNASSIGNABLE_RUN_WAIT_MS_MAX
-            && let Some(run) = state::read_run(view, id)?
-            && !term.registry.has_matching_worker(&WorkerRequirements::from_run(&run))
-        {
-            let text = format!(
-                "run {id} has waited for {} for a worker{}, and none is connected",
-                format_approx_duration(waited.unsigned_abs()),
-                describe_worker_requirements(&run)
-            );
-            let advice = "start such a worker, or correct the task; `schedcli workers` shows those that there are";
-            return Ok(Some(Problem::new("waiting", Duration::ZERO, text, advice)));
-        }
-    }
-    Ok(None)
+    Some(ClusterFault::new(REPLICAS_ALARM, Duration::ZERO, text, advice))
 }
 
 /// Finds namespaces that have used four fifths of their request keys.
-fn find_request_key_shortages(view: &impl View) -> Result<Vec<Problem>, StorageFault> {
+fn find_request_key_shortages(view: &impl View) -> Result<Vec<ClusterFault>, StorageFault> {
     let most = Config::read(view)?.request_keys_max();
     let mut nearly_full = state::request_key_counts(view)?;
     nearly_full.retain(|(_, keys)| *keys >= most - most / 5);
@@ -336,7 +204,7 @@ fn find_request_key_shortages(view: &impl View) -> Result<Vec<Problem>, StorageF
             "namespace {namespace:?} has used {keys} of its {most} request keys; at the limit, calls with new keys are refused"
         );
         let advice = "raise the limit with `schedcli config set request_keys_max=N`";
-        Problem::new(
+        ClusterFault::new(
             format!("{REQUEST_KEYS_ALARM}:{namespace}"),
             Duration::ZERO,
             text,
@@ -347,13 +215,13 @@ fn find_request_key_shortages(view: &impl View) -> Result<Vec<Problem>, StorageF
 }
 
 /// Finds calendars that have not followed their sources for a while.
-fn find_failing_calendar_sources(view: &impl View) -> Result<Vec<Problem>, StorageFault> {
+fn find_failing_calendar_sources(view: &impl View) -> Result<Vec<ClusterFault>, StorageFault> {
     let mut failing = state::calendar_sources(view)?;
     failing.retain(|(.., status)| status.is_failing());
     // In the order in which they began to fail, so that a new one does not end the alarm of another.
     failing.sort_by_key(|(.., status)| status.read_at);
     let problem = |(namespace, name, status): (String, String, SourceStatus)| {
-        Problem::new(
+        ClusterFault::new(
             format!("calendar:{namespace}/{name}"),
             Duration::ZERO,
             describe_unreadable_source(&namespace, &name, &status),
@@ -423,23 +291,5 @@ mod tests {
         assert_eq!(patience(None, false), None);
         assert_eq!(patience(Some(LAG_ENTRIES_MAX), false), None);
         assert_eq!(patience(Some(LAG_ENTRIES_MAX + 1), false), Some(SHORT_GRACE_PERIOD));
-    }
-
-    #[test]
-    fn alarm_is_raised_and_resolved_only_after_its_delay() {
-        let (mut watch, start) = (AlarmDebouncer::default(), Instant::now());
-        let at = |s: u64| start + Duration::from_secs(s);
-        let problem = || vec![Problem::new("down:n3", SHORT_GRACE_PERIOD, "t", "a")];
-        let (none, known) = (BTreeSet::new(), BTreeSet::from(["down:n3".to_owned()]));
-        assert!(watch.update(&problem(), &none, at(0)).0.is_empty());
-        assert!(watch.update(&[], &none, at(30)).0.is_empty(), "it was a restart");
-        assert!(watch.update(&problem(), &none, at(61)).0.is_empty());
-        let (raised, over) = watch.update(&problem(), &none, at(121));
-        assert_eq!((raised.len(), over.len()), (1, 0));
-        assert!(watch.update(&problem(), &known, at(122)).0.is_empty(), "it is known");
-        assert!(watch.update(&[], &known, at(130)).1.is_empty());
-        assert!(watch.update(&problem(), &known, at(140)).1.is_empty());
-        assert!(watch.update(&[], &known, at(150)).1.is_empty(), "the calm begins again");
-        assert_eq!(watch.update(&[], &known, at(210)).1, ["down:n3"]);
     }
 }

@@ -17,8 +17,9 @@ mod link;
 mod membership;
 mod minute_tick;
 mod monitor_pings;
-mod notify;
+pub(crate) mod notify;
 mod outbox;
+mod problems;
 mod quorum;
 mod refresh;
 pub(crate) mod registry;
@@ -91,18 +92,12 @@ pub(crate) struct LeaderTerm {
     members: Mutex<BTreeMap<u64, Node>>,
     /// Latest state of the other members' replicas, by node id.
     replicas: Mutex<BTreeMap<u64, ReplicaState>>,
-    /// The newest notification that was given up, and when.
-    undelivered: Mutex<Option<(Instant, String)>>,
 }
 
 impl LeaderTerm {
     /// Returns the latest state of the other members' replicas, by node id.
     pub(crate) fn replicas(&self) -> MutexGuard<'_, BTreeMap<u64, ReplicaState>> {
         self.replicas.lock()
-    }
-
-    fn last_undelivered_notice(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
-        self.undelivered.lock()
     }
 
     /// Returns the voters that reported low disk space.
@@ -237,7 +232,6 @@ impl LeaderJobs {
             clocks: Mutex::default(),
             members: Mutex::default(),
             replicas: Mutex::default(),
-            undelivered: Mutex::default(),
             state_ahead: AtomicBool::new(false),
         });
         tracing::info!(node = %shared.replica.node(), term = number, workers = term.registry.len(), "leading");
@@ -260,7 +254,7 @@ impl LeaderJobs {
         tasks.spawn(calendar_sync::run(shared.clone(), term.clone()));
         tasks.spawn(clocks::run(shared.clone(), term.clone()));
         tasks.spawn(disk_guard::run(shared.clone(), term.clone()));
-        tasks.spawn(alarms::run_alarm_checks(shared.clone(), term.clone()));
+        tasks.spawn(problems::run(shared.clone(), term.clone()));
         tasks.spawn(upgrade::run(shared.clone(), term.clone()));
         tasks.spawn(membership::run(shared.clone(), term.clone()));
         leadership.set_term(Some(term.clone()));

@@ -4,7 +4,7 @@
 mod audit;
 mod namespaces;
 mod providers;
-mod secrets;
+pub(super) mod secrets;
 mod tokens;
 mod trust;
 

@@ -10,7 +10,7 @@ use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::{state, status};
 use bytes::Bytes;
-use sched_core::access::{Access, AllowList, Provider, Secret};
+use sched_core::access::{Access, EncryptedValue, Secret};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
@@ -31,7 +31,7 @@ const TRIES_ON_CONFLICT_MAX: usize = 5;
 /// Bytes that encryption adds to a value.
 const ENCRYPTION_TAG_BYTES: usize = 16;
 
-fn namespace_or_default(name: String) -> String {
+pub(in crate::api) fn namespace_or_default(name: String) -> String {
     if name.is_empty() {
         DEFAULT_NAMESPACE.to_owned()
     } else {
@@ -46,34 +46,61 @@ pub(super) async fn set(
 ) -> Result<SetSecretReply, ApiError> {
     // The hash of a request is stored, and would help to guess the value.
     let value = std::mem::take(&mut call.value);
-    let mut asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
+    let hosts = allow_list_from_wire("hosts", call.hosts)?;
     let new = NewSecret {
         namespace: namespace_or_default(call.namespace),
         name: call.name,
         value,
-        hosts: allow_list_from_wire("hosts", call.hosts)?,
     };
     caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
+    let change = |version, value| AccessChange::SetSecret {
+        namespace: new.namespace.clone(),
+        name: new.name.clone(),
+        version,
+        value,
+        hosts: hosts.clone(),
+    };
+    let version = store(api, (asked, Call::SetSecret), &new, change).await?;
+    Ok(SetSecretReply { version })
+}
+
+/// Encrypts the next version of a secret, and proposes the change that contains it. Returns the version.
+pub(in crate::api) async fn store(
+    api: &ApiContext,
+    (mut asked, call): (RequestContext, Call),
+    new: &NewSecret,
+    change: impl Fn(u64, EncryptedValue) -> AccessChange,
+) -> Result<u64, ApiError> {
     new.check()?;
     asked.content = new.content_hash(&api.keys.newest_cluster_key(), asked.content);
+    let (namespace, name) = (new.namespace.as_str(), new.name.as_str());
     for _ in 0..TRIES_ON_CONFLICT_MAX {
-        let (version, command) = {
+        let (version, value) = {
             let view = api.replica.view();
-            let version = secret_version(&view, &new.namespace, &new.name).or_stop();
-            if reply_for_repeated_request(&view, &asked, Call::SetSecret)?.is_some() {
-                return Ok(SetSecretReply { version });
+            let stored = secret_version(&view, namespace, name).or_stop();
+            if reply_for_repeated_request(&view, &asked, call)?.is_some() {
+                return Ok(stored);
             }
             let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(&view).or_stop())?;
-            let sealed = new.to_encrypted_set_command((epoch, &*key), version + 1);
-            let command = sealed.ok_or_else(|| status::internal_error("a secret could not be encrypted"))?;
-            (version + 1, command)
+            let version = stored + 1;
+            let sealed = encrypt(
+                (epoch, &*key),
+                SecretId {
+                    namespace,
+                    name,
+                    version,
+                },
+                &new.value,
+            );
+            (
+                version,
+                sealed.ok_or_else(|| status::internal_error("a secret could not be encrypted"))?,
+            )
         };
-        match propose(api, &asked, command).await {
+        match propose(api, &asked, Command::Access(Box::new(change(version, value)))).await {
             Err(ProposeError::Reject(Rejection::Changed { .. })) => {}
-            result => {
-                result?;
-                return Ok(SetSecretReply { version });
-            }
+            result => return Ok(result.map(|_| version)?),
         }
     }
     Err(status::overloaded("the secret changes too often", 100).into())
@@ -86,11 +113,10 @@ fn secret_version(view: &impl View, namespace: &str, name: &str) -> Result<u64, 
 }
 
 /// A secret to set.
-struct NewSecret {
-    namespace: String,
-    name: String,
-    value: Bytes,
-    hosts: AllowList,
+pub(in crate::api) struct NewSecret {
+    pub(in crate::api) namespace: String,
+    pub(in crate::api) name: String,
+    pub(in crate::api) value: Bytes,
 }
 
 impl NewSecret {
@@ -109,22 +135,6 @@ impl NewSecret {
         // Versions begin at 1, so this key encrypts nothing.
         let mixed = key.derive_secret_encryption_key(&self.value, &self.namespace, &self.name, 0);
         hash::stable_hash(&[&request.to_be_bytes()[..], &mixed[..]].concat())
-    }
-
-    /// Returns the command that sets a version of the secret.
-    fn to_encrypted_set_command(&self, key: (u32, &ClusterKey), version: u64) -> Option<Command> {
-        let place = SecretId {
-            namespace: &self.namespace,
-            name: &self.name,
-            version,
-        };
-        Some(Command::Access(Box::new(AccessChange::SetSecret {
-            namespace: self.namespace.clone(),
-            name: self.name.clone(),
-            version,
-            value: encrypt(key, place, &self.value)?,
-            hosts: self.hosts.clone(),
-        })))
     }
 }
 
@@ -177,7 +187,7 @@ fn list_visible_secrets(
     state::for_each_secret(view, range, |key, secret| {
         let (namespace, name) =
             decode_secret(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
-        if access.can_access_namespace(namespace) && namespace != Provider::SECRET_NAMESPACE {
+        if sched_core::text::is_valid_name(namespace) && access.can_access_namespace(namespace) {
             secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
         }
         Ok(())
@@ -195,7 +205,6 @@ mod tests {
             namespace: "shop".to_owned(),
             name: "db".to_owned(),
             value: Bytes::from_static(value.as_bytes()),
-            hosts: AllowList::ANY,
         };
         let (key, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
         assert_eq!(new("a").content_hash(&key, 1), new("a").content_hash(&key, 1));

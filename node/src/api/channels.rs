@@ -1,0 +1,117 @@
+//! Channels of notifications. No call returns their addresses.
+
+use super::ApiContext;
+use super::access::secrets::{self, NewSecret};
+use super::changes::propose;
+use super::idempotency::RequestContext;
+use super::reads::read_barrier;
+use crate::auth::Caller;
+use crate::leader::notify::{Endpoint, check_relay, send_test};
+use crate::shared::StopOnFault;
+use crate::status::{self, ApiError};
+use sched_core::Rejection;
+use sched_core::call::Call;
+use sched_core::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
+use sched_core::command::{AccessChange, Command};
+use sched_core::config::Config;
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::tables::View;
+use sched_proto::v1;
+
+pub(super) async fn set(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: v1::SetChannelRequest,
+) -> Result<v1::Channel, ApiError> {
+    // The hash of a request is stored, and would help to guess the address.
+    let address = std::mem::take(&mut call.address);
+    let asked = RequestContext::from_request(caller, &mut call)?;
+    caller.access.check_call(Call::SetChannel, None)?;
+    let format = (!call.format.is_empty()).then(|| call.format.parse()).transpose();
+    let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
+    let endpoint = check_endpoint(api, &address, format).map_err(|problem| Rejection::invalid("address", problem))?;
+    let new = NewSecret {
+        namespace: ADDRESS_NAMESPACE.to_owned(),
+        name: call.name,
+        value: address.into(),
+    };
+    let change = |version, address| AccessChange::SetChannel {
+        name: new.name.clone(),
+        format: endpoint.format,
+        destination: endpoint.destination(),
+        version,
+        address,
+    };
+    secrets::store(api, (asked, Call::SetChannel), &new, change).await?;
+    let view = api.replica.view();
+    Ok(to_wire(&view, find(&view, &new.name)?))
+}
+
+/// Checks all that can be known without sending a message.
+fn check_endpoint(api: &ApiContext, address: &str, format: Option<Format>) -> Result<Endpoint, String> {
+    let endpoint = Endpoint::parse(address, format)?;
+    if endpoint.format == Format::Mail {
+        check_relay(&api.mail_options())?;
+    }
+    endpoint.with_secrets(api, &api.replica.view(), DEFAULT_NAMESPACE)
+}
+
+pub(super) async fn delete(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: v1::DeleteChannelRequest,
+) -> Result<v1::DeleteChannelReply, ApiError> {
+    let asked = RequestContext::from_request(caller, &mut call)?;
+    check_name(&call.name).map_err(|problem| Rejection::invalid("name", problem))?;
+    let delete = AccessChange::DeleteChannel { name: call.name };
+    propose(api, &asked, Command::Access(Box::new(delete))).await?;
+    Ok(v1::DeleteChannelReply {})
+}
+
+pub(super) async fn test(
+    api: &ApiContext,
+    caller: &Caller,
+    call: v1::TestChannelRequest,
+) -> Result<v1::TestChannelReply, ApiError> {
+    read_barrier(api).await?;
+    let access = caller.authorize(&api.replica.view(), Call::TestChannel)?;
+    let channel = find(&api.replica.view(), &call.name)?;
+    let answer = send_test(api, &channel, &access.name).await;
+    Ok(v1::TestChannelReply {
+        accepted: answer.is_ok(),
+        answer: answer.unwrap_or_else(|refusal| refusal),
+    })
+}
+
+pub(super) async fn list(
+    api: &ApiContext,
+    caller: &Caller,
+    _: v1::ListChannelsRequest,
+) -> Result<v1::ListChannelsReply, ApiError> {
+    read_barrier(api).await?;
+    let view = api.replica.view();
+    caller.authorize(&view, Call::ListChannels)?;
+    let channels = Channel::read_all(&view).or_stop().into_iter();
+    Ok(v1::ListChannelsReply {
+        channels: channels.map(|channel| to_wire(&view, channel)).collect(),
+    })
+}
+
+fn find(view: &impl View, name: &str) -> Result<Channel, ApiError> {
+    check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
+    Ok(Channel::read(view, name)
+        .or_stop()
+        .ok_or_else(|| status::not_found(format!("channel {name:?}")))?)
+}
+
+fn to_wire(view: &impl View, channel: Channel) -> v1::Channel {
+    let problem = Problem::read(view, &ProblemId::new(ProblemKind::Undelivered, "", &channel.name)).or_stop();
+    v1::Channel {
+        is_default: Config::read(view).or_stop().default_channels().contains(&channel.name),
+        problem: problem.map(|problem| problem.report.text).unwrap_or_default(),
+        name: channel.name,
+        format: channel.format.as_str().to_owned(),
+        destination: channel.destination,
+    }
+}
