@@ -1,6 +1,7 @@
 //! Command line arguments. The doc comments here are the help texts.
 
 pub(crate) mod access;
+pub(crate) mod alerts;
 pub(crate) mod dashboard;
 mod definitions;
 mod import;
@@ -220,6 +221,10 @@ pub(crate) enum Verb {
     Namespace(access::NamespaceArgs),
     /// Set, list and delete secrets, which tasks refer to by name
     Secret(access::SecretArgs),
+    /// Set, test, list and delete channels: the chats, pagers and mail addresses that hear of problems
+    Channel(alerts::ChannelArgs),
+    /// Close problems by hand; each opens again with its next cause
+    Dismiss(alerts::Dismiss),
     /// Show and rotate the cluster key
     Trust(access::ClusterKeyArgs),
     /// Show who changed what, from where

@@ -1,5 +1,6 @@
 //! Implementation of the verbs.
 
+mod alerts;
 mod apply;
 mod audit;
 mod backup;
@@ -293,6 +294,8 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Token(args) => tokens::run_token_command(cluster, &args.verb).await,
         Verb::Sso(args) => sso::run_sso_command(cluster, &args.verb).await,
         Verb::Namespace(args) => namespaces::run_namespace_command(cluster, &args.verb).await,
+        Verb::Channel(args) => alerts::run_channel_command(cluster, args.verb).await,
+        Verb::Dismiss(args) => alerts::dismiss(cluster, &args.ids).await,
         Verb::Secret(args) => secrets::run_secret_command(cluster, &args.verb).await,
         Verb::Trust(args) => trust::run_cluster_key_command(cluster, &args.verb).await,
         Verb::Audit(args) => audit::audit(cluster, &args).await,

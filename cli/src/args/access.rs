@@ -181,7 +181,7 @@ pub(crate) enum NamespaceVerb {
 
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("rule").multiple(true).required(true).args(["actions", "users", "http", "mail_domains", "images", "tasks_max", "running_max"])),
+    group(clap::ArgGroup::new("rule").multiple(true).required(true).args(["actions", "users", "http", "mail_domains", "images", "tasks_max", "running_max", "notify"])),
     after_help = "Lists also take the words any and none. New tasks must follow the rules, and so must each run of the old ones.\n\n\
                   Example:\n  schedcli namespace set shop --actions http,queue --http public"
 )]
@@ -212,6 +212,9 @@ pub(crate) struct SetNamespace {
     /// Maximum number of runs that have a slot, or none for no limit; further ones wait
     #[arg(long, value_name = "N|none")]
     pub(crate) running_max: Option<String>,
+    /// Channels for the problems of tasks that name none; none to use the cluster's
+    #[arg(long, value_name = "CHANNEL,…", value_delimiter = ',')]
+    pub(crate) notify: Vec<String>,
 }
 
 /// Returns the names of the kinds of actions. The API and its refusals have another name for `queue`, which is also accepted.

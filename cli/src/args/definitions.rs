@@ -86,7 +86,7 @@ pub(crate) enum ConfigVerb {
     #[command(
         after_help = "Keys and values are as in the policy of a task document; keep_ended_tasks is the number of ended tasks to keep, \
                       request_keys_max the number of request keys that each namespace may use within a day, \
-                      and alarms lists the receivers of alarms. A task gets its defaults when it is accepted: existing tasks do not change.\n\n\
+                      and notify lists the default channels of all tasks and alarms. A task gets its other defaults when it is accepted: existing tasks do not change.\n\n\
                       Example:\n  schedcli config set tries=3 retry_delay=30s time_limit=2h"
     )]
     Set {

@@ -81,6 +81,7 @@ struct RulesChange {
     mail_domains: Option<Option<v1::AllowList>>,
     tasks_max: Option<Option<u64>>,
     running_max: Option<Option<u64>>,
+    notify: Option<Vec<String>>,
     images: Option<Option<v1::AllowList>>,
 }
 
@@ -88,6 +89,7 @@ impl RulesChange {
     /// Reads the flags, checking all of them before anything is sent.
     fn from_args(args: &SetNamespace) -> Result<Self, CliError> {
         validate_names("name", std::slice::from_ref(&args.name))?;
+        validate_names("--notify", &args.notify)?;
         // The command line calls it by its flag.
         let kind = |kind: &String| kind.replace("queue", "worker");
         let actions: Vec<String> = args.actions.iter().map(kind).collect();
@@ -106,6 +108,11 @@ impl RulesChange {
             mail_domains: parse_allow_list("--mail-domains", &args.mail_domains)?,
             tasks_max: parse_limit("--tasks-max", args.tasks_max.as_deref())?,
             running_max: parse_limit("--running-max", args.running_max.as_deref())?,
+            notify: match &args.notify[..] {
+                [] => None,
+                [word] if word == sched_core::channel::NO_CHANNEL => Some(Vec::new()),
+                names => Some(names.to_vec()),
+            },
             images: parse_allow_list("--images", &args.images)?,
         })
     }
@@ -118,6 +125,7 @@ impl RulesChange {
             mail_domains: self.mail_domains.clone().unwrap_or(old.mail_domains),
             tasks_max: self.tasks_max.unwrap_or(old.tasks_max),
             running_max: self.running_max.unwrap_or(old.running_max),
+            notify: self.notify.clone().unwrap_or(old.notify),
             images: self.images.clone().unwrap_or(old.images),
         }
     }

@@ -16,17 +16,16 @@ use sched_client::{Client, ClientError, v1};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::text::is_safe_to_display;
 use sched_core::{TaskId, Timestamp};
-use sched_document::view::{format_run_id, is_much_longer_than_usual};
-use sched_proto::v1::{Mark, RunState, TaskOrder};
+use sched_document::view::{ProblemView, format_run_id};
+use sched_proto::v1::RunState;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Rows of each kind.
+/// Running runs that are shown, the longest first.
 const ROWS_MAX: u32 = 20;
-/// Maximum number of runs to check for ones that take long.
+/// Maximum number of runs among which these are chosen.
 const CHECKED_RUNS_MAX: u32 = 1000;
-const DAY_MS: i64 = 86_400_000;
 /// Shortest time between updates.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const KEY_HELP: &str = "↑ ↓ select   Enter output   r retry   c cancel   p pause, resume   q end";
@@ -34,14 +33,11 @@ const KEY_HELP: &str = "↑ ↓ select   Enter output   r retry   c cancel   p p
 /// A row: a task or a run that needs attention.
 #[derive(Clone, Debug)]
 struct AttentionRow {
-    kind: &'static str,
+    kind: String,
     task: TaskId,
     run: Option<RunId>,
     name: String,
-    /// Outcomes of its newest occurrences.
-    strip: String,
     text: String,
-    is_paused: bool,
 }
 
 /// Content of the screen.
@@ -64,8 +60,7 @@ struct Screen {
 enum KeyAction {
     Retry(RunId),
     Cancel(RunId),
-    Pause(TaskId),
-    Resume(TaskId),
+    PauseOrResume(TaskId),
     Output(RunId),
     End,
 }
@@ -121,37 +116,18 @@ async fn run_event_loop(
 type ScreenData = (v1::StatusReply, Vec<AttentionRow>);
 
 async fn load_screen_data(client: &Client) -> Result<ScreenData, ClientError> {
-    let tasks = |order: TaskOrder| v1::ListTasksRequest {
-        order: order.into(),
-        limit: ROWS_MAX,
-        ..Default::default()
-    };
     let running = v1::ListRunsRequest {
         states: vec![RunState::Running.into()],
         limit: CHECKED_RUNS_MAX,
         ..Default::default()
     };
-    let (status, failing, missed, running) = tokio::try_join!(
-        client.status(),
-        client.call(tasks(TaskOrder::Failing)),
-        client.call(tasks(TaskOrder::Missed)),
-        client.call(running),
-    )?;
+    let (status, running) = tokio::try_join!(client.status(), client.call(running))?;
     let now = time::now();
-    let mut items: Vec<AttentionRow> = failing
-        .tasks
-        .into_iter()
-        .map(|task| failing_task_row(task, now))
-        .collect();
-    let since = now.plus_millis(-DAY_MS).as_millis();
-    let missed = missed
-        .tasks
-        .into_iter()
-        .filter(|task| task.missed_at_unix_ms > Some(since));
-    items.extend(missed.map(|task| missed_task_row(task, now)));
+    let mut items: Vec<AttentionRow> = status.problems.iter().filter_map(problem_row).collect();
     let mut running: Vec<_> = running
         .runs
         .into_iter()
+        .filter(|run| status.problems.iter().all(|problem| problem.run != run.id))
         .map(|run| (elapsed_ms(&run, now), run))
         .collect();
     running.sort_by_key(|(ran, _)| std::cmp::Reverse(*ran));
@@ -160,52 +136,23 @@ async fn load_screen_data(client: &Client) -> Result<ScreenData, ClientError> {
     Ok((status, items))
 }
 
-/// Returns the newest occurrences as characters, oldest first.
-fn format_recent_outcomes(marks: &[i32]) -> String {
-    let character = |mark: &i32| match Mark::try_from(*mark) {
-        Ok(Mark::Finished) => '▄',
-        Ok(Mark::Failed) => 'X',
-        Ok(Mark::Missed) => '~',
-        Ok(Mark::Skipped) => '.',
-        Ok(Mark::Cancelled) => 'c',
-        Ok(Mark::Unspecified) | Err(_) => ' ',
-    };
-    marks.iter().rev().map(character).collect()
-}
-
 /// Removes control characters.
 fn strip_controls(text: &str) -> String {
     text.chars().filter(|c| is_safe_to_display(*c)).collect()
 }
 
-fn task_row(kind: &'static str, task: &v1::Task, text: String) -> AttentionRow {
-    let name = task.spec.as_ref().and_then(|spec| spec.name.clone());
-    AttentionRow {
-        kind,
-        task: TaskId(task.id),
-        run: None,
-        name: strip_controls(&name.unwrap_or_else(|| format!("task {}", task.id))),
-        strip: format_recent_outcomes(&task.recent),
-        text: strip_controls(&text),
-        is_paused: task.pause.is_some(),
-    }
-}
-
-fn failing_task_row(task: v1::Task, now: Timestamp) -> AttentionRow {
-    let since = task.failing_since_unix_ms.unwrap_or_default();
-    let since = format_duration(now.as_millis().abs_diff(since));
-    let run = task.last_failure.clone().unwrap_or_default();
-    let text = format!("for {since}: {} {}", run.reason, run.last_line);
-    AttentionRow {
-        run: run.id.map(to_core_run_id),
-        ..task_row("FAILING", &task, text)
-    }
-}
-
-fn missed_task_row(task: v1::Task, now: Timestamp) -> AttentionRow {
-    let at = task.missed_at_unix_ms.unwrap_or_default();
-    let text = format!("a start, {} ago", format_duration(now.as_millis().abs_diff(at)));
-    task_row("MISSED", &task, text)
+/// Returns the row of a problem that concerns a task. The summary has the others.
+fn problem_row(problem: &v1::Problem) -> Option<AttentionRow> {
+    let lines = [time::localize(&problem.text)]
+        .into_iter()
+        .chain(problem.output.lines().last().map(str::to_owned));
+    Some(AttentionRow {
+        kind: strip_controls(&problem.kind.to_uppercase()),
+        task: TaskId(problem.task?),
+        run: problem.run.map(to_core_run_id),
+        name: strip_controls(&problem.name),
+        text: lines.map(|line| strip_controls(&line)).collect::<Vec<_>>().join("\n"),
+    })
 }
 
 fn running_run_row(ran: u64, run: v1::Run) -> AttentionRow {
@@ -216,19 +163,16 @@ fn running_run_row(ran: u64, run: v1::Run) -> AttentionRow {
         .unwrap_or_default();
     let progress = run.progress.as_ref().and_then(|progress| progress.percent);
     let progress = progress.map(|percent| format!(", {percent} %")).unwrap_or_default();
-    let is_long = run.usual_ms.is_some_and(|usual| is_much_longer_than_usual(ran, usual));
     AttentionRow {
-        kind: if is_long { "TOO LONG" } else { "RUNNING" },
+        kind: "RUNNING".to_owned(),
         task: id.task,
         run: Some(id),
         name: strip_controls(run.task_name.as_deref().unwrap_or("a task without a name")),
-        strip: String::new(),
         text: strip_controls(&format!(
             "{id} for {}{usual}{progress}, on {}",
             format_duration(ran),
             run.worker
         )),
-        is_paused: false,
     }
 }
 
@@ -240,9 +184,11 @@ fn elapsed_ms(run: &v1::Run, now: Timestamp) -> u64 {
 fn format_summary(status: &v1::StatusReply) -> String {
     let reachable = status.nodes.iter().filter(|node| node.reachable).count();
     let free = u64::from(status.slots).saturating_sub(status.running);
-    let health = match &status.problems[..] {
-        [] => "The scheduler is healthy.".to_owned(),
-        problems => strip_controls(&problems.join(" ")),
+    let general = status.problems.iter().filter(|problem| problem.task.is_none());
+    let general: Vec<String> = general.map(|problem| ProblemView::from(problem.clone()).text).collect();
+    let health = match status.problems.len() as u64 + status.problems_omitted {
+        0 => "The scheduler is healthy.".to_owned(),
+        count => format!("Open problems: {count}. {}", strip_controls(&general.join(" "))),
     };
     format!(
         "{} failing, {} paused, {} running. {reachable} of {} nodes, {} workers, {free} of {} slots free.\n{health}",
@@ -262,7 +208,7 @@ impl Screen {
             Ok((status, items)) => {
                 let selected = self.selected().map(|item| (item.task, item.run));
                 let place = items.iter().position(|item| Some((item.task, item.run)) == selected);
-                self.is_well = status.problems.is_empty() && status.failing == 0;
+                self.is_well = status.problems.is_empty();
                 self.summary = format_summary(&status);
                 self.items = items;
                 let last = self.items.len().checked_sub(1);
@@ -307,10 +253,7 @@ impl Screen {
                 self.asked = run;
                 self.message = run.map(|run| format!("Cancel run {run}? y n")).unwrap_or_default();
             }
-            KeyCode::Char('p') => {
-                let is_paused = self.selected().is_some_and(|item| item.is_paused);
-                return task.map(if is_paused { KeyAction::Resume } else { KeyAction::Pause });
-            }
+            KeyCode::Char('p') => return task.map(KeyAction::PauseOrResume),
             _ => {}
         }
         None
@@ -320,14 +263,7 @@ impl Screen {
         let done = match wish {
             KeyAction::Retry(run) => client.retry(run).await.map(|_| format!("Run {run} is tried again.")),
             KeyAction::Cancel(run) => client.cancel(run).await.map(|_| format!("Run {run} is cancelled.")),
-            KeyAction::Pause(task) => {
-                let paused = client.pause(&TaskRef::Id(task), None, "").await;
-                paused.map(|_| format!("Task {task} is paused."))
-            }
-            KeyAction::Resume(task) => {
-                let resumed = client.resume(&TaskRef::Id(task)).await;
-                resumed.map(|_| format!("Task {task} is resumed."))
-            }
+            KeyAction::PauseOrResume(task) => pause_or_resume(client, task).await,
             KeyAction::Output(run) => client.run(run).await.map(|reply| {
                 let text = String::from_utf8_lossy(&reply.output_tail);
                 let lines = text.lines().map(strip_controls).collect::<Vec<_>>();
@@ -343,6 +279,17 @@ impl Screen {
         };
         self.message = strip_controls(&done.unwrap_or_else(|error| error.to_string()));
     }
+}
+
+async fn pause_or_resume(client: &Client, id: TaskId) -> Result<String, ClientError> {
+    let task = TaskRef::Id(id);
+    if client.task(&task).await?.task.is_some_and(|task| task.pause.is_some()) {
+        return client.resume(&task).await.map(|_| format!("Task {id} is resumed."));
+    }
+    client
+        .pause(&task, None, "")
+        .await
+        .map(|_| format!("Task {id} is paused."))
 }
 
 fn draw(frame: &mut Frame<'_>, screen: &mut Screen) {
@@ -377,24 +324,19 @@ fn draw(frame: &mut Frame<'_>, screen: &mut Screen) {
         return;
     }
     let row = |item: &AttentionRow| {
-        let style = match item.kind {
+        let style = match item.kind.as_str() {
             "RUNNING" => Style::new(),
             _ => Style::new().fg(Color::Red),
         };
         Row::new([
-            Text::styled(item.kind, style),
+            Text::styled(item.kind.clone(), style),
             Text::raw(item.name.clone()),
-            Text::raw(item.strip.clone()),
             Text::raw(item.text.clone()),
         ])
+        .height(1 + u16::from(item.text.contains('\n')))
     };
     let rows: Vec<Row<'_>> = screen.items.iter().map(row).collect();
-    let widths = [
-        Constraint::Length(8),
-        Constraint::Length(24),
-        Constraint::Length(16),
-        Constraint::Min(20),
-    ];
+    let widths = [Constraint::Length(8), Constraint::Length(24), Constraint::Min(20)];
     let table = Table::new(rows, widths).row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
     frame.render_stateful_widget(table, middle, &mut screen.table);
 }
@@ -407,7 +349,10 @@ mod tests {
     fn summary_is_healthy_only_without_problems() {
         let mut status = v1::StatusReply::default();
         assert!(format_summary(&status).contains("healthy"));
-        status.problems.push("No worker is connected.".to_owned());
+        status.problems.push(v1::Problem {
+            text: "No worker is connected.".to_owned(),
+            ..v1::Problem::default()
+        });
         let text = format_summary(&status);
         assert!(text.contains("No worker") && !text.contains("healthy"), "{text}");
     }
@@ -416,34 +361,26 @@ mod tests {
     use ratatui::crossterm::event::{KeyEvent, KeyModifiers};
 
     fn screen() -> Screen {
-        let run = v1::Run {
-            id: Some(v1::RunId { task: 42, number: 7 }),
-            reason: "exit code 1".to_owned(),
-            last_line: "no route\u{1b}[2J to db-3".to_owned(),
-            ..v1::Run::default()
+        let failing = v1::Problem {
+            kind: "failing".to_owned(),
+            name: "task 42".to_owned(),
+            task: Some(42),
+            run: Some(v1::RunId { task: 42, number: 7 }),
+            text: "failed: exit code 1.".to_owned(),
+            output: "connecting\nno route\u{1b}[2J to db-3".to_owned(),
+            ..v1::Problem::default()
         };
-        let task = v1::Task {
-            id: 42,
-            recent: [Mark::Failed, Mark::Finished].map(i32::from).into(),
-            failing_since_unix_ms: Some(0),
-            last_failure: Some(run),
-            ..v1::Task::default()
+        let missed = v1::Problem {
+            task: Some(43),
+            ..v1::Problem::default()
         };
-        let other = v1::Task {
-            id: 43,
-            ..v1::Task::default()
-        };
-        let now = Timestamp::from_millis(754_000);
         let status = v1::StatusReply {
             failing: 1,
             confirmed: true,
             ..v1::StatusReply::default()
         };
         let mut screen = Screen::default();
-        screen.update(Ok((
-            status,
-            vec![failing_task_row(task, now), missed_task_row(other, now)],
-        )));
+        screen.update(Ok((status, [failing, missed].iter().filter_map(problem_row).collect())));
         screen
     }
 
@@ -460,8 +397,8 @@ mod tests {
             "1 failing",
             "FAILING",
             "task 42",
-            "▄X",
-            "for 12m34s: exit code 1 no route[2J to db-3",
+            "exit code 1",
+            "no route[2J to db-3",
             "q end",
         ] {
             assert!(shown.contains(text), "{text}: {shown}");
@@ -480,7 +417,7 @@ mod tests {
         assert_eq!(press(&mut screen, KeyCode::Down), None);
         assert_eq!(
             press(&mut screen, KeyCode::Char('p')),
-            Some(KeyAction::Pause(TaskId(43)))
+            Some(KeyAction::PauseOrResume(TaskId(43)))
         );
         assert_eq!(press(&mut screen, KeyCode::Char('r')), None, "it has no run");
         assert_eq!(press(&mut screen, KeyCode::Char('q')), Some(KeyAction::End));

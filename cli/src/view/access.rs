@@ -124,6 +124,7 @@ pub(crate) fn format_namespace_table(namespaces: &[NamespaceView]) -> String {
         "IMAGES",
         "TASKS MAX",
         "RUNNING MAX",
+        "NOTIFY",
     ]);
     let format_limit = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |most| most.to_string());
     for namespace in namespaces {
@@ -136,6 +137,7 @@ pub(crate) fn format_namespace_table(namespaces: &[NamespaceView]) -> String {
             format_allow_list(namespace.images.as_ref()),
             format_limit(namespace.tasks_max),
             format_limit(namespace.running_max),
+            or_dash(Some(&namespace.notify.join(","))),
         ]);
     }
     table.render()

@@ -2,6 +2,7 @@
 
 use super::{format_key_values, or_dash};
 use crate::table::Table;
+use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_document::view::{ClusterCheckView, LatenessView, NodeView, SpoolView, StatusView};
 
 /// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.
@@ -45,7 +46,18 @@ pub(crate) fn format_cluster_status(status: &StatusView) -> String {
         ("cluster", some(&status.cluster)),
         ("leader", Some(format!("{leader}, term {}", status.term))),
     ];
-    rows.extend(status.problems.iter().map(|problem| ("ALARM", some(problem))));
+    for problem in &status.problems {
+        let (id, text) = (&problem.id, super::time::localize(&problem.text));
+        rows.push(match problem.namespace.as_deref() {
+            None => ("ALARM", Some(text)),
+            Some(DEFAULT_NAMESPACE) => ("PROBLEM", Some(format!("{text} ({id})"))),
+            Some(namespace) => ("PROBLEM", Some(format!("{text} ({id} in {namespace})"))),
+        });
+    }
+    rows.push((
+        "PROBLEM",
+        (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted)),
+    ));
     rows.extend([
         (
             "tasks",

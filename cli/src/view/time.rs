@@ -67,6 +67,11 @@ pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone
     }
 }
 
+/// Puts the instants within a text on the clock of this machine.
+pub(crate) fn localize(text: &str) -> String {
+    localize_instants(text, jiff::tz::TimeZone::system().iana_name().unwrap_or("UTC"))
+}
+
 /// Puts the instants within a text on the clock of a zone.
 pub(crate) fn localize_instants(text: &str, zone: &str) -> String {
     rewrite_instants(text, |at| format_in_zone(at, zone))

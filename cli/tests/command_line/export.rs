@@ -9,7 +9,7 @@ const FILE: &str = r#"
   labels: {team: a}
   schedule: {cron: "0 9 * * 1-5", tz: Europe/Zurich, jitter: 5m}
   action: {command: [/bin/echo, "NO", "two\nlines"], env: {A: "1"}}
-  policy: {tries: 3, retry_factor: 1.5, require: {gpu: "yes"}, notify: "failure=mailto:ann@example.org"}
+  policy: {tries: 3, retry_factor: 1.5, require: {gpu: "yes"}, notify: "mailto:ann@example.org"}
 - {schedule: {every: 90m}, action: {http: "POST http://example.org/", body: "ä"}}
 - name: big
   schedule: {at: "2031-05-01T09:00", tz: Europe/Berlin}

@@ -541,9 +541,23 @@ pub(crate) fn full_status() -> v1::StatusReply {
         clocks_apart: true,
         counts_hidden: false,
         problems: vec![
-            "The scheduler is shut down, and starts nothing. moving house".into(),
-            "Free some space: low disk on node 2.".into(),
+            v1::Problem {
+                id: "cluster:disk:n2".into(),
+                kind: "cluster".into(),
+                text: "Free some space: low disk on node 2.".into(),
+                ..v1::Problem::default()
+            },
+            v1::Problem {
+                id: "failing:12".into(),
+                kind: "failing".into(),
+                namespace: "shop".into(),
+                name: "backup".into(),
+                text: "failed: exit code 1.".into(),
+                task: Some(12),
+                ..v1::Problem::default()
+            },
         ],
+        problems_omitted: 3,
         replica: None,
         lateness: vec![bucket(Some(1), 60), bucket(Some(50), 39), bucket(None, 1)],
         state: v1::SchedulerState::Shutdown.into(),

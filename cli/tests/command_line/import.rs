@@ -37,10 +37,7 @@ async fn import_writes_documents_that_can_be_enqueued() {
         task["action"]["command"],
         serde_json::json!(["/bin/sh", "-c", "/usr/bin/backup --full"])
     );
-    assert_eq!(
-        task["policy"]["notify"],
-        serde_json::json!(["failure=mailto:ops@example.org"])
-    );
+    assert_eq!(task["policy"]["notify"], serde_json::json!(["mailto:ops@example.org"]));
     assert_eq!(task["policy"]["require"], serde_json::json!({"disk": "large"}));
     assert_eq!(
         (&task["description"], tasks.as_array().map(Vec::len)),

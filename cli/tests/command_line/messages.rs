@@ -130,21 +130,18 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
         ("enqueue --limit-files 2 -- ls", &["--limit-files", "2", "at least 4"]),
         ("enqueue --limit-files 9 --sample ok", &["--limit-files", "CMD"]),
         (
-            "enqueue --notify failure --sample ok",
-            &["--notify", "\"failure\"", "failure=mailto:ann@example.org"],
+            "enqueue --notify a,b --sample ok",
+            &["--notify", "name of a channel", "mailto:ann@example.org"],
         ),
         (
             "enqueue --notify sometimes=https://x --sample ok",
-            &["--notify", "sometimes", "recovery"],
+            &["--notify", "sometimes", "end=TO"],
         ),
         (
-            "enqueue --notify miss=mailto:ann --sample ok",
+            "enqueue --notify mailto:ann --sample ok",
             &["--notify", "\"ann\"", "ann@example.org"],
         ),
-        (
-            "enqueue --notify miss=ftp://x --sample ok",
-            &["--notify", "ftp://x", "http"],
-        ),
+        ("enqueue --notify ftp://x --sample ok", &["--notify", "ftp://x", "http"]),
         ("enqueue --http 'GET nowhere'", &["--http", "http"]),
         (&format!("enqueue --name {long} --sample ok"), &["name", "257", "256"]),
         ("enqueue --name 42 --sample ok", &["name", "letter"]),

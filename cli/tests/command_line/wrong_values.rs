@@ -320,6 +320,8 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_name_case("namespace set", "mail-domains", "shop"),
     invalid_case("namespace set", "tasks-max", "shop", "x", NUMBER),
     invalid_case("namespace set", "running-max", "shop", "x", NUMBER),
+    invalid_name_case("namespace set", "notify", "shop"),
+    invalid_case("channel set", "format", "ops https://example.org", "irc", "slack"),
     invalid_case("secret set", "from-file", "db", "/no/such/file", "No such file"),
     invalid_case(
         "cluster backup",

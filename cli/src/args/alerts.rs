@@ -1,0 +1,56 @@
+//! Flags of channels and problems.
+
+use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
+use sched_core::channel::Format;
+
+#[derive(Args, Debug)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct ChannelArgs {
+    #[command(subcommand)]
+    pub(crate) verb: ChannelVerb,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum ChannelVerb {
+    /// Create a channel, or give it a new address
+    #[command(
+        after_help = "To send it the problems of all tasks and of the cluster: schedcli config set notify=NAME\n\n\
+                            Examples:\n  \
+                            schedcli channel set ops https://hooks.slack.com/services/T0/B0/KEY\n  \
+                            schedcli channel set phone https://push.example.org/my-topic --format ntfy\n  \
+                            schedcli channel set team mailto:team@example.org"
+    )]
+    Set {
+        /// The channel's name
+        name: String,
+        /// An http, https or mailto address, which is kept secret [default: ask, or read standard input]
+        address: Option<String>,
+        /// Form of the messages; slack also suits Mattermost [default: the address decides, or else webhook]
+        #[arg(long, value_parser = PossibleValuesParser::new(Format::ALL.map(Format::as_str)))]
+        format: Option<String>,
+    },
+    /// Send a test message, and print the receiver's answer
+    #[command(after_help = "Example:\n  schedcli channel test ops")]
+    Test {
+        /// The channel
+        name: String,
+    },
+    /// List the channels
+    #[command(after_help = "Example:\n  schedcli channel list")]
+    List,
+    /// Delete a channel; tasks that name it use the default channels from now on
+    #[command(after_help = "Example:\n  schedcli channel delete ops")]
+    Delete {
+        /// The channel
+        name: String,
+    },
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  schedcli dismiss failing:12")]
+pub(crate) struct Dismiss {
+    /// The problems, by the ids that `schedcli status` shows
+    #[arg(value_name = "PROBLEM", required = true)]
+    pub(crate) ids: Vec<String>,
+}
