@@ -206,6 +206,8 @@ struct NamespaceRules {
     tasks_max: Option<u64>,
     /// Maximum number of runs that have a slot; further ones wait
     running_max: Option<u64>,
+    /// Channels for the problems of tasks that name none; the cluster's by default
+    notify: Option<Vec<String>>,
 }
 
 async fn set_namespace(input: &ParsedRequest, body: NamespaceRules) -> HandlerResult {
@@ -217,6 +219,7 @@ async fn set_namespace(input: &ParsedRequest, body: NamespaceRules) -> HandlerRe
         mail_domains: read_allow_list(body.mail_domains),
         tasks_max: body.tasks_max,
         running_max: body.running_max,
+        notify: body.notify.unwrap_or_default(),
         images: read_allow_list(body.images),
     };
     let request = v1::SetNamespaceRequest {

@@ -4,6 +4,7 @@
 //! views are those of the crate `sched-document`, which the command line uses, too.
 
 mod access;
+mod alerts;
 mod answer;
 mod cluster;
 mod key;

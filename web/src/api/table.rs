@@ -1,7 +1,7 @@
 //! The table of routes: each gRPC call has one beside its handler, or a reason below.
 
 use super::route::Route;
-use super::{access, cluster, openapi, output, runs, tasks, upcoming, watch};
+use super::{access, alerts, cluster, openapi, output, runs, tasks, upcoming, watch};
 use std::sync::LazyLock;
 
 /// Returns all routes.
@@ -15,6 +15,7 @@ pub(super) fn routes() -> &'static [Route] {
             watch::routes,
             cluster::routes,
             access::routes,
+            alerts::routes,
             openapi::openapi_routes,
         ];
         parts.into_iter().flat_map(|routes| routes()).collect()

@@ -59,6 +59,7 @@ enum ActionKind {
     Start,
     Shutdown,
     ClearSpool,
+    Dismiss,
 }
 
 /// The subject of an action.
@@ -68,6 +69,7 @@ enum ActionTargetKind {
     Run,
     Worker,
     Scheduler,
+    Problem,
 }
 
 /// A verb with its name in forms, its subject, its result message, and its confirmation question if it cannot be undone.
@@ -79,7 +81,7 @@ type ActionSpec = (
     Option<(&'static str, &'static str)>,
 );
 
-const ACTION_SPECS: [ActionSpec; 17] = [
+const ACTION_SPECS: [ActionSpec; 18] = [
     (ActionKind::Run, "run", Task, "started", None),
     (ActionKind::Pause, "pause", Task, "paused", None),
     (ActionKind::Resume, "resume", Task, "resumed", None),
@@ -122,6 +124,13 @@ const ACTION_SPECS: [ActionSpec; 17] = [
     (ActionKind::Failed, "failed", Run, "marked as failed", None),
     (ActionKind::Finished, "finished", Run, "marked as finished", None),
     (ActionKind::Again, "again", Run, "started again", None),
+    (
+        ActionKind::Dismiss,
+        "dismiss",
+        ActionTargetKind::Problem,
+        "dismissed",
+        None,
+    ),
     (ActionKind::Drain, "drain", Worker, "drained", None),
     (ActionKind::Undrain, "undrain", Worker, "given runs again", None),
     (ActionKind::Start, "start", Scheduler, "started", None),
@@ -154,6 +163,7 @@ impl ActionTargetKind {
             Run => "run",
             Worker => "worker",
             Scheduler => "scheduler",
+            Self::Problem => "problem",
         }
     }
 }
@@ -415,6 +425,16 @@ impl Action {
                 };
                 scheduler.resolve(call).await?;
                 None
+            }
+            ActionKind::Dismiss => {
+                let (namespace, id) = form_urlencoded::parse(item.as_bytes())
+                    .into_owned()
+                    .next()
+                    .unwrap_or_default();
+                scheduler
+                    .dismiss_problem(v1::DismissProblemRequest { request, namespace, id })
+                    .await?;
+                return Ok("The problem is dismissed.".to_owned());
             }
             ActionKind::Drain => {
                 let call = v1::DrainWorkerRequest {

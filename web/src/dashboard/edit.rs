@@ -355,6 +355,11 @@ async fn build_groups(
             .with_choices(schedule_words::EXAMPLES),
         input("zone", "Time zone", "").with_choices(BTreeSet::from([visit.clock.name.as_str(), "UTC"])),
     ];
+    let channels = visit
+        .read_local(v1::ListChannelsRequest {})
+        .await
+        .unwrap_or_default()
+        .channels;
     let how = vec![
         input("worker", "Worker", "Labels that it must have, such as host=web1.")
             .with_placeholder("Any")
@@ -362,6 +367,7 @@ async fn build_groups(
         input("limit", "Time limit", "A longer run is ended: 30m, 2h.").with_placeholder("Default"),
         input("tries", "Tries", "With more than 1, a failed run is tried again.").with_placeholder("Default"),
         input("channel", "Channel", "It hears of failures and of the recovery.")
+            .with_choices(channels.iter().map(|channel| &channel.name))
             .with_kind(InputKind::Select)
             .with_placeholder("Default"),
     ];

@@ -10,7 +10,7 @@ use sched_core::call::Call;
 use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
 use sched_document::view::{State, decode_task_spec, format_run_id};
-use sched_proto::v1::{self, Mark, RunState, TaskState, next_run::Next};
+use sched_proto::v1::{self, RunState, TaskState, next_run::Next};
 
 /// Class of states that need attention.
 const ATTENTION_CLASS: &str = "failed";
@@ -135,15 +135,6 @@ pub(super) fn last_line_beside_reason(run: &v1::Run) -> String {
     } else {
         line
     }
-}
-
-/// Returns how many of the newest runs failed in a row.
-pub(super) fn failures_in_a_row(task: &v1::Task) -> usize {
-    let of_runs = task.recent.iter().filter(|mark| {
-        let without_run = [Mark::Skipped, Mark::Missed].map(i32::from);
-        !without_run.contains(mark)
-    });
-    of_runs.take_while(|mark| **mark == i32::from(Mark::Failed)).count()
 }
 
 /// A task in a table.

@@ -12,6 +12,7 @@
 
 mod actions;
 mod assets;
+mod channels;
 mod charts;
 mod cluster;
 mod edit;
@@ -21,7 +22,6 @@ mod format;
 mod input;
 mod items;
 mod live;
-mod missed;
 mod now;
 mod output;
 mod param_rows;
@@ -94,6 +94,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
             "/ui/act",
             get(|| async { redirect("now") }).post(actions::handle_action),
         )
+        .route("/ui/channels", get(show_page).post(channels::change))
         .route("/ui/zone", post(actions::set_time_zone))
         .route("/ui/runs/{run}/output", get(output::serve_run_output))
         .route("/ui/tasks/new", get(edit::show).post(edit::save))
@@ -198,6 +199,7 @@ async fn render(visit: &PageRequest) -> Result<Arc<PageContent>, Problem> {
     let parts: Vec<String> = path.split('/').map(decode_path_segment).collect();
     let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
     let content = match parts.as_slice() {
+        ["channels"] => channels::show(visit).await,
         ["now"] => now::show(visit).await,
         ["tasks"] => tasks::show(visit).await,
         ["tasks", task] => task::show(visit, task).await,

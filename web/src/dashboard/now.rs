@@ -1,21 +1,30 @@
 //! The first page: what needs attention, and what the last and the next day look like.
 
-use super::charts::{Range, draw_history_strip, draw_starts_chart};
-use super::format::{ViewerClock, escape, format_count, format_duration, format_number};
-use super::items::{display_name, failures_in_a_row, run_duration_ms, run_link, task_name};
-use super::missed::{MissedStarts, find_missed_starts};
+use super::charts::{Range, draw_starts_chart};
+use super::format::{escape, format_count, format_duration, format_number};
+use super::items::run_link;
 use super::timeline::fetch_minutes;
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::{format_run_id, is_much_longer_than_usual};
-use sched_proto::v1::{self, RunState, TaskOrder};
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::problem::ProblemKind;
+use sched_core::text::shortened_to;
+use sched_document::view::format_run_id;
+use sched_proto::v1;
 
-/// Rows of each section. The heading links to the rest.
-const ROWS_MAX: u32 = 10;
-/// Maximum number of runs to check for ones that take too long.
-const RUNNING_RUNS_CHECKED_MAX: u32 = 1000;
+/// Rows of each section that are shown before the viewer asks for all.
+const ROWS_MAX: usize = 10;
+/// The sections: kind, heading, and the page that has more about it.
+const SECTIONS: [(ProblemKind, &str, &str); 6] = [
+    (ProblemKind::Undelivered, "Alerts that do not arrive", "channels"),
+    (ProblemKind::Failing, "Failing", "tasks?show=failing"),
+    (ProblemKind::Waiting, "Waiting for a worker", "workers"),
+    (ProblemKind::Missed, "Missed starts", "tasks?show=missed"),
+    (ProblemKind::Slow, "Running too long", "runs?state=running"),
+    (ProblemKind::Queue, "Failures in queues", "runs?state=failed"),
+];
 const DAY_MS: i64 = 86_400_000;
 const MINUTE_MS: i64 = 60_000;
 /// A minute with more starts than this, and many times the average, is worth spreading.
@@ -27,94 +36,94 @@ const PEAK_TO_AVERAGE_RATIO: u64 = 10;
 struct Page {
     at: String,
     needs_attention: bool,
-    tasks: String,
+    verdict: String,
     health: String,
     findings: Vec<String>,
-    tables: [Table; 3],
+    sections: Vec<Section>,
+    /// Links to running runs and paused tasks, as HTML.
+    activity: String,
+    lacks_channel: bool,
     past_note: String,
     past: String,
     ahead_note: String,
     ahead: String,
 }
 
-/// Tasks or runs that need attention.
-struct Table {
+/// The problems of one kind.
+struct Section {
     id: &'static str,
-    /// HTML.
-    heading: String,
-    /// Stands for a table without rows, as HTML.
-    empty: String,
-    columns: &'static [&'static str],
+    heading: &'static str,
+    link: &'static str,
+    count: usize,
     rows: Vec<Row>,
 }
 
-impl Table {
+impl Section {
     /// Whether runs can be selected, to be retried together.
     fn has_selectable_rows(&self) -> bool {
-        self.rows.iter().any(|row| row.has_pick)
+        self.rows.iter().any(|row| row.can_retry)
     }
 }
 
 struct Row {
+    /// Its run, or else an id of its own.
     id: String,
-    task: u64,
     name: String,
-    /// The cells between name and buttons, as HTML.
-    cells: String,
-    has_pick: bool,
+    namespace: String,
+    /// Page of the task; may be empty.
+    link: String,
+    /// HTML.
+    since: String,
+    text: String,
+    last_line: String,
+    can_retry: bool,
     /// Links and buttons, as HTML.
     actions: String,
 }
 
-/// Returns a button if the caller may press it. The key is empty for none.
-fn button(may: bool, action: &str, text: &str, key: &str) -> String {
-    if !may {
-        return String::new();
-    }
-    let action = escape(action);
-    format!("<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>")
-}
-
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let (status, failing, missed, running, charts) = tokio::try_join!(
+    let (status, channels, charts) = tokio::try_join!(
         fetch_status(visit),
-        fetch_tasks(visit, TaskOrder::Failing),
-        find_missed_starts(visit),
-        fetch_running_runs(visit),
-        draw_day_charts(visit),
+        visit.read_local(v1::ListChannelsRequest {}),
+        draw_day_charts(visit)
     )?;
-    let clock = &visit.clock;
-    let shown = failing.len() as u64;
-    // Callers with some namespaces do not get the counts.
-    let failing_count = if status.counts_hidden { shown } else { status.failing };
-    // A pause is deliberate.
-    let missed_count = missed.iter().filter(|missed| !missed.is_paused).count() as u64;
-    let findings = status.problems.clone();
-    let tasks = match (failing_count, missed_count) {
-        (0, 0) => "No task needs attention.".to_owned(),
-        (0, missed) => format!("{} missed starts.", format_count(missed, "task")),
-        (failing, 0) => format!("{} failing.", format_count_with_verb(failing, "task")),
-        (failing, 1) => format!(
-            "{} failing, 1 has missed starts.",
-            format_count_with_verb(failing, "task")
-        ),
-        (failing, missed) => format!(
-            "{} failing, {missed} have missed starts.",
-            format_count_with_verb(failing, "task")
-        ),
+    let of_kind = |kind: ProblemKind| {
+        status
+            .problems
+            .iter()
+            .filter(move |problem| problem.kind == kind.as_str())
     };
+    let rows_max = if visit.query.get("all").is_empty() {
+        ROWS_MAX
+    } else {
+        usize::MAX
+    };
+    let sections = SECTIONS.into_iter().map(|(kind, heading, link)| Section {
+        id: kind.as_str(),
+        heading,
+        link,
+        count: of_kind(kind).count(),
+        rows: of_kind(kind)
+            .take(rows_max)
+            .map(|problem| Row::new(visit, problem))
+            .collect(),
+    });
     let (past_note, past, ahead_note, ahead) = charts.unwrap_or_default();
     let page = Page {
-        at: clock.exact_html(clock.now),
-        needs_attention: failing_count > 0 || missed_count > 0 || !findings.is_empty(),
-        tasks,
+        at: visit.clock.exact_html(visit.clock.now),
+        needs_attention: !status.problems.is_empty(),
+        verdict: match status.problems.len() as u64 + status.problems_omitted {
+            0 => "The scheduler is healthy.".to_owned(),
+            count => format!("{}.", format_count(count, "open problem")),
+        },
         health: format_health(&status),
-        findings,
-        tables: [
-            failing_table(visit, &failing, failing_count),
-            missed_table(visit, &missed),
-            long_running_table(visit, running),
-        ],
+        findings: of_kind(ProblemKind::Cluster)
+            .map(|problem| describe(visit, problem))
+            .collect(),
+        sections: sections.filter(|section| section.count > 0).collect(),
+        activity: format_activity(&status),
+        lacks_channel: visit.is_allowed(Call::SetChannel)
+            && !channels.channels.iter().any(|channel| channel.is_default),
         past_note,
         past,
         ahead_note,
@@ -123,9 +132,81 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     PageContent::new("Now", &page)
 }
 
-fn format_count_with_verb(number: u64, thing: &str) -> String {
-    let verb = if number == 1 { "is" } else { "are" };
-    format!("{} {verb}", format_count(number, thing))
+fn describe(visit: &PageRequest, problem: &v1::Problem) -> String {
+    let text = visit.clock.localize_instants(&problem.text);
+    match problem.advice.as_str() {
+        "" => text,
+        advice => format!("{}. What to do: {advice}.", text.trim_end_matches('.')),
+    }
+}
+
+impl Row {
+    fn new(visit: &PageRequest, problem: &v1::Problem) -> Self {
+        let run = problem.run.map(format_run_id);
+        let is_waiting = problem.kind == ProblemKind::Waiting.as_str();
+        let mut actions = Vec::from_iter(
+            run.as_ref()
+                .map(|run| run_link(visit, run, if is_waiting { "Run" } else { "Output" })),
+        );
+        let mut add_button = |applies: bool, call: Call, action: String, text: &str| {
+            let (action, key) = (escape(&action), if call == Call::Retry { "r" } else { "" });
+            if applies && visit.is_allowed(call) {
+                actions.push(format!(
+                    "<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>"
+                ));
+            }
+        };
+        if let Some(run) = &run {
+            add_button(problem.can_retry, Call::Retry, format!("retry {run}"), "Retry");
+            add_button(!problem.can_dismiss, Call::Cancel, format!("cancel {run}"), "Cancel…");
+        }
+        if let (Some(task), Some(first), Some(last)) =
+            (problem.task, problem.first_missed_unix_ms, problem.last_missed_unix_ms)
+        {
+            add_button(
+                true,
+                Call::Backfill,
+                format!("backfill {task} {first} {last}"),
+                "Catch up",
+            );
+        }
+        let item = form_urlencoded::Serializer::new(String::new())
+            .append_pair(&problem.namespace, &problem.id)
+            .finish();
+        add_button(
+            problem.can_dismiss,
+            Call::DismissProblem,
+            format!("dismiss {item}"),
+            "Dismiss",
+        );
+        let own_task = problem.task.filter(|_| problem.kind != ProblemKind::Queue.as_str());
+        Self {
+            id: run.unwrap_or(item),
+            name: problem.name.clone(),
+            namespace: Some(problem.namespace.clone())
+                .filter(|name| name != DEFAULT_NAMESPACE)
+                .unwrap_or_default(),
+            link: own_task.map(|task| format!("tasks/{task}")).unwrap_or_default(),
+            since: problem
+                .since_unix_ms
+                .map(|since| visit.clock.short_html(since))
+                .unwrap_or_default(),
+            text: describe(visit, problem),
+            last_line: shortened_to(problem.output.lines().last().unwrap_or_default(), 200),
+            can_retry: problem.can_retry && visit.is_allowed(Call::Retry),
+            actions: actions.join(" "),
+        }
+    }
+}
+
+fn format_activity(status: &v1::StatusReply) -> String {
+    if status.counts_hidden {
+        return String::new();
+    }
+    let (running, paused) = (format_count(status.running, "run"), format_count(status.paused, "task"));
+    format!(
+        "<a href=\"runs?state=running\">{running} in progress</a>, <a href=\"tasks?show=paused\">{paused} paused</a>."
+    )
 }
 
 pub(super) async fn fetch_status(visit: &PageRequest) -> Result<v1::StatusReply, Problem> {
@@ -151,12 +232,7 @@ fn format_health(status: &v1::StatusReply) -> String {
         }
     }
     parts.extend(format_p99_lateness(&status.lateness));
-    let verdict = if status.problems.is_empty() {
-        "The scheduler is healthy"
-    } else {
-        "The scheduler has a problem"
-    };
-    format!("{verdict}: {}.", parts.join(", "))
+    parts.join(", ") + "."
 }
 
 /// Returns the 99th percentile of lateness.
@@ -174,157 +250,6 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
         || "late starts".to_owned(),
         |ms| format!("starts within {}", format_duration(ms)),
     ))
-}
-
-/// Returns the newest tasks of a list.
-pub(super) async fn fetch_tasks(visit: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
-    let request = v1::ListTasksRequest {
-        order: order.into(),
-        limit: ROWS_MAX,
-        ..v1::ListTasksRequest::default()
-    };
-    Ok(visit.read_local(request).await?.tasks)
-}
-
-fn failing_table(visit: &PageRequest, tasks: &[v1::Task], all: u64) -> Table {
-    let row = |task: &v1::Task| {
-        let failed = task.last_failure.as_ref();
-        let run = failed.and_then(|run| run.id).map(format_run_id);
-        // A lost run is resolved instead.
-        let has_pick = failed.is_some_and(|run| run.state() != RunState::Lost) && visit.is_allowed(Call::Retry);
-        let why = failed.map_or("its start was missed", |run| run.reason.as_str());
-        let line = failed.map_or("", |run| run.last_line.as_str());
-        let output = run.as_ref().map(|run| run_link(visit, run, "Output"));
-        let id = run.unwrap_or_else(|| format!("failing-{}", task.id));
-        Row {
-            task: task.id,
-            name: task_name(task),
-            cells: format!(
-                "<td>{}<td>{}<td class=\"why\">{} <samp>{}</samp>",
-                draw_history_strip(&task.recent),
-                format_failing_since(&visit.clock, task),
-                escape(why),
-                escape(line)
-            ),
-            has_pick,
-            actions: output.unwrap_or_default() + " " + &button(has_pick, &format!("retry {id}"), "Retry", "r"),
-            id,
-        }
-    };
-    let all = format!("<a href=\"tasks?show=failing\">all {}</a>", format_number(all));
-    Table {
-        id: "failing",
-        heading: format!("Failing <small>newest first · {all} · <a href=\"runs?state=failed\">by reason</a></small>"),
-        empty: "<b>Failing</b> no task".to_owned(),
-        columns: &["Last 16", "Failing", "Why"],
-        rows: tasks.iter().map(row).collect(),
-    }
-}
-
-/// Returns since when a task has been failing, as HTML.
-fn format_failing_since(clock: &ViewerClock, task: &v1::Task) -> String {
-    let mut since = match failures_in_a_row(task) {
-        0 => String::new(),
-        16 => "16 or more in a row, ".to_owned(),
-        failures => format!("{failures} in a row, "),
-    };
-    if let Some(at) = task.failing_since_unix_ms {
-        since.push_str(&format!("since {}", clock.short_html(at)));
-    }
-    if let Some(at) = task.finished_at_unix_ms {
-        since.push_str(&format!(", last success {}", clock.short_html(at)));
-    }
-    since
-}
-
-fn missed_table(visit: &PageRequest, missed: &[MissedStarts]) -> Table {
-    let clock = &visit.clock;
-    let row = |missed: &MissedStarts| {
-        let (task, starts) = (&missed.task, &missed.starts);
-        let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
-        let (row, action) = if missed.is_paused {
-            let resume = button(visit.is_allowed(Call::Resume), &format!("resume {id}"), "Resume", "");
-            (format!("paused-{id}"), resume)
-        } else {
-            // A task that occurs once has ended, and can be retried as a whole only by hand.
-            let may = task.periodic && visit.is_allowed(Call::Backfill);
-            let repair = button(may, &format!("backfill {id} {first} {last}"), "Run them", "");
-            (id.to_string(), repair)
-        };
-        Row {
-            id: row,
-            task: id,
-            name: task_name(task),
-            cells: format!(
-                "<td>{}<td>{}, {}<td class=\"why\">{}",
-                draw_history_strip(&task.recent),
-                format_count(starts.count, "start"),
-                clock.range_html(first, last),
-                escape(&starts.reason)
-            ),
-            has_pick: false,
-            actions: action,
-        }
-    };
-    let links = "<a href=\"tasks?show=missed\">all</a> · <a href=\"tasks?show=paused\">paused tasks</a>";
-    Table {
-        id: "missed",
-        heading: format!("Missed <small>in the last 24 h · {links}</small>"),
-        empty: "<b>Missed</b> nothing in the last 24 h".to_owned(),
-        columns: &["Last 16", "Missed", "Why"],
-        rows: missed.iter().map(row).collect(),
-    }
-}
-
-async fn fetch_running_runs(visit: &PageRequest) -> Result<Vec<v1::Run>, Problem> {
-    let request = visit.leader_request(v1::ListRunsRequest {
-        states: vec![RunState::Running.into()],
-        limit: RUNNING_RUNS_CHECKED_MAX,
-        ..v1::ListRunsRequest::default()
-    });
-    Ok(visit.grpc_client().list_runs(request).await?.into_inner().runs)
-}
-
-/// Shows the runs that take much longer than usual, the longest first.
-fn long_running_table(visit: &PageRequest, running: Vec<v1::Run>) -> Table {
-    let under_way = format_count(running.len() as u64, "run");
-    let long = running.into_iter().filter_map(|run| {
-        let (ran, usual) = (run_duration_ms(visit, &run)?, run.usual_ms?);
-        is_much_longer_than_usual(ran, usual).then_some((ran, usual, run))
-    });
-    let mut long: Vec<_> = long.collect();
-    long.sort_by_key(|(ran, ..)| std::cmp::Reverse(*ran));
-    long.truncate(ROWS_MAX as usize);
-    let row = |(ran, usual, run): (u64, u64, v1::Run)| {
-        let id = run.id.unwrap_or_default();
-        let text = format_run_id(id);
-        let cancel = button(visit.is_allowed(Call::Cancel), &format!("cancel {text}"), "Cancel…", "");
-        Row {
-            task: id.task,
-            name: display_name(run.task_name.as_deref(), id.task),
-            cells: format!(
-                "<td>{}<td data-as=\"usually\">{}<td data-as=\"on\">{}<td>{}",
-                format_duration(ran),
-                format_duration(usual),
-                escape(&run.worker),
-                format_progress(&run)
-            ),
-            has_pick: false,
-            actions: format!("{} {cancel}", run_link(visit, &text, "Output")),
-            id: text,
-        }
-    };
-    let link = |text: &str| format!("<a href=\"runs?state=running\">{text}</a>");
-    Table {
-        id: "long",
-        heading: format!(
-            "Too long <small>runs longer than usual · {}</small>",
-            link("all that run")
-        ),
-        empty: format!("<b>Too long</b> none · {}", link(&format!("{under_way} under way"))),
-        columns: &["Runs for", "Usually", "Worker", "Progress"],
-        rows: long.into_iter().map(row).collect(),
-    }
 }
 
 /// Returns the progress of a run, as HTML.

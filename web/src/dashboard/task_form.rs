@@ -121,9 +121,9 @@ pub(super) fn set(document: &mut Document, place: &str, items: Vec<String>) {
     }
 }
 
-/// Whether a rule is only the name of a channel. Others name an event.
+/// Whether a rule is only the name of a channel. Others have an event or an address.
 fn is_channel(rule: &str) -> bool {
-    !rule.contains('=')
+    !rule.contains(['=', ':'])
 }
 
 fn takes_zone(document: &Document) -> bool {

@@ -99,12 +99,13 @@ struct Tab {
     is_current: bool,
 }
 
-const TABS: [(&str, &str); 6] = [
+const TABS: [(&str, &str); 7] = [
     ("Now", "now"),
     ("Tasks", "tasks"),
     ("Runs", "runs"),
     ("Timeline", "timeline"),
     ("Workers", "workers"),
+    ("Channels", "channels"),
     ("Cluster", "cluster"),
 ];
 
