@@ -25,13 +25,11 @@ tests:
       - { series: 'sched_calls_overloaded_total{job="sched", instance="a"}', values: "5x60" }
       - { series: 'sched_proposals_overloaded_total{job="sched", instance="a"}', values: "0x60" }
       # A daily backup that succeeded ten minutes after the start, and one that has never run yet.
-      - { series: 'sched_task_last_success_timestamp_seconds{job="sched", instance="a", namespace="default", task="backup"}', values: "-80000x10 600x50" }
-      - { series: 'sched_task_success_expected_seconds{job="sched", instance="a", namespace="default", task="backup"}', values: "93600x60" }
     alert_rule_test:
       - { eval_time: 30m, alertname: SchedNoLeader }
       - { eval_time: 30m, alertname: SchedNodeDown }
-      - { eval_time: 5m, alertname: SchedTaskOverdue }
-      - { eval_time: 30m, alertname: SchedTaskOverdue }
+      - { eval_time: 5m, alertname: SchedTaskProblem }
+      - { eval_time: 30m, alertname: SchedTaskProblem }
       - { eval_time: 12m, alertname: SchedRunsWait }
       - { eval_time: 30m, alertname: SchedRunsLate }
       - { eval_time: 30m, alertname: SchedRunsLost }
@@ -70,8 +68,7 @@ tests:
       - { series: 'up{job="cron", instance="a"}', values: "1x4 0x1600" }
       - { series: 'up{job="database", instance="b"}', values: "0x1604" }
       - { series: 'sched_leader{job="cron", instance="a"}', values: "1x4 stale" }
-      - { series: 'sched_task_last_success_timestamp_seconds{job="cron", instance="a", namespace="shop", task="backup"}', values: "0x4 stale" }
-      - { series: 'sched_task_success_expected_seconds{job="cron", instance="a", namespace="shop", task="backup"}', values: "60x4 stale" }
+      - { series: 'sched_problem_start_timestamp_seconds{job="cron", instance="a", namespace="shop", kind="failing", name="backup"}', values: "0x4 stale" }
     alert_rule_test:
       - eval_time: 26h
         alertname: SchedNoLeader
@@ -84,39 +81,37 @@ tests:
           - exp_labels: { job: cron, instance: a, severity: warning }
             exp_annotations: { summary: "Node a of cron does not answer", runbook: docs/runbook.md#schednodedown }
       - eval_time: 30m
-        alertname: SchedTaskOverdue
+        alertname: SchedTaskProblem
         exp_alerts:
-          - exp_labels: { job: cron, namespace: shop, task: backup, severity: critical }
+          - exp_labels: { job: cron, namespace: shop, kind: failing, name: backup, severity: critical }
             exp_annotations:
-              summary: "Task backup in namespace shop last succeeded 30m 0s ago"
-              runbook: docs/runbook.md#schedtaskoverdue
+              summary: "backup in namespace shop has a problem: failing"
+              runbook: docs/runbook.md#schedtaskproblem
 
-  - name: a task that was deleted is not overdue
+  - name: a problem that has closed raises no alert
     interval: 1m
     input_series:
       - { series: 'sched_leader{job="sched", instance="a"}', values: "1x40" }
-      - { series: 'sched_task_last_success_timestamp_seconds{job="sched", instance="a", namespace="shop", task="backup"}', values: "0x4 stale" }
-      - { series: 'sched_task_success_expected_seconds{job="sched", instance="a", namespace="shop", task="backup"}', values: "60x4 stale" }
+      - { series: 'sched_problem_start_timestamp_seconds{job="sched", instance="a", namespace="shop", kind="failing", name="backup"}', values: "0x4 stale" }
     alert_rule_test:
-      - { eval_time: 30m, alertname: SchedTaskOverdue }
+      - { eval_time: 30m, alertname: SchedTaskProblem }
 
-  - name: a task has not succeeded in time, as the newest node says
+  - name: a task has a problem, as the leader says
     interval: 1m
     input_series:
-      # The second node has lost contact, and knows only an older success.
-      - { series: 'sched_task_last_success_timestamp_seconds{job="sched", instance="a", namespace="shop", task="backup"}', values: "0x200" }
-      - { series: 'sched_task_last_success_timestamp_seconds{job="sched", instance="b", namespace="shop", task="backup"}', values: "-9000x200" }
-      - { series: 'sched_task_success_expected_seconds{job="sched", instance="a", namespace="shop", task="backup"}', values: "7200x200" }
-      - { series: 'sched_task_success_expected_seconds{job="sched", instance="b", namespace="shop", task="backup"}', values: "7200x200" }
+      # The second node has lost contact, and knows only an older problem.
+      - { series: 'sched_leader{job="sched", instance="a"}', values: "1x200" }
+      - { series: 'sched_problem_start_timestamp_seconds{job="sched", instance="a", namespace="shop", kind="failing", name="backup"}', values: "_x120 7200x80" }
+      - { series: 'sched_problem_start_timestamp_seconds{job="sched", instance="b", namespace="shop", kind="failing", name="backup"}', values: "-9000x200" }
     alert_rule_test:
-      - { eval_time: 119m, alertname: SchedTaskOverdue }
+      - { eval_time: 119m, alertname: SchedTaskProblem }
       - eval_time: 150m
-        alertname: SchedTaskOverdue
+        alertname: SchedTaskProblem
         exp_alerts:
-          - exp_labels: { job: sched, namespace: shop, task: backup, severity: critical }
+          - exp_labels: { job: sched, namespace: shop, kind: failing, name: backup, severity: critical }
             exp_annotations:
-              summary: "Task backup in namespace shop last succeeded 2h 30m 0s ago"
-              runbook: docs/runbook.md#schedtaskoverdue
+              summary: "backup in namespace shop has a problem: failing"
+              runbook: docs/runbook.md#schedtaskproblem
 
   - name: runs wait, start late and are lost
     interval: 1m
@@ -236,7 +231,7 @@ tests:
               summary: "The leader of sched changed more than three times in ten minutes"
               runbook: docs/runbook.md#schedleaderunstable
 
-  - name: refused calls and strangers, failed notifications and searches, too many monitored tasks
+  - name: refused calls and strangers, failed notifications and searches
     interval: 1m
     input_series:
       - { series: 'sched_calls_overloaded_total{job="sched", instance="a"}', values: "0+10x40" }
@@ -247,7 +242,6 @@ tests:
       - { series: 'sched_notifications_dropped_total{job="sched", instance="a"}', values: "0x40" }
       - { series: 'sched_heartbeats_failed_total{job="sched", instance="a"}', values: "0x40" }
       - { series: 'sched_searches_gave_up_total{job="sched", instance="a"}', values: "0x20 1x20" }
-      - { series: 'sched_monitored_tasks_cut{job="sched", instance="a"}', values: "1x40" }
     alert_rule_test:
       - eval_time: 30m
         alertname: SchedOverloaded
@@ -278,10 +272,3 @@ tests:
             exp_annotations:
               summary: "sched has not found the next run time of a task"
               runbook: docs/runbook.md#schedsearchgaveup
-      - eval_time: 30m
-        alertname: SchedMonitoredTasksCut
-        exp_alerts:
-          - exp_labels: { job: sched, severity: warning }
-            exp_annotations:
-              summary: "More than 500 tasks of sched have the label monitor; the others are not watched"
-              runbook: docs/runbook.md#schedmonitoredtaskscut

@@ -35,21 +35,19 @@ groups:
           summary: "Node {{ $labels.instance }} of {{ $labels.job }} does not answer"
           runbook: docs/runbook.md#schednodedown
 
-      # While no node answers, the last known values count.
-      - alert: SchedTaskOverdue
+      # The leader's list counts. Without a leader, the last known problems stay.
+      - alert: SchedTaskProblem
         expr: >-
-          time() - max by (job, namespace, task) (sched_task_last_success_timestamp_seconds)
-          > max by (job, namespace, task) (sched_task_success_expected_seconds)
-          or (
-            time() - max by (job, namespace, task) (last_over_time(sched_task_last_success_timestamp_seconds[1d]))
-            > max by (job, namespace, task) (last_over_time(sched_task_success_expected_seconds[1d]))
-            unless on (job) sched_leader
+          max by (job, kind, namespace, name) (
+            sched_problem_start_timestamp_seconds{kind=~"failing|waiting|missed|queue"} and on (job, instance) sched_leader == 1
+            or sched_problem_start_timestamp_seconds{kind=~"failing|waiting|missed|queue"} unless on (job) sched_leader == 1
           )
+          or max by (job, kind, namespace, name) (ALERTS{alertname="SchedTaskProblem"}) unless on (job) sched_leader
         labels:
           severity: critical
         annotations:
-          summary: "Task {{ $labels.task }} in namespace {{ $labels.namespace }} last succeeded {{ $value | humanizeDuration }} ago"
-          runbook: docs/runbook.md#schedtaskoverdue
+          summary: "{{ $labels.name }} in namespace {{ $labels.namespace }} has a problem: {{ $labels.kind }}"
+          runbook: docs/runbook.md#schedtaskproblem
 
       - alert: SchedRunsWait
         expr: min_over_time(job:sched_runs_ready:max[10m]) > 0
@@ -192,12 +190,3 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has not found the next run time of a task"
           runbook: docs/runbook.md#schedsearchgaveup
-
-      - alert: SchedMonitoredTasksCut
-        expr: max by (job) (sched_monitored_tasks_cut) == 1
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "More than 500 tasks of {{ $labels.job }} have the label monitor; the others are not watched"
-          runbook: docs/runbook.md#schedmonitoredtaskscut
