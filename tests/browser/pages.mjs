@@ -33,8 +33,8 @@ await test('pages', async open => {
 
   // Numbers equal the rows behind their links.
   await page.goto(`${base}/ui/now`);
-  const [, count] = (await page.textContent('#failing h2')).match(/all (\d+)/);
-  await page.click('#failing h2 >> text=all');
+  const [, count] = (await page.textContent('.summary')).match(/(\d+) open problem/);
+  await page.click('#failing h2 >> text=details');
   assert.equal(await page.locator('main tbody tr').count(), Number(count));
   await page.goto(`${base}/ui/runs?state=failed`);
   assert.match(await page.textContent('main'), /1 failed run of 1 task, 1 reason/);

@@ -15,13 +15,13 @@ PATH=$PATH:$tools/conda/bin:$tools/debian/usr/bin:$tools/python/bin:$tools/node_
 install_tools() {
     [ "$(cat "$tools/ready" 2>/dev/null)" != "$(declare -f install_tools)" ] || return 0
     rm -rf "$tools"
-    micromamba create -q -y -p "$tools/conda" -c conda-forge nginx caddy=2 traefik=3 grpcurl=1 mailpit=1
+    micromamba create -q -y -p "$tools/conda" -c conda-forge nginx caddy=2 traefik=3 grpcurl=1 mailpit=1 ntfy=2
     # Unpacked, not installed: the packages would start services.
     (cd "$tools" && apt-get -qq download prometheus prometheus-alertmanager 2>/dev/null && for deb in *.deb; do dpkg -x "$deb" debian; done)
     python3 -m venv "$tools/python"
-    "$tools/python/bin/pip" install --quiet --disable-pip-version-check openapi-python-client==0.29.1
+    "$tools/python/bin/pip" install --quiet --disable-pip-version-check openapi-python-client==0.29.1 slack_sdk==3.53.0
     npm install --prefix "$tools" --no-audit --no-fund --silent openapi-typescript@7.13.0 openapi-fetch@0.14 typescript@5 \
-        yaml-language-server@1
+        yaml-language-server@1 adaptivecards@3.0.6
     declare -f install_tools >"$tools/ready"
 }
 
@@ -208,15 +208,22 @@ test_typescript() {
     NODE_EXTRA_CA_CERTS=cluster.crt node calls.mjs
 }
 
+start_alertmanager() {
+    echo '{route: {receiver: none}, receivers: [{name: none}]}' >alertmanager.yaml
+    # Debian's build reads its templates from a fixed path.
+    helper unshare --map-root-user --mount sh -c 'mount --bind "$0" /usr/share && exec "$@"' "$tools/debian/usr/share" \
+        prometheus-alertmanager --config.file alertmanager.yaml --storage.path alerts --web.listen-address "$manager" --cluster.listen-address=
+}
+
 firing() { curl -sS "http://$manager/api/v2/alerts?filter=job%3Dcron" | jq -e --arg name "$1" 'any(.labels.alertname == $name)'; }
 
 # The critical alerts reach Alertmanager when all nodes die at once, and the job has another name. The targets have the label
-# `namespace`, as with the Prometheus Operator, and a task of the same name in another namespace is not overdue.
+# `namespace`, as with the Prometheus Operator, and a task of the same name in another namespace is well.
 test_alerts() {
     cluster 3
     manager=127.0.0.1:$(free_port)
-    schedcli enqueue --name backup --label monitor=1s --every 1h --sample ok
-    schedcli enqueue --name backup --namespace wiki --label monitor=1h --every 1s --sample ok
+    schedcli enqueue --name backup --sample fail
+    schedcli enqueue --name backup --namespace wiki --every 1s --sample ok
     echo "$token" >sched.token
     cp cluster.crt sched.crt
     cp "$top/deploy/observability/rules.yaml" .
@@ -225,16 +232,82 @@ test_alerts() {
         echo "global: {scrape_interval: 1s, evaluation_interval: 1s}"
         echo "alerting: {alertmanagers: [{static_configs: [{targets: ['$manager']}]}]}"
     } >prometheus.yaml
-    echo '{route: {receiver: none}, receivers: [{name: none}]}' >alertmanager.yaml
-    # Debian's build reads its templates from a fixed path.
-    helper unshare --map-root-user --mount sh -c 'mount --bind "$0" /usr/share && exec "$@"' "$tools/debian/usr/share" \
-        prometheus-alertmanager --config.file alertmanager.yaml --storage.path alerts --web.listen-address "$manager" --cluster.listen-address=
+    start_alertmanager
     helper prometheus --config.file prometheus.yaml --storage.tsdb.path series --web.listen-address 127.0.0.1:0
-    eventually "the task is overdue" firing SchedTaskOverdue
+    eventually "the task has a problem" firing SchedTaskProblem
     if firing SchedNoLeader; then die "an alert for a cluster with a leader"; fi
     kill -KILL "${pid[@]:1:3}"
     eventually "the cluster is missed" firing SchedNoLeader
-    firing SchedTaskOverdue
+    firing SchedTaskProblem
+}
+
+# Submits a task that prints a line of 3,000 characters and fails until the file `mended` exists, and runs it.
+fail_backup() {
+    chmod 755 "$work"
+    schedcli enqueue --name backup --manual -- /bin/sh -c "printf '%03000d C:\\\\new is full\n' 0; test -e $work/mended"
+    schedcli run backup
+}
+
+alerts_are() { curl -sS "http://$manager/api/v2/alerts" | jq -e "$1"; }
+
+# A problem fires, fires again after Alertmanager has forgotten it, and is resolved.
+test_channel_alertmanager() {
+    cluster 3
+    manager=127.0.0.1:$(free_port)
+    start_alertmanager
+    schedcli channel set pager "http://$manager" --format alertmanager
+    schedcli config set notify=pager
+    fail_backup
+    local fires='length == 1 and .[0].labels.name == "backup" and (.[0].annotations.description | endswith("is full"))'
+    eventually "the alert fires" alerts_are "$fires"
+    kill -KILL "${pid[-1]}"
+    wait "${pid[-1]}" || true
+    start_alertmanager
+    eventually "the alert is repeated" alerts_are "$fires"
+    touch mended
+    schedcli run backup --wait
+    eventually "the alert is resolved" alerts_are 'length == 0'
+    schedcli channel test pager
+}
+
+pushes_are() { curl -sS "http://$push/ops/json?poll=1" | jq -se "$1"; }
+mails_are() { curl -sS "http://$inbox/api/v1/messages" | jq -e "$1"; }
+
+# One failure and then a hundred arrive as readable messages.
+test_channel_ntfy_and_mail() {
+    push=127.0.0.1:$(free_port) inbox=127.0.0.1:$(free_port)
+    SCHED_SMTP_RELAY=127.0.0.1:$(free_port)
+    export SCHED_SMTP_RELAY SCHED_SMTP_TLS=none SCHED_SMTP_FROM=sched@example.org
+    helper ntfy serve --listen-http "$push" --visitor-request-limit-exempt-hosts 127.0.0.1
+    helper mailpit --smtp "$SCHED_SMTP_RELAY" --listen "$inbox" --disable-version-check --smtp-disable-rdns
+    cluster 1
+    schedcli channel set phone "http://$push/ops" --format ntfy
+    schedcli channel set mail mailto:ops@example.org
+    schedcli config set notify=phone,mail
+    fail_backup
+    eventually "ntfy has it" pushes_are '.[0] | (.message | contains("C:\\new is full")) and (.click | endswith("/ui/runs/1:1"))'
+    eventually "the mail arrives" mails_are '.messages[0].Subject | startswith("backup failed at")'
+    curl -sS "http://$inbox/api/v1/message/latest" | jq -e '.Text | contains("C:\\new is full")'
+    # Exim refuses a line above 998 bytes, which Mailpit accepts.
+    [ "$(curl -sS "http://$inbox/api/v1/message/latest/raw" | wc -L)" -lt 998 ] || die "a line of the mail is too long"
+    schedcli shutdown
+    jq -n '[range(100) | {name: "job-\(.)", action: {command: ["/bin/sh", "-c", "printf %0500d 0; exit 1"]}}]' | schedcli enqueue -f -
+    schedcli start
+    eventually "ntfy has all" pushes_are '.[1:] | length <= 3 and ([.[].message | capture("(?<n>[0-9]+) new").n | tonumber] | add) == 100'
+}
+
+# The libraries of Slack and Microsoft accept the messages. Their services cannot run here.
+test_channel_chats() {
+    cluster 1
+    port=$(free_port)
+    helper "$tools/python/bin/python" "$top/tests/neighbours/chats.py" "$port" "$tools"
+    for format in slack teams; do
+        schedcli channel set $format "http://127.0.0.1:$port/$format" --format $format
+        eventually "a test message for $format is valid" schedcli channel test $format
+    done
+    schedcli config set notify=slack,teams
+    fail_backup
+    for format in slack teams; do eventually "a failure for $format is valid" grep -q 'is full' $format.json; done
 }
 
 # One test, in a folder of its own. Not in a function, whose variables would be gone before the trap runs.

@@ -23,6 +23,20 @@ pub struct Notification {
     pub accepted: bool,
 }
 
+impl Notification {
+    /// Returns the stages of problems that it reports, each as `EVENT ID`.
+    pub fn problems(&self) -> Vec<String> {
+        let problems = self.body["problems"].as_array().into_iter().flatten();
+        problems
+            .map(|one| {
+                ["event", "problem"]
+                    .map(|key| one[key].as_str().unwrap_or_default())
+                    .join(" ")
+            })
+            .collect()
+    }
+}
+
 /// An HTTP server on the loopback interface. It can refuse notifications for a while, as a receiver that is being restarted does.
 #[derive(Debug)]
 pub struct Hook {
@@ -57,6 +71,26 @@ impl Hook {
             accepts,
             server,
         })
+    }
+
+    /// Starts a webhook, and makes it the default channel `ops` of a cluster.
+    ///
+    /// # Errors
+    /// There is no free port, or the cluster refuses.
+    pub async fn start_as_default(cluster: &crate::Cluster) -> Result<Self> {
+        let hook = Self::start().await?;
+        cluster.cli_ok(&["channel", "set", "ops", &hook.url]).await?;
+        cluster.cli_ok(&["config", "set", "notify=ops"]).await?;
+        Ok(hook)
+    }
+
+    /// Waits for an accepted message with a problem whose `EVENT ID` begins like this.
+    ///
+    /// # Errors
+    /// None comes within the limit.
+    pub async fn wait_for_problem(&self, beginning: &str, limit: Duration) -> Result<Notification> {
+        let fits = |one: &Notification| one.accepted && one.problems().iter().any(|stage| stage.starts_with(beginning));
+        self.wait_for_notification(beginning, limit, fits).await
     }
 
     /// Accepts or refuses notifications from now on.

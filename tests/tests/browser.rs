@@ -23,15 +23,23 @@ fn is_prove_run() -> bool {
     std::env::var_os("PROVE").is_some()
 }
 
+/// Whether a tool is there. Its absence is reported, and is an error in CI.
+fn is_installed(path: &str, installer: &str) -> Result<bool> {
+    let exists = binaries::repository().join(path).exists();
+    if !exists {
+        let problem =
+            format!("NOT RUN: {path} is missing; install it with `scripts/setup.sh test`, which needs {installer}");
+        ensure!(std::env::var("CI").as_deref() != Ok("true"), problem);
+        eprintln!("{problem}");
+    }
+    Ok(exists)
+}
+
 /// Runs a script to its end.
 async fn run(cluster: &mut Cluster, script: &str) -> Result<()> {
     let top = binaries::repository();
     let tools = top.join(".tools/browser");
-    if !tools.join("node_modules/playwright-core").exists() {
-        let problem =
-            "NOT RUN: the browser is missing; install it with `scripts/setup.sh test`, which needs Node.js and npm";
-        ensure!(std::env::var("CI").as_deref() != Ok("true"), problem);
-        eprintln!("{problem}");
+    if !is_installed(".tools/browser/node_modules/playwright-core", "Node.js and npm")? {
         return Ok(());
     }
     let mut command = Command::new("node");
@@ -78,6 +86,7 @@ async fn handle_script_request(cluster: &mut Cluster, wish: &str) -> Result<Stri
     let number: usize = number.parse()?;
     match verb {
         "leader" => return Ok(cluster.leader().await?.to_string()),
+        "port" => return Ok(sched_tests::ports::free(1)?[0].to_string()),
         "kill" => cluster.kill9(number).await?,
         "start" => cluster.start(number)?,
         "ready" => cluster.wait_until_ready().await?,
@@ -86,7 +95,7 @@ async fn handle_script_request(cluster: &mut Cluster, wish: &str) -> Result<Stri
                 .await?
                 .to_string());
         }
-        _ => bail!("expected leader, kill, start, ready or fail"),
+        _ => bail!("expected leader, port, kill, start, ready or fail"),
     }
     Ok("done".to_owned())
 }
@@ -138,6 +147,21 @@ fn people_sign_on_through_any_node_and_get_the_roles_of_their_groups() -> Result
         .with_option("--web-url", &format!("https://{}", sites[1].client))
         .with_sites(sites);
     scenario(plan, SHORT_TIMEOUT, async |cluster| run(cluster, "sign-on.mjs").await);
+    Ok(())
+}
+
+#[test]
+fn new_user_hears_of_a_failure_and_mends_it_in_the_browser() -> Result<()> {
+    if !is_installed(".tools/receivers/bin/ntfy", "micromamba")? {
+        return Ok(());
+    }
+    let sites = sched_tests::cluster::loopback_sites(1)?;
+    let plan = Plan::nodes(1)
+        .with_option("--web-url", &format!("https://{}", sites[0].client))
+        .with_sites(sites);
+    scenario(plan, SHORT_TIMEOUT, async |cluster| {
+        run(cluster, "first-alert.mjs").await
+    });
     Ok(())
 }
 

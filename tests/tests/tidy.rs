@@ -526,6 +526,7 @@ fn commands(line: &str) -> Vec<DocumentedCommand> {
                 "cluster",
                 "token",
                 "sso",
+                "channel",
                 "namespace",
                 "secret",
                 "trust",

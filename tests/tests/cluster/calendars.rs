@@ -68,8 +68,8 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
         }
         cluster.add_initial_nodes(Plan::nodes(3).with_sites(sites).not_started())?;
         cluster.start_all().await?;
-        let alarms = format!("alarms={}", hook.url);
-        cluster.cli_ok(&["config", "set", &alarms]).await?;
+        cluster.cli_ok(&["channel", "set", "ops", &hook.url]).await?;
+        cluster.cli_ok(&["config", "set", "notify=ops"]).await?;
 
         // An address that cannot be read is not stored.
         let import = ["calendar", "import", "holidays", "--url", &page.url, "--tz", "UTC"];
@@ -106,9 +106,7 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
             ensure!(text(&source, "problem")?.contains("answered 503"), "{source}");
         }
         let alarm = hook
-            .wait_for_notification("an alarm", SYNC_TIMEOUT, |one| {
-                one.body["alarm"] == "calendar:default/holidays"
-            })
+            .wait_for_problem("opened cluster:calendar:default/holidays", SYNC_TIMEOUT)
             .await?;
         ensure!(!alarm.body.to_string().contains("canary"), "{alarm:?}");
         let found = cluster.cli(&["check"]).await?.to_string();

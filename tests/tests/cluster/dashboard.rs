@@ -32,7 +32,7 @@ fn starts_missed_during_a_pause_appear_on_the_home_page() {
         wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &resume]).await?;
         // The pause is intended, so its missed starts need no attention.
         let (_, page) = cluster.nodes[0].get("/ui/now").await?;
-        ensure!(page.contains("No task needs attention."), "{page}");
+        ensure!(page.contains("The scheduler is healthy."), "{page}");
         cluster.cli_ok(&["resume", "sync-stock"]).await?;
         let repair = format!("\"backfill {id} ");
         wait_for_missed_starts_section(cluster, &["sync-stock", "paused: stock-taking", &repair]).await?;

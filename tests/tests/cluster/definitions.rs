@@ -108,7 +108,7 @@ fn mistakes_that_would_fail_a_run_are_warned_of() {
             .cli_with_input(&["secret", "set", "db"], Some(&b"open sesame"[..]))
             .await?;
         set.expect_success()?;
-        let hook = "failure=https://example.org/#secret=hook";
+        let hook = "https://example.org/#secret=hook";
         let mistakes: [(&[&str], &str); 5] = [
             (&["--secret-env", "A=bd", "--", "true"], "secret \"bd\" does not exist"),
             (

@@ -37,6 +37,7 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md", 0;
+    alerts: "docs/alerts.md", 1;
     containers: "docs/containers.md", 1;
     dashboard: "docs/dashboard.md", 1;
     http: "docs/http.md", 1;

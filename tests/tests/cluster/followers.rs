@@ -52,20 +52,14 @@ fn end_of_a_follower_is_announced_when_its_parent_is_dequeued() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let hook = Hook::start().await?;
         enqueue_script(cluster, "--name dump --manual", "true").await?;
-        let flags = format!("--name upload --after-each dump --notify miss={}", hook.url);
+        let flags = format!("--name upload --after-each dump --notify {}", hook.url);
         enqueue_script(cluster, &flags, "true").await?;
         let dequeued = cluster.cli(&["dequeue", "dump"]).await?;
         ensure!(dequeued.stderr.contains("upload"), "{dequeued}");
-        eventually("the miss is notified", EVENT_TIMEOUT, async || {
-            let received = hook.received();
-            ensure!(
-                received
-                    .iter()
-                    .any(|sent| sent.body.to_string().contains("which it follows"))
-            );
-            Ok(())
-        })
-        .await?;
+        let sent = hook
+            .wait_for_problem("opened missed:2", crate::alerts::MESSAGE_TIMEOUT)
+            .await?;
+        ensure!(sent.body.to_string().contains("which it follows"), "{sent:?}");
         let check = cluster.cli(&["check"]).await?;
         ensure!(check.stdout.contains("runs no more"), "{check}");
         Ok(())

@@ -1,5 +1,6 @@
 //! User-level tests on real clusters, driven by the command line tool.
 
+mod alerts;
 mod backup;
 mod calendars;
 mod changes;

@@ -76,22 +76,12 @@ fn each_alert_has_a_test_and_a_section_in_the_runbook() -> Result<()> {
 #[test]
 fn rules_and_dashboard_use_metrics_of_a_node() {
     scenario(Plan::nodes(3), Duration::from_secs(120), async |cluster| {
-        let monitored = [
-            "--name",
-            "backup",
-            "--label",
-            "monitor=26h",
-            "--every",
-            "1h",
-            "--sample",
-            "ok",
-        ];
-        cluster.enqueue(&monitored).await?;
+        cluster.enqueue(&["--name", "backup", "--sample", "fail"]).await?;
         let node = &cluster.nodes[cluster.leader().await?];
         let page = eventually("the page has the task", EVENT_TIMEOUT, async || {
             let page = node.http(("GET", "/metrics"), &[], "").await?.body;
             // The leader compares its clock with those of the other voters.
-            let parts = ["task=\"backup\"", "sched_voter_clock_ahead_seconds{"];
+            let parts = ["name=\"backup\"", "sched_voter_clock_ahead_seconds{"];
             ensure!(parts.iter().all(|part| page.contains(part)), "{page}");
             Ok(page)
         })

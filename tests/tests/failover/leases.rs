@@ -43,8 +43,7 @@ impl Commands {
     async fn start(&self, cluster: &Cluster, name: &str, lease: &str, flags: &[&str]) -> Result<String> {
         let wait = format!("until [ -e '{}' ]; do sleep 0.2; done", cluster.file("go").display());
         let argv = self.recorder.argv_with_script(name, &wait);
-        let notify = format!("failure={}", self.hook.url);
-        let mut line = vec!["--name", name, "--notify", &notify];
+        let mut line = vec!["--name", name, "--notify", &self.hook.url];
         if !uses_default_leases() {
             line.extend(["--lease", lease]);
         }

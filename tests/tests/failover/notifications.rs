@@ -12,17 +12,21 @@ const ALARM_LIMIT: Duration = Duration::from_secs(90);
 
 #[test]
 fn pending_notification_is_delivered_after_leader_kill() {
-    scenario(Plan::nodes(3), Duration::from_secs(120), async |cluster| {
+    let plan = Plan::nodes(3).with_option("--web-url", "https://sched.example.org");
+    scenario(plan, Duration::from_secs(120), async |cluster| {
         let hook = Hook::start().await?;
         hook.set_accepting(false);
-        let notify = format!("failure={}", hook.url);
-        let fails = |name| ["--name", name, "--tries", "1", "--notify", &notify, "--sample", "fail"];
+        let fails = |name| {
+            [
+                "--name", name, "--tries", "1", "--notify", &hook.url, "--sample", "fail",
+            ]
+        };
         cluster.enqueue(&fails("first")).await?;
         let refused = hook
             .wait_for_notification("a first attempt", NOTIFICATION_TIMEOUT, |one| !one.accepted)
             .await?;
         ensure!(
-            !refused.key.is_empty() && refused.body["event"] == "failure",
+            !refused.key.is_empty() && refused.problems() == ["opened failing:1"],
             "{refused:?}"
         );
         cluster.kill_leader().await?;
@@ -51,24 +55,18 @@ fn pending_notification_is_delivered_after_leader_kill() {
 #[test]
 fn quorum_loss_raises_an_alarm_that_clears_on_recovery() {
     scenario(Plan::nodes(3), Duration::from_secs(240), async |cluster| {
-        let hook = Hook::start().await?;
-        cluster
-            .cli_ok(&["config", "set", &format!("alarms={}", hook.url)])
-            .await?;
+        let hook = Hook::start_as_default(cluster).await?;
         let survivor = cluster.follower().await?;
         let others: Vec<usize> = (0..3).filter(|index| *index != survivor).collect();
         for other in &others {
             cluster.kill9(*other).await?;
         }
-        let alarm = hook
-            .wait_for_notification("an alarm", ALARM_LIMIT, |one| one.body["event"] == "alarm")
-            .await?;
+        let alarm = hook.wait_for_problem("opened cluster:quorum", ALARM_LIMIT).await?;
         ensure!(alarm.body.to_string().contains("no quorum"), "{alarm:?}");
         for other in others {
             cluster.start(other)?;
         }
-        hook.wait_for_notification("its end", ALARM_LIMIT, |one| one.body["event"] == "alarm-over")
-            .await?;
+        hook.wait_for_problem("closed cluster:quorum", ALARM_LIMIT).await?;
         Ok(())
     });
 }

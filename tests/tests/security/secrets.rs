@@ -27,7 +27,7 @@ fn a_secret_appears_nowhere_but_in_its_task() {
         // It repeats each request in its answer, as badly written programs do.
         let server = Server::start(|request| ("200 OK", request.to_owned())).await?;
 
-        let hook = format!("failure={}/hook", server.url);
+        let hook = format!("{}/hook", server.url);
         let line = [
             "--name",
             "prints",

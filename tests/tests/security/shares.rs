@@ -113,9 +113,11 @@ fn alarm_overtakes_waiting_notifications() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let server = Server::start().await?;
         flood_notifications(cluster, &server).await?;
-        let alarms = format!("alarms={}/alarm", server.url);
         cluster
-            .cli_ok(&["config", "set", &alarms, "request_keys_max=1"])
+            .cli_ok(&["channel", "set", "ops", &format!("{}/alarm", server.url)])
+            .await?;
+        cluster
+            .cli_ok(&["config", "set", "notify=ops", "request_keys_max=1"])
             .await?;
         // Its key is the last one of its namespace, which raises an alarm.
         let task = json!({"action": {"sample": "ok"}}).to_string();

@@ -13,11 +13,11 @@ const SECRET: &str = "T0-canary";
 #[test]
 fn viewers_do_not_learn_the_addresses_of_webhooks() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let address = format!("http://127.0.0.1:9/{SECRET}");
-        let hook = format!("failure={address}");
-        let line = ["--name", "told", "--notify", &hook, "--heartbeat-url", &address];
+        let address = format!("http://127.0.0.1:9/{SECRET}?a=b");
+        let line = ["--name", "told", "--notify", &address, "--heartbeat-url", &address];
         let action = ["--manual", "--tries", "1", "--sample", "fail"];
         cluster.enqueue(&[&line[..], &action].concat()).await?;
+        cluster.cli_ok(&["channel", "set", "ops", &address]).await?;
         // The run fails. No server listens at the address.
         cluster.cli(&["run", "told", "--wait"]).await?;
         let (viewer, owner) = (
@@ -68,6 +68,9 @@ async fn collect_api_outputs(cluster: &Cluster, token: &Token) -> Result<(Vec<St
         "/v1/runs",
         "/v1/check",
         "/v1/config",
+        "/v1/channels",
+        "/v1/status",
+        "/ui/channels",
         "/ui/now",
         "/ui/cluster",
     ] {
