@@ -233,7 +233,7 @@ fn inspect_run(
         (RunState::Ready, _) if now.millis_since(run.scheduled_at) >= WAIT_MS_MAX && !has_worker(run) => {
             let (due, wanted) = (run.scheduled_at, describe_worker_requirements(run));
             let text = format!("was due at {due} and cannot start: no worker{wanted} is connected.");
-            let advice = "start such a worker, or correct the task; `schedcli workers` lists them";
+            let advice = "start such a worker, or correct the task";
             (ProblemKind::Waiting, WORKER_GRACE_PERIOD, text, advice)
         }
         // The start of a prefetched attempt is not known.

@@ -52,6 +52,7 @@ async fn require_everywhere(cluster: &Cluster, kind: &str, words: &str) -> Resul
     let node = &cluster.nodes[0];
     let page = node.http(("GET", "/ui/now"), &[], "").await?.body;
     ensure!(page.contains(words) && !page.contains("healthy"), "{page}");
+    ensure!(page.matches(&format!(" id=\"{kind}\"")).count() == 1, "{page}");
     let metrics = node.http(("GET", "/metrics"), &[], "").await?.body;
     ensure!(
         metrics.contains(&format!("sched_problems{{kind=\"{kind}\"}} 1")),

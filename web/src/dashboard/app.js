@@ -106,7 +106,7 @@ function page() {
     const next = new DOMParser().parseFromString(html, 'text/html');
     if (!$('main', next) || !$('body[data-up]', next)) return location.assign(url);
     const waiting = mayHold ? holdRows(next) : 0;
-    const button = $('#waiting');
+    const button = $('#new-rows');
     button.hidden = !waiting;
     button.textContent = `${waiting} new`;
     document.title = next.title;
@@ -304,7 +304,7 @@ function page() {
     const part = event.target.closest('main summary')?.parentElement;
     if (part) part.open ? opened.delete(part) : opened.add(part);
     if (event.target === live) isPaused = !isPaused;
-    if (event.target.id === 'waiting') {
+    if (event.target.id === 'new-rows') {
       scrollTo(0, 0);
       refresh(true);
     }

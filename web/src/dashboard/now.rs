@@ -11,6 +11,7 @@ use sched_core::call::Call;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::problem::ProblemKind;
 use sched_core::text::shortened_to;
+use sched_core::time::rewrite_instants;
 use sched_document::view::format_run_id;
 use sched_proto::v1;
 
@@ -133,7 +134,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
 }
 
 fn describe(visit: &PageRequest, problem: &v1::Problem) -> String {
-    let text = visit.clock.localize_instants(&problem.text);
+    let text = rewrite_instants(&problem.text, |at| visit.clock.format_short(at.as_millis()));
     match problem.advice.as_str() {
         "" => text,
         advice => format!("{}. What to do: {advice}.", text.trim_end_matches('.')),
@@ -146,7 +147,7 @@ impl Row {
         let is_waiting = problem.kind == ProblemKind::Waiting.as_str();
         let mut actions = Vec::from_iter(
             run.as_ref()
-                .map(|run| run_link(visit, run, if is_waiting { "Run" } else { "Output" })),
+                .map(|run| run_link(visit, run, if is_waiting { "Details" } else { "Output" })),
         );
         let mut add_button = |applies: bool, call: Call, action: String, text: &str| {
             let (action, key) = (escape(&action), if call == Call::Retry { "r" } else { "" });
