@@ -140,8 +140,14 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
                     .open
                     .extend(old.definition.occurrences(event.before.now + 1, now));
             }
+            // The missed range of a replaced schedule can enclose a time that only the new one has.
+            let mut only_new = BTreeSet::new();
             if recurs(new) && sets_schedule(event, *id) {
-                account.optional.extend(new.definition.occurrences(now - 1, now));
+                only_new.extend(new.definition.occurrences(now - 1, now));
+                account.optional.extend(&only_new);
+                for at in old.into_iter().flat_map(|old| old.definition.occurrences(now - 1, now)) {
+                    only_new.remove(&at);
+                }
             }
             for outcome in event.new_outcomes(*id) {
                 account.count += outcome.count;
@@ -150,7 +156,11 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
                     continue;
                 }
                 let range = outcome.first..=outcome.last;
-                let times = account.open.range(range.clone()).chain(account.optional.range(range));
+                let optional = account
+                    .optional
+                    .range(range.clone())
+                    .filter(|at| outcome.kind != OutcomeKind::Missed || !only_new.contains(at));
+                let times = account.open.range(range).chain(optional);
                 let times: BTreeSet<i64> = times.filter(|at| !account.decided.contains(at)).copied().collect();
                 let found = times.len() as u64;
                 ensure!(
