@@ -473,6 +473,7 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
     state::Run {
         origin,
         is_backfill: run.origin.is_backfill(),
+        is_catch_up: run.origin == RunOrigin::CatchUp,
         scheduled_at: run.scheduled_at.as_millis(),
         day: run.occurrence_time().as_millis(),
         paired_by: run.time_before_jitter.map(Timestamp::as_millis),

@@ -140,6 +140,7 @@ pub(crate) struct Run {
     pub(crate) origin: Origin,
     /// Whether a backfill asked for it, or for the run that it follows.
     pub(crate) is_backfill: bool,
+    pub(crate) is_catch_up: bool,
     pub(crate) scheduled_at: i64,
     /// The scheduled time that its action learns: for a follower, that of the run that it follows.
     pub(crate) day: i64,

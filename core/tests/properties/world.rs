@@ -682,7 +682,7 @@ impl World {
             let line = self.state.records.plan_resume(*id, self.now).expect("a task");
             self.apply("", Some(*id), line);
         }
-        let mut idle_rounds = 0;
+        let (mut idle_rounds, mut has_stalled) = (0, false);
         for _ in 0..ENDING_ROUNDS_MAX {
             let before = self.state.clone();
             let waiting = || {
@@ -721,15 +721,19 @@ impl World {
             });
             let end = delays.max().unwrap_or(self.now).max(self.now);
             // The leader stalls only once. Each stall makes catch-up runs, whose delays would hold up a backfill for ever.
-            for _ in (0..STOPS_MAX).filter(|_| idle_rounds > 0) {
+            for _ in (0..STOPS_MAX).filter(|_| has_stalled) {
                 let Some(due) = self.state.records.next_due().filter(|due| *due < end) else {
                     break;
                 };
                 self.now = self.now.max(due);
                 self.tick();
             }
-            self.now = end;
-            idle_rounds += 1;
+            (self.now, has_stalled) = (end, true);
+            // The pace of catch-up runs is no standstill: a backfill waits for all of them.
+            let is_paced = |run: &Run| run.is_catch_up && matches!(run.phase, Phase::Delayed(_));
+            if !before.runs.values().any(is_paced) {
+                idle_rounds += 1;
+            }
         }
         self.tick();
         let words: Vec<_> = open.into_iter().map(run_word).collect();
