@@ -12,7 +12,7 @@ pub(crate) const FORM_CONTENT_TYPE: &str = "content-type: application/x-www-form
 async fn wait_for_missed_starts_section(cluster: &Cluster, texts: &[&str]) -> Result<()> {
     eventually("the first page tells of missed starts", EVENT_TIMEOUT, async || {
         let (_, page) = cluster.nodes[0].get("/ui/now").await?;
-        let section = page.split("<section id=\"missed\">").nth(1);
+        let section = page.split("<section id=\"paused\"").nth(1);
         let section = section.and_then(|rest| rest.split("</section>").next());
         let section = section.context("no such section")?;
         ensure!(texts.iter().all(|text| section.contains(text)), "{texts:?}: {section}");
@@ -53,7 +53,7 @@ fn starts_missed_during_a_pause_appear_on_the_home_page() {
             .await?;
         // Viewers of one address share a page for a second, so this one has an address of its own.
         let (_, page) = cluster.nodes[0].get("/ui/now?tz=UTC").await?;
-        ensure!(page.contains("<section id=\"missed\">"), "{page}");
+        ensure!(page.contains("The scheduler is healthy."), "{page}");
         ensure!(!page.contains("paused: stock-taking"), "{page}");
         Ok(())
     });

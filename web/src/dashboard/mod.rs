@@ -22,6 +22,7 @@ mod format;
 mod input;
 mod items;
 mod live;
+mod missed;
 mod now;
 mod output;
 mod param_rows;

@@ -2,7 +2,8 @@
 
 use super::charts::{Range, draw_starts_chart};
 use super::format::{escape, format_count, format_duration, format_number};
-use super::items::run_link;
+use super::items::{non_default_namespace, run_link, task_name};
+use super::missed::{MissedStarts, find_missed_starts};
 use super::timeline::fetch_minutes;
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
@@ -83,8 +84,9 @@ struct Row {
 }
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let (status, channels, charts) = tokio::try_join!(
+    let (status, paused, channels, charts) = tokio::try_join!(
         fetch_status(visit),
+        find_missed_starts(visit),
         visit.read_local(v1::ListChannelsRequest {}),
         draw_day_charts(visit)
     )?;
@@ -109,6 +111,13 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
             .map(|problem| Row::new(visit, problem))
             .collect(),
     });
+    let sections = sections.chain([Section {
+        id: "paused",
+        heading: "Missed during a pause",
+        link: "tasks?show=paused",
+        count: paused.len(),
+        rows: paused.iter().map(|missed| Row::for_pause(visit, missed)).collect(),
+    }]);
     let (past_note, past, ahead_note, ahead) = charts.unwrap_or_default();
     let page = Page {
         at: visit.clock.exact_html(visit.clock.now),
@@ -142,6 +151,37 @@ fn describe(visit: &PageRequest, problem: &v1::Problem) -> String {
 }
 
 impl Row {
+    fn for_pause(
+        visit: &PageRequest,
+        MissedStarts {
+            task,
+            starts,
+            is_paused,
+        }: &MissedStarts,
+    ) -> Self {
+        let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
+        let (call, action, text) = match is_paused {
+            true => (Call::Resume, format!("resume {id}"), "Resume"),
+            false => (Call::Backfill, format!("backfill {id} {first} {last}"), "Catch up"),
+        };
+        let has_button = visit.is_allowed(call) && (*is_paused || task.periodic);
+        Self {
+            id: format!("paused-{id}-{first}"),
+            name: task_name(task),
+            namespace: non_default_namespace(task),
+            link: format!("tasks/{id}"),
+            since: visit.clock.short_html(first),
+            text: format!("{}, {}", format_count(starts.count, "start"), starts.reason),
+            last_line: String::new(),
+            can_retry: false,
+            actions: if has_button {
+                format!("<button name=\"do\" value=\"{action}\">{text}</button>")
+            } else {
+                String::new()
+            },
+        }
+    }
+
     fn new(visit: &PageRequest, problem: &v1::Problem) -> Self {
         let run = problem.run.map(format_run_id);
         let is_waiting = problem.kind == ProblemKind::Waiting.as_str();
