@@ -109,14 +109,15 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
         // The next leader continues the count.
         cluster.kill_leader().await?;
 
-        let told = commands
-            .hook
-            .wait_for_notification("the loss", lease + EVENT_TIMEOUT, |_| true)
-            .await?;
+        await_run(cluster, &once, lease + EVENT_TIMEOUT, |run| run["state"] == "LOST").await?;
         let after = died.elapsed();
         ensure!(after + LAST_CONTACT_AGE_MAX >= lease, "after {after:?}");
-        ensure!(told.body.to_string().contains("LOST"), "{told:?}");
-        await_run(cluster, &once, EVENT_TIMEOUT, |run| run["state"] == "LOST").await?;
+        // The message waits for further problems.
+        let told = commands
+            .hook
+            .wait_for_problem("opened failing:1", 2 * EVENT_TIMEOUT)
+            .await?;
+        ensure!(told.body.to_string().contains("once was lost"), "{told:?}");
         let second = commands
             .recorder
             .wait_for_starts("again", 2, EVENT_TIMEOUT)
