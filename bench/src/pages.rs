@@ -28,6 +28,8 @@ const ROUNDS: usize = 100;
 const ROUNDS_TIME_LIMIT: Duration = Duration::from_secs(60);
 /// Viewers of the dashboard at once.
 const VIEWERS: usize = 20;
+/// Pairs of periods without and with viewers. In a single pair, one compaction or forecast would decide the result.
+const VIEWER_ROUNDS: u32 = 6;
 const KIB: f64 = 1024.0;
 
 /// Paths that the first visit loads.
@@ -124,25 +126,30 @@ async fn submit_page_fixtures(cluster: &Cluster, failing: usize) -> Result<()> {
 
 /// Returns the processor time of all nodes for the viewers of a page, in percent of a core.
 async fn measure_viewer_cpu(cluster: &Cluster, node: usize, duration: Duration) -> Result<f64> {
+    let mut total = 0.0;
+    for _ in 0..VIEWER_ROUNDS {
+        let quiet = measure_cpu(cluster, Vec::new(), duration).await?;
+        let mut viewers = Vec::new();
+        for _ in 0..VIEWERS {
+            viewers.push(Browser::open(cluster, node).await?);
+        }
+        let watched = measure_cpu(cluster, viewers, duration).await?;
+        eprintln!("nodes: {quiet:.1} % of a core without viewers, {watched:.1} % with them");
+        total += watched - quiet;
+    }
+    Ok(total / f64::from(VIEWER_ROUNDS))
+}
+
+/// Returns the processor time of all nodes while these viewers watch, in percent of a core.
+async fn measure_cpu(cluster: &Cluster, viewers: Vec<Browser>, duration: Duration) -> Result<f64> {
     let pids = cluster.pids();
-    let quiet = procfs::total_cpu_seconds(&pids);
-    tokio::time::sleep_until(Instant::now() + duration).await;
-    let quiet = procfs::total_cpu_seconds(&pids) - quiet;
-    let mut watching = JoinSet::new();
-    for _ in 0..VIEWERS {
-        watching.spawn(Browser::open(cluster, node).await?.watch(Instant::now() + 2 * duration));
+    let (end, before) = (Instant::now() + duration, procfs::total_cpu_seconds(&pids));
+    let mut watching: JoinSet<_> = viewers.into_iter().map(|viewer| viewer.watch(end)).collect();
+    tokio::time::sleep_until(end).await;
+    while let Some(loads) = watching.join_next().await {
+        ensure!(loads.context("a viewer panicked")?? > 0, "a viewer has loaded no page");
     }
-    // Skip the first loads.
-    tokio::time::sleep_until(Instant::now() + duration / 2).await;
-    let (begin, busy) = (Instant::now(), procfs::total_cpu_seconds(&pids));
-    tokio::time::sleep_until(begin + duration).await;
-    let busy = procfs::total_cpu_seconds(&pids) - busy;
-    let mut loads = 0;
-    while let Some(loaded) = watching.join_next().await {
-        loads += loaded.context("a viewer panicked")??;
-    }
-    ensure!(loads >= VIEWERS, "the viewers have loaded only {loads} pages");
-    Ok((busy - quiet) / duration.as_secs_f64() * 100.0)
+    Ok((procfs::total_cpu_seconds(&pids) - before) / duration.as_secs_f64() * 100.0)
 }
 
 /// A client with one connection, which sends a token and accepts compressed answers.
