@@ -1,0 +1,227 @@
+"""Real nodes for the tests: the programs in target/debug or TARGET_DIR, as processes that end with the tests. No client library is used."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import signal
+import socket
+import ssl
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+BINARIES = Path(os.environ.get("TARGET_DIR", REPOSITORY / "target" / "debug"))
+#: Something that is due now has happened within this, in seconds, on a busy machine too.
+SOON = 30.0
+
+
+def eventually(what: str, look: Callable[[], Any], limit: float = SOON) -> Any:
+    """Looks until it returns something; what it raised last is shown when time is up."""
+    until, last = time.monotonic() + limit, None
+    while True:
+        try:
+            found = look()
+            if found:
+                return found
+            last = found
+        except Exception as error:  # noqa: BLE001 - shown below
+            last = error
+        if time.monotonic() >= until:
+            raise AssertionError(f"{what}: not within {limit} s: {last!r}")
+        time.sleep(0.05)
+
+
+class Node:
+    """One schednode."""
+
+    def __init__(self, folder: Path, name: str, *arguments: str) -> None:
+        self.name = name
+        self.log = folder / f"{name}.log"
+        self._command = [str(BINARIES / "schednode"), *arguments, "--data-dir", str(folder / name), "--name", name]
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(
+                self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            )
+
+    def printed(self, key: str) -> str:
+        """Waits for a line of the greeting."""
+
+        def look() -> str | None:
+            assert self.process is not None and self.process.poll() is None, self.log.read_text()
+            words = (line.split() for line in self.log.read_text(errors="replace").splitlines())
+            return next((line[1] for line in words if len(line) > 1 and line[0] == key), None)
+
+        return str(eventually(f"{self.name} prints {key}", look))
+
+    def kill(self) -> None:
+        """kill -9, of what it runs too."""
+        if self.process is not None:
+            try:
+                os.killpg(self.process.pid, signal.SIGKILL)
+            except ProcessLookupError:
+                pass
+            self.process.wait()
+            self.process = None
+
+
+class Cluster:
+    """Nodes that form a cluster."""
+
+    def __init__(self, folder: Path, nodes: int) -> None:
+        self.nodes: list[Node] = []
+        self.addresses: list[str] = []
+        self.folder = folder
+        try:
+            self._start(folder, nodes)
+        except BaseException:
+            self.stop()
+            raise
+
+    def _start(self, folder: Path, nodes: int) -> None:
+        if nodes == 1:
+            node = Node(folder, "n1", "dev", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0")
+            self.nodes.append(node)
+            node.start()
+            self.addresses.append(node.printed("clients"))
+        else:
+            ports = _free_ports(2 * nodes)
+            clients, peers = ports[:nodes], ports[nodes:]
+            members = ",".join(f"127.0.0.1:{port}" for port in peers)
+            for number, (client, peer) in enumerate(zip(clients, peers), 1):
+                node = Node(
+                    folder,
+                    f"n{number}",
+                    "run",
+                    "--listen",
+                    f"127.0.0.1:{client}",
+                    "--peer-listen",
+                    f"127.0.0.1:{peer}",
+                    "--initial-cluster",
+                    members,
+                )
+                self.nodes.append(node)
+                self.addresses.append(f"127.0.0.1:{client}")
+                node.start()
+        self.endpoints = ",".join(self.addresses)
+        eventually("the cluster is ready", lambda: len(self.status()["nodes"]) == nodes and self.leader() is not None)
+
+    def cli(self, *arguments: str, node: int | None = None) -> str:
+        """Runs schedcli, and returns what it printed."""
+        endpoints = self.endpoints if node is None else self.addresses[node]
+        command = [str(BINARIES / "schedcli"), "--endpoint", endpoints, *arguments]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0, f"{command}: {done.returncode}\n{done.stdout}\n{done.stderr}"
+        return done.stdout
+
+    def json(self, *arguments: str) -> Any:
+        return json.loads(self.cli("--output", "json", *arguments))
+
+    def status(self) -> dict[str, Any]:
+        found = self.json("status")
+        assert isinstance(found, dict)
+        return found
+
+    def leader(self) -> int | None:
+        """Returns the index of the node that leads."""
+        status = self.status()
+        addresses = {node["id"]: node["client_address"] for node in status["nodes"]}
+        address = addresses.get(status["leader"])
+        return self.addresses.index(address) if address in self.addresses else None
+
+    def kill_leader(self) -> Node:
+        """Kills the leader, and returns it."""
+        leader: Node = eventually("a leader", lambda: (index := self.leader()) is not None and self.nodes[index])
+        leader.kill()
+        return leader
+
+    def create_token(self, name: str, role: str) -> str:
+        return self.cli("token", "create", name, "--role", role).strip()
+
+    @cached_property
+    def ca_file(self) -> Path:
+        """File with the certificate of the cluster."""
+        path = self.folder / "cluster.crt"
+        with closing(http.client.HTTPConnection(self._live_address(), timeout=SOON)) as connection:
+            connection.request("GET", "/trust")
+            path.write_bytes(connection.getresponse().read())
+        return path
+
+    @cached_property
+    def _admin_token(self) -> str:
+        return self.create_token("test-admin", "admin")
+
+    def _live_address(self) -> str:
+        return next(address for address, node in zip(self.addresses, self.nodes) if node.process)
+
+    def connect(self) -> http.client.HTTPConnection:
+        """Returns a connection to a node that runs."""
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.load_verify_locations(self.ca_file)
+        connection = http.client.HTTPConnection(self._live_address(), timeout=2 * SOON)
+        connection.connect()
+        connection.sock = tls.wrap_socket(connection.sock, server_hostname="sched.internal")
+        return connection
+
+    def api(self, method: str, path: str, body: Any = None) -> Any:
+        """Calls a route below /v1 as admin, and returns its JSON or text."""
+        headers = {"Authorization": f"Bearer {self._admin_token}", "Content-Type": "application/json"}
+        with closing(self.connect()) as connection:
+            connection.request(method, f"/v1{path}", None if body is None else json.dumps(body), headers)
+            answer = connection.getresponse()
+            text = answer.read().decode()
+        assert answer.status < 300, f"{method} {path}: {text}"
+        return json.loads(text) if "json" in answer.getheader("Content-Type", "") else text
+
+    def stop(self) -> None:
+        for node in self.nodes:
+            node.kill()
+
+
+def _free_ports(count: int) -> list[int]:
+    sockets = [socket.socket() for _ in range(count)]
+    try:
+        for one in sockets:
+            one.bind(("127.0.0.1", 0))
+        return [one.getsockname()[1] for one in sockets]
+    finally:
+        for one in sockets:
+            one.close()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def own_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Gives the tests and their nodes a key of their own, and hides the user's contexts and settings."""
+    with pytest.MonkeyPatch.context() as environment:
+        for name in [name for name in os.environ if name.startswith("SCHED_")]:
+            environment.delenv(name)
+        for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
+            environment.setenv(name, str(tmp_path_factory.mktemp(name.lower())))
+        yield
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One node, shared by the tests that do no harm to it."""
+    started = Cluster(tmp_path_factory.mktemp("one"), 1)
+    yield started
+    started.stop()
+
+
+@pytest.fixture
+def three(tmp_path: Path) -> Iterator[Cluster]:
+    """Three nodes of one's own, to be killed."""
+    started = Cluster(tmp_path, 3)
+    yield started
+    started.stop()
