@@ -254,7 +254,13 @@ impl RunResult {
             let reason = format!("its result has more than {most} bytes; keep it elsewhere, and pass on where it is");
             (self.verdict, self.result) = (Verdict::Failure { reason }, Vec::new());
         }
-        if let Verdict::Failure { reason } | Verdict::Snooze { reason, .. } = &mut self.verdict {
+        if let Verdict::Failure { reason }
+        | Verdict::GiveUp { reason }
+        | Verdict::Snooze { reason, .. }
+        | Verdict::Abandoned { reason, .. }
+        | Verdict::Lost { reason }
+        | Verdict::Unknown { reason } = &mut self.verdict
+        {
             reason.truncate(truncate_reason(reason).len());
         }
         let over = self.output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX);
@@ -305,6 +311,11 @@ pub enum Verdict {
     },
     /// Outcome unknown, and no other worker can find it out by following the action.
     Unknown {
+        /// Explanation for operators.
+        reason: String,
+    },
+    /// Failed in a way that another try cannot mend.
+    GiveUp {
         /// Explanation for operators.
         reason: String,
     },
@@ -657,7 +668,7 @@ impl Verdict {
     pub fn as_str(&self) -> &'static str {
         match self {
             Verdict::Success => "success",
-            Verdict::Failure { .. } => "failure",
+            Verdict::Failure { .. } | Verdict::GiveUp { .. } => "failure",
             Verdict::Snooze { .. } => "snooze",
             Verdict::Cancelled => "cancelled",
             Verdict::Abandoned { .. } => "abandoned",

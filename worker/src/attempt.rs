@@ -229,6 +229,7 @@ fn failure_reason(verdict: &Verdict) -> Option<&str> {
     match verdict {
         Verdict::Success | Verdict::Snooze { .. } => None,
         Verdict::Failure { reason }
+        | Verdict::GiveUp { reason }
         | Verdict::Abandoned { reason, .. }
         | Verdict::Lost { reason }
         | Verdict::Unknown { reason } => Some(reason),

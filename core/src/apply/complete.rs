@@ -57,6 +57,18 @@ pub(super) fn complete<V: View>(
             ctx.end_run(&mut status, &old, new, RunState::Finished, String::new())?;
         }
         Verdict::Failure { reason } => handle_failure(ctx, &mut status, &old, new, token, truncate_reason(reason))?,
+        Verdict::GiveUp { reason } => {
+            end_attempt(&mut new, token, AttemptEnd::Failure);
+            if !end_if_stopping(ctx, &mut status, &old, &new)? {
+                ctx.end_run(
+                    &mut status,
+                    &old,
+                    new,
+                    RunState::Failed,
+                    truncate_reason(reason).to_owned(),
+                )?;
+            }
+        }
         Verdict::Snooze { delay_ms, reason } => {
             snooze(ctx, &mut status, &old, new, token, (*delay_ms, truncate_reason(reason)))?;
         }

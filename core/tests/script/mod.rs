@@ -527,6 +527,9 @@ impl ScriptRunner {
                 reason: "killed: the worker lost contact with the leader".into(),
                 stopping: false,
             },
+            "give-up" => Verdict::GiveUp {
+                reason: "no such order".into(),
+            },
             "vanished" => Verdict::Unknown {
                 reason: "it is not there".into(),
             },

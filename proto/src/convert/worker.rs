@@ -257,6 +257,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
     let (verdict, said, delay_ms) = match &result.verdict {
         Verdict::Success => (pb::Verdict::Success, "", 0),
         Verdict::Failure { reason } => (pb::Verdict::Failure, reason.as_str(), 0),
+        Verdict::GiveUp { reason } => (pb::Verdict::GiveUp, reason.as_str(), 0),
         Verdict::Snooze { delay_ms, reason } => (pb::Verdict::Snooze, reason.as_str(), *delay_ms),
         Verdict::Cancelled => (pb::Verdict::Cancelled, "", 0),
         Verdict::Abandoned {
@@ -289,6 +290,7 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         pb::Verdict::Unspecified => return Err(WireError::Missing("result.verdict")),
         pb::Verdict::Success => Verdict::Success,
         pb::Verdict::Failure => Verdict::Failure { reason: result.reason },
+        pb::Verdict::GiveUp => Verdict::GiveUp { reason: result.reason },
         pb::Verdict::Snooze => Verdict::Snooze {
             delay_ms: result.delay_ms,
             reason: result.reason,

@@ -129,6 +129,7 @@ fn decide_verdict(answer: Option<HandlerResult>, cause: Option<StopCause>, left_
         )),
         Some(HandlerResult::Done(result)) => (Verdict::Success, result),
         Some(HandlerResult::Failed(reason)) => failure(reason),
+        Some(HandlerResult::GiveUp(reason)) => (Verdict::GiveUp { reason }, Vec::new()),
         Some(HandlerResult::Snooze { delay, reason }) => {
             let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
             (Verdict::Snooze { delay_ms, reason }, Vec::new())

@@ -170,6 +170,8 @@ pub enum HandlerResult {
     Done(Vec<u8>),
     /// Failure; the run is tried again if tries are left.
     Failed(String),
+    /// Failure that is not tried again.
+    GiveUp(String),
     /// Snooze: run again after a delay, without using up a try.
     Snooze {
         /// How long.

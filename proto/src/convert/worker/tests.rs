@@ -96,6 +96,9 @@ fn results_round_trip_and_long_output_keeps_its_end() {
         },
         Verdict::Lost { reason: "gone".into() },
         Verdict::Unknown { reason: "gone".into() },
+        Verdict::GiveUp {
+            reason: "no such order".into(),
+        },
     ];
     for verdict in verdicts {
         let mut result = RunResult {
