@@ -136,6 +136,8 @@ pub(crate) enum RoleArg {
     Admin,
     /// Connect as a worker
     Worker,
+    /// Submit tasks and connect as a worker
+    App,
     /// Join the cluster as a node
     Node,
 }

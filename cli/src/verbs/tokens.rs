@@ -58,7 +58,7 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
     if cluster.global.output.is_human_readable() {
         output::print_message(match (args.role, args.program) {
             (RoleArg::Worker, _) => "the token is not shown again; it works for all replicas of the worker",
-            (_, true) => {
+            (RoleArg::App, _) | (_, true) => {
                 "the token is not shown again; the program finds it in SCHED_TOKEN, or in the file SCHED_TOKEN_FILE"
             }
             _ => "the token in this command works once",
@@ -68,8 +68,8 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
                 "only this machine reaches the nodes; for others, start them with --listen 0.0.0.0:7400 --advertise HOST:7400",
             );
         }
-        if !args.queues.is_empty() {
-            output::print_hint("./your-worker is your own program in Rust or Python: see docs/remote-workers.md");
+        if args.role == RoleArg::Worker && !args.queues.is_empty() {
+            output::print_hint("./your-worker is your own program: see docs/remote-workers.md");
         }
     }
     Ok(())
@@ -95,7 +95,7 @@ fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<
         validate_names(flag, list)?;
     }
     let default = match args.role {
-        RoleArg::Worker => None,
+        RoleArg::Worker | RoleArg::App => None,
         RoleArg::Node => Some(ONE_TIME_TOKEN_LIFETIME_MS),
         _ => Some(PERSONAL_TOKEN_LIFETIME_MS),
     };
@@ -104,7 +104,7 @@ fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<
         Some("never") => None,
         Some(text) => Some(parse_lifetime(text)?),
     };
-    let is_direct = args.role == RoleArg::Worker || args.program;
+    let is_direct = matches!(args.role, RoleArg::Worker | RoleArg::App) || args.program;
     let is_exchanged = !is_direct && args.role != RoleArg::Node;
     // Admins and nodes have access to all namespaces, whatever `--namespace` says.
     let is_limited = !matches!(args.role, RoleArg::Admin | RoleArg::Node);
@@ -172,6 +172,7 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
                 "schednode run --data-dir {name} --join {peers} --token {token}"
             ))
         }
+        RoleArg::App => None,
         RoleArg::Worker if !args.queues.is_empty() => Some(format!(
             "{stored} && SCHED_TOKEN_FILE={file} SCHED_ENDPOINT={clients} ./your-worker"
         )),

@@ -105,7 +105,7 @@ impl SignOnRule {
         for text in self.claims.keys().chain(self.claims.values()) {
             validate::validate_name("claims", text)?;
         }
-        if !self.grant.role.includes(Role::Viewer) {
+        if self.grant.role.is_for_workers() || self.grant.role == Role::Node {
             let problem = format!(
                 "{} is not for people; expected viewer, runner, submitter, operator or admin",
                 self.grant.role

@@ -24,11 +24,13 @@ pub enum Role {
     Node,
     /// A viewer that also starts, retries and cancels runs, and reads their parameters.
     Runner,
+    /// An application: a submitter that also connects as a worker.
+    App,
 }
 
 impl Role {
     /// All roles.
-    pub const ALL: [Role; 7] = [
+    pub const ALL: [Role; 8] = [
         Role::Viewer,
         Role::Runner,
         Role::Submitter,
@@ -36,6 +38,7 @@ impl Role {
         Role::Admin,
         Role::Worker,
         Role::Node,
+        Role::App,
     ];
 
     /// Returns the role's name in API, command line and docs.
@@ -48,13 +51,20 @@ impl Role {
             Role::Admin => "admin",
             Role::Worker => "worker",
             Role::Node => "node",
+            Role::App => "app",
         }
+    }
+
+    /// Whether the role is meant for workers. Their tokens can limit names, queues and labels, and by default do not expire.
+    pub fn is_for_workers(self) -> bool {
+        matches!(self, Role::Worker | Role::App)
     }
 
     /// Whether the role has all rights of another.
     pub fn includes(self, other: Role) -> bool {
         match self {
             Role::Admin => true,
+            Role::App => other == self || other == Role::Worker || Role::Submitter.includes(other),
             Role::Operator => other == self || Role::Submitter.includes(other),
             Role::Submitter => other == self || Role::Runner.includes(other),
             Role::Runner => other == self || other == Role::Viewer,
@@ -218,10 +228,10 @@ impl Rights {
             ("queues", &self.queues),
             ("labels", &self.labels),
         ] {
-            if role != Role::Worker && !list.is_any() {
+            if !role.is_for_workers() && !list.is_any() {
                 return Err(Rejection::invalid(
                     field,
-                    format!("only tokens with the role worker have {field}, and this one has the role {role}"),
+                    format!("only tokens with the role worker or app have {field}, and this one has the role {role}"),
                 ));
             }
             list.check(field)?;

@@ -138,11 +138,12 @@ fn refusals_are_counted_for_a_limited_number_of_callers() {
 #[test]
 fn higher_roles_include_lower_roles() {
     let included = |role: Role| Role::ALL.map(|other| u8::from(role.includes(other)));
-    assert_eq!(included(Role::Viewer), [1, 0, 0, 0, 0, 0, 0]);
-    assert_eq!(included(Role::Runner), [1, 1, 0, 0, 0, 0, 0]);
-    assert_eq!(included(Role::Submitter), [1, 1, 1, 0, 0, 0, 0]);
-    assert_eq!(included(Role::Operator), [1, 1, 1, 1, 0, 0, 0]);
-    assert_eq!(included(Role::Admin), [1; 7]);
-    assert_eq!(included(Role::Worker), [0, 0, 0, 0, 0, 1, 0]);
-    assert_eq!(included(Role::Node), [0, 0, 0, 0, 0, 0, 1]);
+    assert_eq!(included(Role::Viewer), [1, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(included(Role::Runner), [1, 1, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(included(Role::Submitter), [1, 1, 1, 0, 0, 0, 0, 0]);
+    assert_eq!(included(Role::Operator), [1, 1, 1, 1, 0, 0, 0, 0]);
+    assert_eq!(included(Role::Admin), [1; 8]);
+    assert_eq!(included(Role::App), [1, 1, 1, 0, 0, 1, 0, 1]);
+    assert_eq!(included(Role::Worker), [0, 0, 0, 0, 0, 1, 0, 0]);
+    assert_eq!(included(Role::Node), [0, 0, 0, 0, 0, 0, 1, 0]);
 }

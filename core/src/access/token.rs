@@ -69,7 +69,7 @@ impl NewToken {
         let role = self.rights.role;
         match self.exchange {
             None if role == Role::Node => return invalid("uses", "a node uses its token once; expected 1".to_owned()),
-            Some(_) if role == Role::Worker => {
+            Some(_) if role.is_for_workers() => {
                 return invalid(
                     "uses",
                     "a worker uses its token for every connection; leave this out".to_owned(),

@@ -141,6 +141,7 @@ fn token_role_limits_the_permitted_calls() {
             Role::Submitter,
             Role::Operator,
             Role::Worker,
+            Role::App,
             Role::Node,
         ] {
             for is_limited in [false, true] {

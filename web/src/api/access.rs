@@ -4,6 +4,7 @@ use super::answer::{Page, json_response, page_response, with_generation_etag};
 use super::route::{HandlerResult, NamespaceParameterUse, ParsedRequest, Route, parse_number, route};
 use crate::problem::Problem;
 use sched_core::Rejection;
+use sched_core::access::Role;
 use sched_document::request::{Duration, InstantOrAge};
 use sched_document::view::{
     AuditLineView, ChangedSecretView, NamespaceView, NewToken, ProviderView, SecretView, SignOnRuleView, TokenView,
@@ -76,7 +77,7 @@ struct CreateToken {
     /// Name of the token's user
     name: Option<String>,
     /// Role of the token
-    #[schemars(extend("enum" = ["viewer", "runner", "submitter", "operator", "admin", "worker"]))]
+    #[schemars(extend("enum" = ["viewer", "runner", "submitter", "operator", "admin", "worker", "app"]))]
     role: String,
     /// Only these namespaces
     namespaces: Option<Vec<String>>,
@@ -88,7 +89,7 @@ struct CreateToken {
     queues: Option<Vec<String>>,
     /// Labels that a worker may have
     labels: Option<Vec<String>>,
-    /// Lifetime; 90d by default, and unlimited for workers
+    /// Lifetime; 90d by default, and unlimited for workers and apps
     expires_in: Option<Duration>,
     /// Calls per second that the leader accepts
     calls_per_second_max: Option<u32>,
@@ -110,7 +111,7 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
         queues: read_allow_list(body.queues),
         labels: read_allow_list(body.labels),
         // Workers are many, and their tokens are not renewed.
-        lifetime_ms: lifetime.or((role != "worker").then_some(DEFAULT_TOKEN_LIFETIME_MS)),
+        lifetime_ms: lifetime.or((!role.parse().is_ok_and(Role::is_for_workers)).then_some(DEFAULT_TOKEN_LIFETIME_MS)),
         calls_per_second_max: body.calls_per_second_max,
         ..v1::CreateTokenRequest::default()
     };
