@@ -134,7 +134,9 @@ fn answer_report(
     match (report.kind, result) {
         (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
             // The rest of the batch no longer matters to this worker.
-            report.link.send_and_close(restored_journal_refusal(shared, &reject));
+            report
+                .link
+                .send_and_close(restored_journal_refusal(shared, &reject.to_string()));
         }
         (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
         (ReportKind::GrantWanted, Err(e)) => {

@@ -8,25 +8,25 @@ use super::link::Link;
 use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message};
 use super::reports::{Report, ReportKind};
 use super::{LeaderTerm, Leadership, propose_item};
-use crate::auth::{self, Authenticator, Caller};
+use crate::auth::{self, Caller};
 use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
-use crate::state;
+use crate::{state, status};
 use sched_core::access::Principal;
 use sched_core::call::Call;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
-use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
+use sched_core::limits::{LABELS_MAX, SESSION_ATTEMPT_TOKENS_MAX};
 use sched_core::run::truncate_reason;
 use sched_core::session::{HeldAttemptAction, JournalPosition};
-use sched_core::{NodeId, Rejection, validate};
+use sched_core::{NodeId, validate};
 use sched_proto::convert::worker::{
     attempt_from_wire, attempt_to_wire, journal_position_from_wire, result_from_wire, session_open_from_wire,
     session_to_wire,
 };
+use sched_proto::v1::{Failure, FailureKind};
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
 use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, Refused, ToWorker, Welcome};
-use sched_proto::{v1, worker as pb};
-use sched_raft::ProposeError;
+use sched_proto::{convert, v1, worker as pb};
 use std::collections::{BTreeSet, HashSet};
 use std::pin::pin;
 use std::sync::Arc;
@@ -82,9 +82,20 @@ async fn serve_worker_connection(
         return;
     };
     let mut revoked = pin!(auth::wait_for_revocation(shared, caller.principal, Call::Connect));
-    let connected = match open_session(&leadership.auth, &term, &caller, first, &link).await {
+    let Some(hello) = first.hello else {
+        return link.send_and_close(refusal_message("the first message must be a Hello", 0));
+    };
+    let connected = match open_session(shared, &term, &caller, hello, &link).await {
         Ok(connected) => connected,
-        Err(last) => return link.send_and_close(last),
+        Err(failure) => {
+            if matches!(failure.kind(), FailureKind::Denied | FailureKind::Unauthenticated) {
+                leadership
+                    .auth
+                    .usage()
+                    .record_refusal(Some(caller.principal), caller.address, Call::Connect);
+            }
+            return link.send_and_close(last_message(shared, failure));
+        }
     };
     let session = connected.session;
     loop {
@@ -115,13 +126,14 @@ async fn serve_worker_connection(
     tracing::info!(%session, worker = connected.worker, term = term.number, "worker disconnected");
 }
 
-struct WorkerConnection {
+/// An opening of a session, by a stream or by polls.
+pub(super) struct WorkerConnection {
     caller: Caller,
-    session: SessionId,
+    pub(super) session: SessionId,
     /// Log position of its opening.
     bound: AttemptToken,
     worker: String,
-    link: Arc<Link>,
+    pub(super) link: Arc<Link>,
 }
 
 /// Returns a worker's command as it is proposed.
@@ -144,11 +156,22 @@ fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
     }
 }
 
+/// Returns the last message of a stream whose session was not opened.
+fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
+    match failure.kind() {
+        FailureKind::NotLeader => redirect_message(failure.leader),
+        FailureKind::OtherJournal => restored_journal_refusal(shared, &failure.message),
+        FailureKind::Invalid => refusal_message(failure.message, 0),
+        kind if convert::is_retryable(kind) => refusal_message(failure.message, RETRY_AFTER_MS),
+        _ => refusal_message(failure.message, 10 * RETRY_AFTER_MS),
+    }
+}
+
 /// Returns the last message to a worker with a restored or copied journal.
-pub(super) fn restored_journal_refusal(shared: &SharedNodeState, reject: &Rejection) -> ToWorker {
+pub(super) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -> ToWorker {
     shared.counters.journals_refused.add(1);
-    tracing::error!(error = %reject, "worker journal refused");
-    let mut message = refusal_message(reject.to_string(), 1);
+    tracing::error!(error = %reason, "worker journal refused");
+    let mut message = refusal_message(reason, 1);
     if let Some(refused) = &mut message.refused {
         refused.new_journal = true;
     }
@@ -156,7 +179,7 @@ pub(super) fn restored_journal_refusal(shared: &SharedNodeState, reject: &Reject
 }
 
 /// Returns the refusal for a worker of another cluster. Its journal may hold attempts with the same tokens, which it would never start.
-fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<ToWorker> {
+fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<Failure> {
     let own = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
@@ -168,25 +191,24 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<T
         "this is cluster {own}, and worker {worker:?} belongs to cluster {theirs}: let it join its own cluster, or start it with an \
          empty folder"
     );
-    Some(refusal_message(reason, 10 * RETRY_AFTER_MS))
+    Some(convert::failure(FailureKind::WrongState, reason))
 }
 
-/// Opens the session and binds the connection to it. An error is the last message to the worker.
-async fn open_session(
-    auth: &Authenticator,
+fn invalid_hello(problem: impl ToString) -> Failure {
+    convert::failure(FailureKind::Invalid, problem.to_string())
+}
+
+/// Opens the session and binds the connection to it.
+pub(super) async fn open_session(
+    shared: &SharedNodeState,
     term: &LeaderTerm,
     caller: &Caller,
-    first: FromWorker,
+    hello: pb::Hello,
     link: &Arc<Link>,
-) -> Result<WorkerConnection, ToWorker> {
-    let shared = &*auth.shared;
-    let hello = first
-        .hello
-        .ok_or_else(|| refusal_message("the first message must be a Hello", 0))?;
+) -> Result<WorkerConnection, Failure> {
     if hello.node.is_some() && matches!(caller.principal, Principal::Token(_)) {
-        return Err(refusal_message(
+        return Err(invalid_hello(
             "only a node's own worker is part of a node, and it has the cluster key",
-            0,
         ));
     }
     if let Some(refusal) = refuse_other_cluster(shared, &hello) {
@@ -196,10 +218,10 @@ async fn open_session(
     let is_removed = hello.node.is_some_and(|node| shared.replica.is_removed(NodeId(node)));
     if is_removed && hello.held.is_empty() {
         let reason = "its node was removed from the cluster";
-        return Err(refusal_message(reason, 10 * RETRY_AFTER_MS));
+        return Err(convert::failure(FailureKind::WrongState, reason));
     }
     let (draining, prefetch, dedicated) = (hello.draining || is_removed, hello.prefetch, hello.dedicated);
-    let command = session_open_from_wire(hello).map_err(|e| refusal_message(e.to_string(), 0))?;
+    let command = session_open_from_wire(hello).map_err(invalid_hello)?;
     let Command::SessionOpen {
         worker,
         journal,
@@ -209,31 +231,27 @@ async fn open_session(
         ..
     } = &command
     else {
-        return Err(refusal_message("the Hello is invalid", 0));
+        return Err(invalid_hello("the Hello is invalid"));
     };
-    validate::validate_name("worker", worker).map_err(|e| refusal_message(e.to_string(), 0))?;
-    if labels.len() > sched_core::limits::LABELS_MAX {
-        return Err(refusal_message(
-            format!(
-                "labels: {} given, at most {}",
-                labels.len(),
-                sched_core::limits::LABELS_MAX
-            ),
-            0,
-        ));
+    validate::validate_name("worker", worker).map_err(invalid_hello)?;
+    if labels.len() > LABELS_MAX {
+        return Err(invalid_hello(format!(
+            "labels: {} given, at most {LABELS_MAX}",
+            labels.len()
+        )));
     }
     for (label, value) in labels {
-        validate::validate_name("labels", label).map_err(|e| refusal_message(e.to_string(), 0))?;
-        validate::validate_text("labels", value).map_err(|e| refusal_message(e.to_string(), 0))?;
+        validate::validate_name("labels", label).map_err(invalid_hello)?;
+        validate::validate_text("labels", value).map_err(invalid_hello)?;
     }
     for queue in queues {
-        validate::validate_name("queues", queue).map_err(|e| refusal_message(e.to_string(), 0))?;
+        validate::validate_name("queues", queue).map_err(invalid_hello)?;
     }
     if term.registry.is_name_taken(worker, *journal) {
         shared.counters.workers_refused.add(1);
         tracing::warn!(worker, "worker refused: its name is in use");
         let reason = format!("another worker named {worker:?} is connected; give this one a name of its own");
-        return Err(refusal_message(reason, 10 * RETRY_AFTER_MS));
+        return Err(convert::failure(FailureKind::NameTaken, reason));
     }
     let (worker, journal, slots) = (worker.clone(), *journal, *slots);
     let (labels, queues) = (labels.clone(), queues.clone());
@@ -244,27 +262,12 @@ async fn open_session(
             dispositions,
         }) => (id, bound, dispositions),
         Ok(_) => {
-            return Err(refusal_message(
+            return Err(convert::failure(
+                FailureKind::Internal,
                 "unexpected reply to the opening of a session",
-                RETRY_AFTER_MS,
             ));
         }
-        Err(ProposeError::NotLeader { leader }) => {
-            return Err(redirect_message(
-                leader.map(|leader| leader.client_address).unwrap_or_default(),
-            ));
-        }
-        Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. })) => {
-            return Err(restored_journal_refusal(shared, &reject));
-        }
-        Err(ProposeError::Reject(reject)) => {
-            if matches!(reject, Rejection::Denied { .. } | Rejection::Unauthenticated { .. }) {
-                let (principal, address) = (Some(caller.principal), caller.address);
-                auth.usage().record_refusal(principal, address, Call::Connect);
-            }
-            return Err(refusal_message(reject.to_string(), 10 * RETRY_AFTER_MS));
-        }
-        Err(e) => return Err(refusal_message(e.to_string(), RETRY_AFTER_MS)),
+        Err(e) => return Err(status::to_failure(&e)),
     };
     let session = state::session(&shared.replica.view(), id).or_stop();
     // Queue the welcome before registering the connection, so that no other message comes first.
@@ -287,7 +290,7 @@ async fn open_session(
         .attach_link(id, opened, link, || shared.replica.view())
         .or_stop()
     {
-        return Err(ToWorker::default());
+        return Err(convert::not_leader(shared.remote_leader_address().as_deref()));
     }
     // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
     let view = shared.replica.view();
@@ -333,7 +336,7 @@ fn welcome_message(
 
 impl WorkerConnection {
     /// Handles one batch, in the order that the protocol defines.
-    async fn handle_message(&self, shared: &SharedNodeState, term: &LeaderTerm, message: FromWorker) {
+    pub(super) async fn handle_message(&self, shared: &SharedNodeState, term: &LeaderTerm, message: FromWorker) {
         let position = match journal_position_from_wire(message.journal_position.as_ref()) {
             Ok(position) => position,
             Err(e) => return tracing::warn!(worker = self.worker, error = %e, "invalid message from worker"),
