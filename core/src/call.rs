@@ -181,6 +181,7 @@ calls! {
     TestChannel     => Operator,  Cluster,   Changes, Leader,  Slow,   "manage channels";
     ListChannels    => Viewer,    Namespace, Reads,   AnyNode, Short,  "list channels";
     DismissProblem  => Submitter, Namespace, Changes, Leader,  Short,  "dismiss problems";
+    Poll            => Worker,    Namespace, Changes, Leader,  Long,   "work as a worker";
 }
 
 impl Call {

@@ -1,5 +1,7 @@
 //! Leases: how long the cluster waits for a silent worker. `docs/protocol.md` has the rules.
 
+use std::time::Duration;
+
 /// Lease of a session, and the shortest of an attempt, in milliseconds.
 pub const SESSION_LEASE_MS: u64 = 10_000;
 /// Default lease of an action that survives its worker: longer than an upgrade, a restart or a short outage of the network.
@@ -10,6 +12,15 @@ pub const MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// Returns the silence after which the leader ends a lease: 1 % more for clocks that differ in rate, and a margin.
 pub const fn with_margin_ms(lease_ms: u64) -> u64 {
     lease_ms.saturating_add(lease_ms / 100).saturating_add(900)
+}
+
+/// Longest time between the request to end and the kill, and between the kill and the end of the lease.
+const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the times without contact after which an attempt with this lease is asked to end, and is killed.
+pub fn stop_and_kill_timeouts(lease: Duration) -> (Duration, Duration) {
+    let margin = (lease / 5).min(STOP_MARGIN_MAX);
+    (lease - 2 * margin, lease - margin)
 }
 
 /// Whether an attempt starts only after a `Grant`. Without one, the end of the session's lease takes it back, because it cannot have started.

@@ -5,12 +5,15 @@ use parking_lot::Mutex;
 pub(crate) use sched_raft::Channel;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tonic::Status;
 use tower::ServiceExt;
 
-/// Maximum number of cached connections, more than a cluster has members.
-const CACHED_CHANNELS_MAX: usize = 16;
+/// Maximum number of cached connections, more than those to all members and those for polls.
+const CACHED_CHANNELS_MAX: usize = 32;
+/// Connections to the leader for the polls of workers. Each carries about a thousand calls at once.
+const POLL_CHANNELS: usize = 8;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// A dead connection is detected after the interval plus the timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,7 +27,9 @@ type ConnectFn = Box<dyn Fn(&str) -> Option<Channel> + Send + Sync>;
 /// Cached connections.
 pub(crate) struct Channels {
     connect: ConnectFn,
-    kept: Mutex<VecDeque<(String, Channel)>>,
+    /// By address and number. The connection for most calls has the number 0.
+    kept: Mutex<VecDeque<(String, usize, Channel)>>,
+    polls: AtomicUsize,
 }
 
 impl Channels {
@@ -33,20 +38,30 @@ impl Channels {
         Self {
             connect: Box::new(connect),
             kept: Mutex::default(),
+            polls: AtomicUsize::new(0),
         }
     }
 
     /// Returns the connection to an address, or `None` if the address is invalid.
     pub(crate) fn get(&self, address: &str) -> Option<Channel> {
+        self.get_numbered(address, 0)
+    }
+
+    /// Returns a connection for a poll. Polls wait, and would use up the streams of the connection for other calls.
+    pub(crate) fn get_for_poll(&self, address: &str) -> Option<Channel> {
+        self.get_numbered(address, 1 + self.polls.fetch_add(1, Ordering::Relaxed) % POLL_CHANNELS)
+    }
+
+    fn get_numbered(&self, address: &str, number: usize) -> Option<Channel> {
         let mut kept = self.kept.lock();
-        if let Some((_, channel)) = kept.iter().find(|(known, _)| known == address) {
+        if let Some((.., channel)) = kept.iter().find(|(known, n, _)| known == address && *n == number) {
             return Some(channel.clone());
         }
         let channel = (self.connect)(address)?;
         if kept.len() >= CACHED_CHANNELS_MAX {
             kept.pop_front();
         }
-        kept.push_back((address.to_owned(), channel.clone()));
+        kept.push_back((address.to_owned(), number, channel.clone()));
         Some(channel)
     }
 

@@ -1,7 +1,7 @@
 //! What each request of the client API says about its call, so that one function can send any of them. `build.rs` implements the traits.
 
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::v1;
+use crate::{v1, worker};
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use prost::Message;
@@ -40,6 +40,18 @@ pub trait Rpc: Message + Default + Clone + 'static {
 pub trait UnaryRpc: Rpc {}
 
 include!(concat!(env!("OUT_DIR"), "/rpc.rs"));
+
+impl Rpc for worker::PollRequest {
+    type Reply = worker::PollReply;
+    const CALL: Call = Call::Poll;
+    const PATH: &'static str = "/sched.worker.v1.WorkerGateway/Poll";
+
+    fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>> {
+        None
+    }
+}
+
+impl UnaryRpc for worker::PollRequest {}
 
 /// The request for a page of a list.
 pub trait PagedRpc: UnaryRpc {

@@ -32,15 +32,6 @@ const PHASE_THRESHOLDS: [(u32, LeaderContactPhase); 4] = [
     (10, LeaderContactPhase::GivenUp),
 ];
 
-/// Longest time between the request to end and the kill, and between the kill and the end of the lease.
-const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
-
-/// Returns the times without contact after which an attempt with this lease is asked to end, and is killed.
-pub fn stop_and_kill_timeouts(lease: Duration) -> (Duration, Duration) {
-    let margin = (lease / 5).min(STOP_MARGIN_MAX);
-    (lease - 2 * margin, lease - margin)
-}
-
 /// The contact with the leader.
 #[derive(Debug)]
 pub struct LeaderContact {

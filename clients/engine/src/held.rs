@@ -9,12 +9,12 @@
 //! An attempt goes on only after its record is on disk: `S` before it starts or its start is requested, `X` and `R` before its end or its
 //! refusal is reported.
 
-use crate::contact::stop_and_kill_timeouts;
 use crate::record::{AwaitedRecord, Record, RecoveredState};
 use crate::settled::CompletedTokens;
 use crate::stop::{StopCause, StopUrgency};
 use crate::{EngineCommand, outbox};
 use sched_core::lease::needs_grant;
+use sched_core::lease::stop_and_kill_timeouts;
 use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};

@@ -26,7 +26,7 @@ mod settled;
 mod stop;
 mod timers;
 
-pub use contact::{LeaderContact, LeaderContactPhase, stop_and_kill_timeouts};
+pub use contact::{LeaderContact, LeaderContactPhase};
 pub use record::{AwaitedRecord, Record, RecoveredState};
 pub use stop::{StopCause, StopUrgency};
 

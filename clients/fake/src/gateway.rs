@@ -190,6 +190,10 @@ struct Gateway {
 impl WorkerGateway for Gateway {
     type ConnectStream = ReceiverStream<Result<ToWorker, Status>>;
 
+    async fn poll(&self, _: Request<pb::PollRequest>) -> Result<Response<pb::PollReply>, Status> {
+        Err(Status::unimplemented("workers in Rust use the stream"))
+    }
+
     async fn connect(&self, request: Request<Streaming<FromWorker>>) -> Result<Response<Self::ConnectStream>, Status> {
         let mut inbound = request.into_inner();
         let (outbound, rx) = mpsc::channel(64);

@@ -54,6 +54,7 @@ use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
 pub use ctx::LogPosition;
 use ctx::{ApplyContext, HandlerError};
+pub use session::decide_held_attempt_action;
 
 pub(crate) use index::{
     need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,

@@ -158,7 +158,8 @@ pub(super) fn update_reporting_session<V: View>(
     Ok(session)
 }
 
-fn decide_held_attempt_action(
+/// Returns what a worker must do with an attempt that it holds.
+pub fn decide_held_attempt_action(
     run: Option<&Run>,
     token: AttemptToken,
     session: SessionId,

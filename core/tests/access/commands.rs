@@ -190,8 +190,8 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         Call::Internal => Command::Due { runs: Vec::new() },
         // A change of members is not a command, and a logout revokes the caller's token.
         Call::ChangeMembers | Call::Logout => return None,
-        // It proposes the commands of other calls.
-        Call::Apply => return None,
+        // They propose the commands of other calls.
+        Call::Apply | Call::Poll => return None,
         Call::GetTask
         | Call::ListTasks
         | Call::GetRun

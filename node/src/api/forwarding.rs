@@ -133,6 +133,7 @@ async fn forward(
     let channel = match request.extensions().get::<Call>() {
         // Streams of workers last, and would use up those of the shared connection.
         Some(Call::Connect) => api.channels.connect_dedicated(&address),
+        Some(Call::Poll) => api.channels.get_for_poll(&address),
         _ => api.channels.get(&address),
     };
     let Some(channel) = channel else {

@@ -12,6 +12,7 @@ use crate::shares::Pool;
 use axum::Router;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
+use sched_core::call::Call;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
 use sched_proto::metadata::{FORWARDED_FOR, WORKER_RELAY_KEY};
 use sched_proto::v1::access_server::{self, AccessServer};
@@ -101,15 +102,14 @@ impl GrpcServices {
     /// Answers a call.
     pub(crate) async fn handle(&self, service: Service, mut request: Request<Body>) -> Response<Body> {
         let admitted = |request: Request<Body>| async move {
-            match service {
-                // Any node answers a worker, with a redirect if need be, unless it asks to be passed on.
-                Service::Workers if !request.headers().contains_key(WORKER_RELAY_KEY) => {
-                    self.call(service, request).await.unwrap_or_else(|never| match never {})
-                }
-                Service::Workers if !request.headers().contains_key(FORWARDED_FOR) => {
-                    Box::pin(self.relay(request)).await
-                }
-                _ => self.forward(service, request).await,
+            let (is_stream, headers) = (request.extensions().get() == Some(&Call::Connect), request.headers());
+            if is_stream && !headers.contains_key(WORKER_RELAY_KEY) {
+                // Any node answers the stream of a worker, with a redirect if need be, unless it asks to be passed on.
+                self.call(service, request).await.unwrap_or_else(|never| match never {})
+            } else if is_stream && !headers.contains_key(FORWARDED_FOR) {
+                Box::pin(self.relay(request)).await
+            } else {
+                self.forward(service, request).await
             }
         };
         match self.callers {

@@ -17,7 +17,7 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Sessions that are expired at once, so that a whole rack shares a few log entries.
 const CONCURRENT_EXPIRIES_MAX: usize = 256;
 
-/// Shortest time between two confirmations, so that the heartbeats of many workers share one.
+/// Shortest time between two confirmations, so that the heartbeats of many workers share one. An urgent one does not wait.
 const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Confirms heartbeats. One quorum check, started after their receipt, serves all workers, so a deposed leader cannot extend a lease.
@@ -34,7 +34,7 @@ pub(super) async fn confirm_heartbeats(shared: Arc<SharedNodeState>, term: Arc<L
             // Unconfirmed heartbeats are not acknowledged. The workers send new ones.
             Err(e) => tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed"),
         }
-        tokio::time::sleep(CONFIRM_INTERVAL_MIN).await;
+        let _ = tokio::time::timeout(CONFIRM_INTERVAL_MIN, term.registry.urgent_beat.notified()).await;
     }
 }
 

@@ -63,6 +63,10 @@ impl Link {
         self.gone.cancel();
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.gone.is_cancelled()
+    }
+
     /// Waits until the connection is to be closed.
     pub(crate) async fn wait_closed(&self) {
         self.gone.cancelled().await;

@@ -19,6 +19,7 @@ mod minute_tick;
 mod monitor_pings;
 pub(crate) mod notify;
 mod outbox;
+mod polls;
 mod problems;
 mod quorum;
 mod refresh;
@@ -76,6 +77,7 @@ pub(crate) struct LeaderTerm {
     releaser: releaser::ReleaserWaker,
     notify: Notify,
     reports: reports::Queue,
+    pollers: polls::Pollers,
     /// Set while this node's clock, or the state's time, is too far from the majority's clocks. Nothing is fired meanwhile.
     clock_apart: AtomicBool,
     /// Set while the state's time is too far ahead of leader time, which a majority's clocks confirm.
@@ -224,6 +226,7 @@ impl LeaderJobs {
             releaser: releaser::ReleaserWaker::default(),
             notify: Notify::new(),
             reports,
+            pollers: polls::Pollers::default(),
             // Nothing is fired until a majority's clocks are known.
             clock_apart: AtomicBool::new(true),
             refusing_work: AtomicBool::new(false),

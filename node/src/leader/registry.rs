@@ -202,6 +202,8 @@ pub(crate) struct WorkerRegistry {
     state: Mutex<State>,
     /// Notified when a heartbeat waits for confirmation.
     pub(crate) beat: Notify,
+    /// Notified when news for a polling worker wait for that confirmation.
+    pub(super) urgent_beat: Notify,
     /// Notified when a slot was freed outside of the dispatcher.
     pub(super) slots_changed: Notify,
 }
@@ -239,6 +241,7 @@ impl WorkerRegistry {
             clock,
             state: Mutex::new(state),
             beat: Notify::new(),
+            urgent_beat: Notify::new(),
             slots_changed: Notify::new(),
         };
         registry.slots().load_limits(view)?;

@@ -7,7 +7,7 @@ use super::effects::{assigned_runs_message, send_in_parts};
 use super::link::Link;
 use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message};
 use super::reports::{Report, ReportKind};
-use super::{LeaderTerm, Leadership, propose_item};
+use super::{LeaderTerm, Leadership, polls, propose_item};
 use crate::auth::{self, Caller};
 use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
 use crate::{state, status};
@@ -64,6 +64,13 @@ impl WorkerGateway for WorkerGrpcService {
         // Ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with it.
         tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
         Ok(Response::new(ReceiverStream::new(rx)))
+    }
+
+    async fn poll(&self, request: Request<pb::PollRequest>) -> Result<Response<pb::PollReply>, Status> {
+        let (caller, request) = auth::split_request(request)?;
+        polls::answer(&self.leadership, caller, request)
+            .await
+            .map(Response::new)
     }
 }
 

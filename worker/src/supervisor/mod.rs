@@ -445,7 +445,8 @@ pub(crate) fn cause_from_stop_reason(why: StopReason, job: &Job) -> StopCause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_engine::{LeaderContact, LeaderContactPhase, stop_and_kill_timeouts};
+    use sched_core::lease::stop_and_kill_timeouts;
+    use sched_engine::{LeaderContact, LeaderContactPhase};
 
     #[test]
     fn supervisor_and_engine_compute_same_lease_deadlines() {

@@ -43,6 +43,10 @@ struct Gateway(mpsc::Sender<AcceptedStream>);
 impl WorkerGateway for Gateway {
     type ConnectStream = ReceiverStream<Result<pb::ToWorker, Status>>;
 
+    async fn poll(&self, _: Request<pb::PollRequest>) -> Result<Response<pb::PollReply>, Status> {
+        Err(Status::unimplemented("workers in Rust use the stream"))
+    }
+
     async fn connect(
         &self,
         request: Request<Streaming<pb::FromWorker>>,
