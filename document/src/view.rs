@@ -34,7 +34,9 @@ pub use event::{DeletedTaskOrRunView, EventView, MissedOccurrencesView};
 pub use ledger::{LedgerView, OccurrenceView, list_occurrences_newest_first};
 pub use provider::{ProviderView, SignOnRuleView};
 pub use revision::{FieldDifference, RevisionView, decode_revision_spec};
-pub use run::{AttemptView, BackfillView, BackfilledRunView, ChangedRunView, ProgressView, RunDetails, RunView};
+pub use run::{
+    AttemptView, BackfillView, BackfilledRunView, ChangedRunView, ProgressView, RunDetails, RunView, decode_result,
+};
 pub use task::{ChangedTaskView, PauseView, TaskDetails, TaskView, decode_task_spec};
 pub use upcoming::{ConcurrencyGroupView, MinuteTotalsView, UpcomingView};
 pub use workers::WorkerView;

@@ -52,6 +52,9 @@ pub trait Backend: Send + Sync {
     /// Reserves memory until the result is dropped. It fails if other requests have it.
     fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status>;
 
+    /// Returns the leader's client address, if the node knows it.
+    fn leader_address(&self) -> Option<String>;
+
     /// Returns the time of the node's clock.
     fn now(&self) -> Timestamp;
 

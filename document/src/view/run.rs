@@ -317,7 +317,8 @@ impl RunDetails {
     }
 }
 
-fn decode_result(bytes: &[u8]) -> Option<serde_json::Value> {
+/// Returns a result as JSON, or else as a text; `None` for an empty one.
+pub fn decode_result(bytes: &[u8]) -> Option<serde_json::Value> {
     let text = || serde_json::Value::from(String::from_utf8_lossy(bytes));
     (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(|_| text()))
 }

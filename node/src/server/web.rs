@@ -60,6 +60,10 @@ impl Backend for WebBackend {
         self.api.auth.effort.reserve_memory(bytes)
     }
 
+    fn leader_address(&self) -> Option<String> {
+        self.api.leader_address()
+    }
+
     fn now(&self) -> Timestamp {
         self.api.clock.now()
     }

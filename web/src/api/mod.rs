@@ -10,6 +10,7 @@ mod cluster;
 mod key;
 mod openapi;
 mod output;
+mod poll;
 mod route;
 mod runs;
 mod schema;

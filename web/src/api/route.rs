@@ -20,6 +20,7 @@ use sched_core::{Rejection, Timestamp};
 use sched_document::Document;
 use sched_document::request::RequestScope;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
+use sched_proto::metadata::LEADER_ADDRESS_KEY;
 use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::de::DeserializeOwned;
@@ -217,7 +218,7 @@ impl Route {
             Err(problem) => return problem.into_response(),
         };
         let header = key.as_ref().and_then(IdempotencyKey::to_header_value);
-        let answer = match self.parse_request(node, request, key, now).await {
+        let answer = match self.parse_request(node.clone(), request, key, now).await {
             Ok(input) => (self.handler)(input).await,
             Err(problem) => Err(problem),
         };
@@ -225,6 +226,9 @@ impl Route {
         let headers = response.headers_mut();
         if let Some(key) = header {
             headers.insert(IDEMPOTENCY_KEY, key);
+        }
+        if let Some(Ok(leader)) = node.leader_address().map(HeaderValue::try_from) {
+            headers.insert(LEADER_ADDRESS_KEY, leader);
         }
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

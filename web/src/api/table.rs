@@ -1,7 +1,7 @@
 //! The table of routes: each gRPC call has one beside its handler, or a reason below.
 
 use super::route::Route;
-use super::{access, alerts, cluster, openapi, output, runs, tasks, upcoming, watch};
+use super::{access, alerts, cluster, openapi, output, poll, runs, tasks, upcoming, watch};
 use std::sync::LazyLock;
 
 /// Returns all routes.
@@ -16,6 +16,7 @@ pub(super) fn routes() -> &'static [Route] {
             cluster::routes,
             access::routes,
             alerts::routes,
+            poll::routes,
             openapi::openapi_routes,
         ];
         parts.into_iter().flat_map(|routes| routes()).collect()
@@ -50,7 +51,7 @@ mod tests {
             Call::Upgrade,
             "`schedcli cluster upgrade` belongs to the installation of a release",
         ),
-        (Call::Connect, "the stream of a worker, for the SDKs"),
+        (Call::Connect, "workers use POST /v1/poll"),
         (Call::Enter, "only nodes join"),
         (Call::SignOn, "only nodes sign people on"),
         (Call::Report, "only nodes report"),

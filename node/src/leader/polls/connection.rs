@@ -231,12 +231,19 @@ impl PolledConnection {
         self.stopping
             .retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
         self.recorded.retain(|key| poll.ended.contains(key));
-        for tail in &poll.request.outputs {
-            keys(&tail.attempt).for_each(|key| self.readers.deliver(key, tail, poll.ended.contains(&key)));
+        let tails = poll.request.outputs.iter();
+        let tails: BTreeMap<_, _> = tails.flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
+        for (key, tail) in &tails {
+            self.readers.deliver(*key, tail, poll.ended.contains(key));
         }
         self.readers.expire(&poll.running);
         let mut completed = std::mem::take(&mut poll.request.completed);
         completed.retain(|completed| !keys(&completed.attempt).any(|key| self.recorded.contains(&key)));
+        for pb::Completed { attempt, result } in &mut completed {
+            if let Some((result, tail)) = result.as_mut().zip(keys(&*attempt).find_map(|key| tails.get(&key))) {
+                result.output_tail = tail.data.clone();
+            }
+        }
         let before = std::mem::replace(&mut self.running, poll.running.clone());
         // Otherwise such a run would wait for as long as its worker polls.
         completed.extend(before.iter().filter(|key| !poll.lists(key)).map(report_forgotten));

@@ -1,0 +1,374 @@
+//! The route of workers. `docs/http-workers.md` has its rules.
+
+use super::answer::json_response;
+use super::route::{HandlerResult, ParsedRequest, Route, route};
+use crate::problem::Problem;
+use axum::body::Bytes;
+use sched_core::ids::{AttemptToken, RunId};
+use sched_core::lease::stop_and_kill_timeouts;
+use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
+use sched_core::task::DeliveryGuarantee;
+use sched_core::text::truncate_for_message;
+use sched_core::{Rejection, Timestamp};
+use sched_document::request::Duration;
+use sched_document::view::decode_result;
+use sched_proto::action::Action;
+use sched_proto::convert::worker::{
+    PROTOCOL_VERSION, WireError, attempt_from_wire, attempt_to_wire, job_from_wire, journal_id_to_wire,
+};
+use sched_proto::v1::FailureKind;
+use sched_proto::worker as pb;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::{BTreeMap, HashMap};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route!(POST "/poll" [Poll] poll(query: PollQuery, body: Poll) => PollAnswer,
+        "Reports all that a worker holds, and waits for attempts to start or stop"),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct PollQuery {
+    /// Longest wait for news; at most 2s, and 1s while the worker holds attempts
+    wait: Option<Duration>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Poll {
+    /// Name of the worker; unique among the connected ones
+    worker: String,
+    /// 32 random hexadecimal digits, new at each start of the program
+    instance: String,
+    /// Number of the request; it grows with each one
+    seq: u64,
+    /// Queues that it serves
+    queues: Vec<String>,
+    /// Attempts at once; 0 drains the worker
+    #[schemars(range(max = 1000))]
+    slots: u32,
+    /// Attempts that it takes beyond its slots
+    #[serde(default)]
+    #[schemars(range(max = 1000))]
+    prefetch: u32,
+    /// Labels for placement
+    #[serde(default)]
+    labels: HashMap<String, String>,
+    /// Attempts that run or are prefetched
+    #[serde(default)]
+    running: Vec<RunningAttempt>,
+    /// Attempts whose end is not recorded yet
+    #[serde(default)]
+    ended: Vec<EndedAttempt>,
+    /// Close the session; the worker holds nothing
+    #[serde(default)]
+    leave: bool,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RunningAttempt {
+    #[schemars(with = "String")]
+    attempt: AttemptName,
+    /// Percent done.
+    progress: Option<u32>,
+    /// Progress in words.
+    message: Option<String>,
+    /// End of its output, if `send_output` asks for it.
+    output: Option<String>,
+    /// Bytes of output so far.
+    output_size: Option<u64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct EndedAttempt {
+    #[schemars(with = "String")]
+    attempt: AttemptName,
+    outcome: Outcome,
+    /// Explanation for people.
+    reason: Option<String>,
+    /// At most 16 KiB.
+    result: Option<Value>,
+    /// With `failed`: whether the run gets its next try; true by default.
+    retry: Option<bool>,
+    /// With `snoozed`: the time until it starts again.
+    delay: Option<Duration>,
+    /// Milliseconds since 1970; by default its end.
+    started_at_ms: Option<i64>,
+    /// Milliseconds since 1970; by default now.
+    ended_at_ms: Option<i64>,
+    /// End of its output; 16 KiB are kept.
+    output: Option<String>,
+    /// Bytes of all its output.
+    output_size: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum Outcome {
+    Finished,
+    Failed,
+    Snoozed,
+    Stopped,
+    Refused,
+}
+
+/// Run and token, as `42:3@1057.0`.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "String")]
+struct AttemptName(pb::Attempt);
+
+impl TryFrom<String> for AttemptName {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let parse = || {
+            let (run, token) = text.split_once('@')?;
+            let (index, position) = token.split_once('.')?;
+            let token = AttemptToken {
+                index: index.parse().ok()?,
+                position: position.parse().ok()?,
+            };
+            Some(Self(attempt_to_wire(run.parse().ok()?, token)))
+        };
+        parse().ok_or_else(|| {
+            format!(
+                "{:?} is not an attempt, such as 42:3@1057.0",
+                truncate_for_message(&text)
+            )
+        })
+    }
+}
+
+fn format_attempt((run, token): (RunId, AttemptToken)) -> String {
+    format!("{run}@{token}")
+}
+
+/// What a worker must change.
+#[derive(Serialize, JsonSchema)]
+struct PollAnswer {
+    /// Attempts to start, oldest first.
+    start: Vec<AttemptToStart>,
+    /// Attempts to stop and to report.
+    stop: Vec<String>,
+    /// Attempts to forget.
+    recorded: Vec<String>,
+    /// Running attempts whose output the next request is to carry.
+    send_output: Vec<String>,
+}
+
+/// An attempt of a run of a queue. Fields without a value are left out.
+#[derive(Serialize, JsonSchema)]
+struct AttemptToStart {
+    /// Run and token.
+    attempt: String,
+    /// The same for all attempts.
+    run: String,
+    namespace: String,
+    /// Name of the task.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    queue: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload: Option<Value>,
+    /// A payload that is not JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload_base64: Option<String>,
+    /// From 1.
+    attempt_number: u32,
+    /// From 1; lost workers and snoozes do not count.
+    try_number: u32,
+    /// When the run was to start, in milliseconds since 1970.
+    scheduled_at_ms: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time_limit_ms: Option<u64>,
+    /// Longest time without progress.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    progress_timeout_ms: Option<u64>,
+    /// Time without contact after which the worker asks it to stop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stop_after_ms: Option<u64>,
+    /// Time without contact after which the worker kills it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kill_after_ms: Option<u64>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    params: BTreeMap<String, String>,
+    /// Results of the runs that it follows or needs, by task name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    inputs: BTreeMap<String, Option<Value>>,
+    /// The run that it follows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    follows: Option<String>,
+    /// Newest result of an earlier attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_result: Option<Value>,
+    /// Its trace, as in the header of W3C's Trace Context.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    traceparent: Option<String>,
+}
+
+async fn poll(input: &ParsedRequest, query: PollQuery, body: Poll) -> HandlerResult {
+    let request = pb::PollRequest {
+        wait_ms: query.wait.map(|wait| wait.ms),
+        ..body.into_message(input.now)?
+    };
+    let answer = PollAnswer::from_message(input.call_grpc(request).await?);
+    let answer = answer.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
+    Ok(json_response(&answer))
+}
+
+impl Poll {
+    fn into_message(self, now: Timestamp) -> Result<pb::PollRequest, Rejection> {
+        let journal = u128::from_str_radix(&self.instance, 16)
+            .ok()
+            .filter(|_| self.instance.len() == 32);
+        let journal = journal.ok_or_else(|| Rejection::invalid("instance", "expected 32 random hexadecimal digits"))?;
+        let (journal_high, journal_low) = journal_id_to_wire(journal);
+        let draining = self.slots == 0;
+        let hello = pb::Hello {
+            protocol_version: PROTOCOL_VERSION,
+            worker: self.worker,
+            journal_high,
+            journal_low,
+            slots: self.slots.max(1),
+            prefetch: self.prefetch,
+            labels: self.labels,
+            queues: self.queues,
+            held: self.running.iter().map(|running| running.attempt.0).collect(),
+            draining,
+            ..pb::Hello::default()
+        };
+        let mut request = pb::PollRequest {
+            hello: Some(hello),
+            seq: self.seq,
+            leave: self.leave,
+            ..pb::PollRequest::default()
+        };
+        for running in self.running {
+            request
+                .outputs
+                .extend(output_tail(running.attempt, running.output, running.output_size));
+            if running.progress.is_some() || running.message.is_some() {
+                request.progress.push(pb::Progress {
+                    attempt: Some(running.attempt.0),
+                    percent: running.progress,
+                    message: running.message.unwrap_or_default(),
+                });
+            }
+        }
+        for (index, ended) in self.ended.into_iter().enumerate() {
+            if ended.delay.is_some() != (ended.outcome == Outcome::Snoozed) {
+                let problem = "expected a duration such as \"30s\" with the outcome snoozed, and none with others";
+                return Err(Rejection::invalid(format!("ended[{index}].delay"), problem));
+            }
+            ended.add_to(&mut request, draining, now);
+        }
+        Ok(request)
+    }
+}
+
+impl EndedAttempt {
+    fn add_to(self, request: &mut pb::PollRequest, is_draining: bool, now: Timestamp) {
+        let (attempt, reason) = (
+            Some(self.attempt.0),
+            self.reason.unwrap_or_else(|| "its worker gave no reason".to_owned()),
+        );
+        let verdict = match self.outcome {
+            Outcome::Refused => return request.nacks.push(pb::Nack { attempt, reason }),
+            Outcome::Finished => pb::Verdict::Success,
+            Outcome::Failed if self.retry == Some(false) => pb::Verdict::GiveUp,
+            Outcome::Failed => pb::Verdict::Failure,
+            Outcome::Snoozed => pb::Verdict::Snooze,
+            Outcome::Stopped if is_draining => pb::Verdict::Stopped,
+            Outcome::Stopped => pb::Verdict::Abandoned,
+        };
+        let ended_at_ms = self.ended_at_ms.unwrap_or(now.as_millis());
+        let result = pb::Result {
+            verdict: verdict.into(),
+            reason,
+            delay_ms: self.delay.map_or(0, |delay| delay.ms),
+            started_at_ms: self.started_at_ms.unwrap_or(ended_at_ms),
+            ended_at_ms,
+            result: self.result.map(|value| value.to_string().into()).unwrap_or_default(),
+            ..pb::Result::default()
+        };
+        request
+            .outputs
+            .extend(output_tail(self.attempt, self.output, self.output_size));
+        request.completed.push(pb::Completed {
+            attempt,
+            result: Some(result),
+        });
+    }
+}
+
+fn output_tail(attempt: AttemptName, output: Option<String>, size: Option<u64>) -> Option<pb::OutputTail> {
+    let output = Bytes::from(output?);
+    Some(pb::OutputTail {
+        attempt: Some(attempt.0),
+        size: size.unwrap_or(output.len() as u64),
+        data: output.slice(output.len().saturating_sub(OUTPUT_TAIL_BYTES_MAX)..),
+    })
+}
+
+impl PollAnswer {
+    fn from_message(reply: pb::PollReply) -> Result<Self, WireError> {
+        let names = |attempts: &[pb::Attempt]| -> Result<_, WireError> {
+            attempts
+                .iter()
+                .map(|attempt| attempt_from_wire(Some(attempt)).map(format_attempt))
+                .collect()
+        };
+        Ok(Self {
+            start: reply
+                .start
+                .into_iter()
+                .map(AttemptToStart::from_message)
+                .collect::<Result<_, _>>()?,
+            stop: names(&reply.stop)?,
+            recorded: names(&reply.recorded)?,
+            send_output: names(&reply.send_output)?,
+        })
+    }
+}
+
+impl AttemptToStart {
+    fn from_message(run: pb::Run) -> Result<Self, WireError> {
+        let time_limit_ms = run.time_limit_ms;
+        let job = job_from_wire(run)?;
+        let Action::Worker(action) = job.action else {
+            return Err(WireError::Action);
+        };
+        let payload: Option<Value> = serde_json::from_slice(&action.payload).ok();
+        let is_binary = payload.is_none() && !action.payload.is_empty();
+        let timeouts = (job.delivery == DeliveryGuarantee::AtLeastOnce).then(|| stop_and_kill_timeouts(job.lease));
+        Ok(Self {
+            attempt: format_attempt((job.run, job.token)),
+            run: job.run.to_string(),
+            namespace: job.namespace,
+            name: job.task_name,
+            queue: action.queue,
+            payload,
+            payload_base64: is_binary.then(|| data_encoding::BASE64.encode(&action.payload)),
+            attempt_number: job.attempt_number,
+            try_number: job.try_number,
+            scheduled_at_ms: job.scheduled_at.as_millis(),
+            time_limit_ms,
+            progress_timeout_ms: action.progress_timeout_ms,
+            stop_after_ms: timeouts.map(|(stop, _)| stop.as_millis() as u64),
+            kill_after_ms: timeouts.map(|(_, kill)| kill.as_millis() as u64),
+            params: job.params.into_iter().collect(),
+            inputs: job
+                .inputs
+                .into_iter()
+                .map(|(task, result)| (task, decode_result(&result)))
+                .collect(),
+            follows: job.follows.map(|run| run.to_string()),
+            last_result: decode_result(&job.last_result),
+            traceparent: job.trace.map(|trace| trace.to_string()),
+        })
+    }
+}
