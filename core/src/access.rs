@@ -246,7 +246,10 @@ impl Access {
     }
 
     /// Checks that the principal has access to a namespace that it names.
-    pub(crate) fn check_namespace(&self, namespace: &str) -> Result<(), Rejection> {
+    ///
+    /// # Errors
+    /// The token has no access to it.
+    pub fn check_namespace(&self, namespace: &str) -> Result<(), Rejection> {
         if self.rights.reaches(namespace) {
             return Ok(());
         }

@@ -182,6 +182,7 @@ calls! {
     ListChannels    => Viewer,    Namespace, Reads,   AnyNode, Short,  "list channels";
     DismissProblem  => Submitter, Namespace, Changes, Leader,  Short,  "dismiss problems";
     Poll            => Worker,    Namespace, Changes, Leader,  Long,   "work as a worker";
+    ApplyApp        => Submitter, Namespace, Changes, Leader,  Slow,   "submit or change tasks";
 }
 
 impl Call {

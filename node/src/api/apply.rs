@@ -26,12 +26,12 @@ use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
 use sched_raft::ProposeError;
 
 /// What a call comes down to.
-struct ApplyPlan {
-    result: ApplyResult,
+pub(super) struct ApplyPlan {
+    pub(super) result: ApplyResult,
     /// The parts of the definition that differ.
     changed: Vec<String>,
     /// The last one carries the request key.
-    items: Vec<CommandWithOrigin>,
+    pub(super) items: Vec<CommandWithOrigin>,
 }
 
 pub(super) async fn apply_task_definition(
@@ -66,7 +66,7 @@ pub(super) async fn apply_task_definition(
     Err(status::overloaded("the task changes too often", 100).into())
 }
 
-async fn plan_definition_change(
+pub(super) async fn plan_definition_change(
     api: &ApiContext,
     caller: &Caller,
     asked: &RequestContext,

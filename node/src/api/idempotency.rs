@@ -30,13 +30,22 @@ impl RequestContext {
     pub(super) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
         Ok(Self {
-            principal: caller.principal,
-            address: caller.address,
-            trace: caller.trace,
             key: Some(key),
             // Equal messages have equal encodings, because their maps are sorted.
             content: hash::stable_hash(&request.encode_to_vec()),
+            ..Self::without_key(caller)
         })
+    }
+
+    /// Returns the context of a call whose answer is not remembered.
+    pub(super) fn without_key(caller: &Caller) -> Self {
+        Self {
+            principal: caller.principal,
+            address: caller.address,
+            trace: caller.trace,
+            key: None,
+            content: 0,
+        }
     }
 
     /// Returns the command as it is proposed.

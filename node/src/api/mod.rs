@@ -2,6 +2,7 @@
 
 mod access;
 mod apply;
+mod apps;
 mod calendars;
 mod changes;
 mod channels;

@@ -1,7 +1,7 @@
 //! The gRPC service for clients. Each call delegates to a function in a neighbouring module.
 
 use super::{
-    ApiContext, apply, calendars, changes, channels, check, definitions, groups, lists, logs, members, minutes,
+    ApiContext, apply, apps, calendars, changes, channels, check, definitions, groups, lists, logs, members, minutes,
     overview, problems, reads, submit, task_lists, timeline, watch, workers,
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
@@ -78,6 +78,7 @@ serve! {
         backfill(BackfillRequest) -> BackfillReply = changes::backfill;
         update(UpdateRequest) -> TaskReply = definitions::update;
         apply(ApplyRequest) -> ApplyReply = apply::apply_task_definition;
+        apply_app(ApplyAppRequest) -> ApplyAppReply = apps::apply_app;
         delete_history(DeleteHistoryRequest) -> DeleteHistoryReply = definitions::delete_history;
         get_config(GetConfigRequest) -> ConfigReply = definitions::get_config;
         set_config(SetConfigRequest) -> ConfigReply = definitions::set_config;

@@ -167,6 +167,7 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
             "additionalProperties": true,
         }),
         BodyKind::Tasks => json!({ "type": "array", "items": task(generator), "minItems": 1, "maxItems": 1000 }),
+        BodyKind::TaskSet => json!({ "type": "array", "items": task(generator), "maxItems": 1000 }),
         BodyKind::Settings => json!({
             "type": "object",
             "additionalProperties": { "anyOf": [

@@ -93,6 +93,8 @@ pub(super) enum BodyKind {
     Task,
     /// A list of task documents.
     Tasks,
+    /// The same, or an empty list.
+    TaskSet,
     /// A merge patch of a task document.
     Patch,
     /// Settings and their values.
@@ -455,7 +457,10 @@ impl ParsedRequest {
             BodyKind::Nothing => return Err(Problem::malformed("body", "this request has no body")),
             // A request without fields needs no body.
             BodyKind::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
-            BodyKind::Task | BodyKind::Tasks => self.documents = parse_documents(&self.parts, bytes)?.into(),
+            BodyKind::TaskSet if serde_json::from_slice::<[(); 0]>(bytes).is_ok() => {}
+            BodyKind::Task | BodyKind::Tasks | BodyKind::TaskSet => {
+                self.documents = parse_documents(&self.parts, bytes)?.into()
+            }
             BodyKind::Patch | BodyKind::Settings => self.fields = object()?,
         }
         Ok(())

@@ -53,6 +53,10 @@ pub(super) fn routes() -> Vec<Route> {
         .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_body_kind(BodyKind::Task)
         .with_preconditions(),
+        route!(PUT "/apps/{app}/tasks" [ApplyApp] put_app_tasks(query: AppVersion) => AppliedApp,
+            "Replaces the recurring tasks of an application, once all its workers have this version")
+        .with_namespace_parameter(NamespaceParameterUse::OfNames)
+        .with_body_kind(BodyKind::TaskSet),
         route!(PATCH "/tasks/{task}" [Apply] patch => AppliedTaskView,
             "Changes the fields that the body names, and removes those that are null")
         .with_namespace_parameter(NamespaceParameterUse::OfNames)
@@ -246,6 +250,38 @@ async fn put(input: &ParsedRequest) -> HandlerResult {
         ..Default::default()
     };
     apply_task_change(input, &reference, request).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct AppVersion {
+    /// The label `app-version` of the workers that have these tasks
+    version: String,
+}
+
+/// Names of the tasks that have changed.
+#[derive(Serialize, JsonSchema)]
+struct AppliedApp {
+    created: Vec<String>,
+    updated: Vec<String>,
+    dequeued: Vec<String>,
+    /// Up to ten workers of other versions. While there are any, the changes wait.
+    waiting_for: Vec<String>,
+}
+
+async fn put_app_tasks(input: &ParsedRequest, AppVersion { version }: AppVersion) -> HandlerResult {
+    let request = v1::ApplyAppRequest {
+        namespace: input.namespace().to_owned(),
+        app: input.path_param("app").to_owned(),
+        version,
+        tasks: read_tasks(input).await?.iter().map(Task::to_message).collect(),
+    };
+    let reply = input.call_grpc(request).await?;
+    Ok(json_response(&AppliedApp {
+        created: reply.created,
+        updated: reply.updated,
+        dequeued: reply.dequeued,
+        waiting_for: reply.waiting_for,
+    }))
 }
 
 async fn patch(input: &ParsedRequest) -> HandlerResult {

@@ -1,0 +1,210 @@
+//! `ApplyApp`: the periodic jobs that an application declares in its code.
+//!
+//! Versions have no order, because a rollback brings an old one back. The tasks change when all workers of the application have the same
+//! version. Workers repeat the call, which completes a change that was cut short, and undoes one that arrived late.
+
+use super::access::secrets::namespace_or_default;
+use super::apply::{apply_to_staged_tables, plan_definition_change};
+use super::changes::TRIES_ON_CONFLICT_MAX;
+use super::idempotency::RequestContext;
+use super::{ApiContext, reads};
+use crate::auth::{Caller, origin};
+use crate::shared::StopOnFault;
+use crate::state;
+use crate::status::ApiError;
+use sched_core::call::Call;
+use sched_core::codec::Kind;
+use sched_core::ids::{TaskId, TaskRef};
+use sched_core::session::Session;
+use sched_core::tables::{Key, StagedView, Table, View, decode_record};
+use sched_core::{Command, CommandWithOrigin, Rejection, StorageFault, Timestamp, validate};
+use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
+use sched_proto::v1::apply_request::Definition;
+use sched_proto::v1::schedule::Form;
+use sched_proto::v1::{ApplyAppReply, ApplyAppRequest, ApplyRequest, ApplyResult};
+use sched_raft::ProposeError;
+use std::collections::BTreeSet;
+use tonic::Code;
+
+/// Label of an application's workers and tasks.
+const APP_LABEL: &str = "app";
+/// Label of its workers that stands for their periodic tasks.
+const VERSION_LABEL: &str = "app-version";
+/// Tasks with the application's prefix that are read: its old and its new ones, and room for others.
+const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
+/// Workers of other versions that a reply names.
+const NAMED_WORKERS_MAX: usize = 10;
+
+pub(super) async fn apply_app(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: ApplyAppRequest,
+) -> Result<ApplyAppReply, ApiError> {
+    call.namespace = namespace_or_default(call.namespace);
+    let names = check_and_label_tasks(&mut call)?;
+    let mut tries = 1..TRIES_ON_CONFLICT_MAX;
+    loop {
+        reads::read_barrier(api).await?;
+        caller
+            .authorize(&api.replica.view(), Call::ApplyApp)?
+            .check_namespace(&call.namespace)?;
+        let now = api.leader_time().await?;
+        let (reply, items) = plan_changes(api, caller, &call, &names, now).await?;
+        if items.is_empty() {
+            return Ok(reply);
+        }
+        let waiting_for = find_workers_of_other_versions(&api.replica.view(), &call).or_stop();
+        if !waiting_for.is_empty() {
+            return Ok(ApplyAppReply {
+                waiting_for,
+                ..ApplyAppReply::default()
+            });
+        }
+        match rehearse_and_propose(api, caller, items, now).await {
+            // Another replica may have been faster. The next plan decides.
+            Err(ApiError(status))
+                if matches!(
+                    status.code(),
+                    Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition
+                ) && tries.next().is_some() => {}
+            outcome => return outcome.map(|()| reply),
+        }
+    }
+}
+
+/// Returns the names of the tasks.
+fn check_and_label_tasks(call: &mut ApplyAppRequest) -> Result<BTreeSet<String>, Rejection> {
+    validate::validate_name("namespace", &call.namespace)?;
+    validate::validate_name("app", &call.app)?;
+    validate::validate_name("version", &call.version)?;
+    if call.tasks.len() > SUBMIT_MANY_ITEMS_MAX {
+        return Err(Rejection::invalid(
+            "tasks",
+            format!("expected at most {SUBMIT_MANY_ITEMS_MAX}"),
+        ));
+    }
+    let (prefix, mut names) = (format!("{}.", call.app), BTreeSet::new());
+    for (index, task) in call.tasks.iter_mut().enumerate() {
+        let invalid = |field: &str, expected: &str| {
+            Err(Rejection::invalid(
+                format!("[{index}].{field}"),
+                format!("expected {expected}"),
+            ))
+        };
+        if !task.name().starts_with(&prefix) || !names.insert(task.name().to_owned()) {
+            return invalid("name", &format!("a name of its own that begins with {prefix:?}"));
+        }
+        if namespace_or_default(task.namespace.clone()) != call.namespace {
+            return invalid("namespace", &format!("{:?}, as in the call", call.namespace));
+        }
+        // A task that runs once would run again after retention has deleted it.
+        let form = task.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
+        if !matches!(form, Some(Form::Cron(_) | Form::Every(_) | Form::Rrule(_))) {
+            return invalid("schedule", "cron, every or rrule");
+        }
+        task.labels.insert(APP_LABEL.to_owned(), call.app.clone());
+    }
+    Ok(names)
+}
+
+async fn plan_changes(
+    api: &ApiContext,
+    caller: &Caller,
+    call: &ApplyAppRequest,
+    names: &BTreeSet<String>,
+    now: Timestamp,
+) -> Result<(ApplyAppReply, Vec<CommandWithOrigin>), ApiError> {
+    let (asked, mut reply, mut items) = (
+        RequestContext::without_key(caller),
+        ApplyAppReply::default(),
+        Vec::new(),
+    );
+    for task in &call.tasks {
+        let request = ApplyRequest {
+            definition: Some(Definition::Spec(task.clone())),
+            ..ApplyRequest::default()
+        };
+        let plan = plan_definition_change(api, caller, &asked, &request, now).await?;
+        match plan.result {
+            ApplyResult::Created => reply.created.push(task.name().to_owned()),
+            ApplyResult::Updated => reply.updated.push(task.name().to_owned()),
+            ApplyResult::Unchanged | ApplyResult::Unspecified => continue,
+        }
+        items.extend(plan.items);
+    }
+    let view = api.replica.view();
+    // During a shutdown, each call would add the same operations to the spool.
+    if state::read_counters_and_flags(&view).or_stop().shutdown.is_none() {
+        for (id, name) in find_stored_tasks(&view, call)
+            .or_stop()?
+            .into_iter()
+            .filter(|(_, name)| !names.contains(name))
+        {
+            items.push(asked.to_proposal_item(Command::Dequeue {
+                task: TaskRef::Id(id),
+                kill: false,
+            }));
+            reply.dequeued.push(name);
+        }
+    }
+    Ok((reply, items))
+}
+
+/// Ids and names of tasks.
+type NamedTasks = Vec<(TaskId, String)>;
+
+fn find_stored_tasks(view: &impl View, call: &ApplyAppRequest) -> Result<Result<NamedTasks, Rejection>, StorageFault> {
+    let (from, to) = Key::task_names_range(&call.namespace, &format!("{}.", call.app));
+    let entries = view.scan(Table::Names, &from, &to, NAMES_MAX + 1)?;
+    if entries.len() > NAMES_MAX {
+        return Ok(Err(Rejection::invalid(
+            "app",
+            format!("more than {NAMES_MAX} names begin with it and a dot; rename the other tasks"),
+        )));
+    }
+    let mut found = Vec::new();
+    for (key, value) in entries {
+        let id = decode_record(Table::Names, &key, Kind::NameEntry, &value)?;
+        let spec = state::task(view, id)?.map(|task| task.spec);
+        let own = spec.filter(|spec| spec.schedule.is_periodic() && spec.labels.get(APP_LABEL) == Some(&call.app));
+        found.extend(own.and_then(|spec| Some((id, spec.name?))));
+    }
+    Ok(Ok(found))
+}
+
+/// Reads the sessions of the tables, not the connections: after an election, the first worker to return is not the only one.
+fn find_workers_of_other_versions(view: &impl View, call: &ApplyAppRequest) -> Result<Vec<String>, StorageFault> {
+    let is_other = |session: &Session| {
+        !session.closing
+            && session.namespaces.allows(&call.namespace)
+            && session.labels.get(APP_LABEL) == Some(&call.app)
+            && session
+                .labels
+                .get(VERSION_LABEL)
+                .is_some_and(|version| *version != call.version)
+    };
+    let others = state::sessions(view)?
+        .into_iter()
+        .map(|(_, session)| session)
+        .filter(is_other);
+    Ok(others.take(NAMED_WORKERS_MAX).map(|session| session.worker).collect())
+}
+
+/// Proposes commands after they have succeeded on a copy of the tables, so that one wrong task changes none.
+async fn rehearse_and_propose(
+    api: &ApiContext,
+    caller: &Caller,
+    items: Vec<CommandWithOrigin>,
+    now: Timestamp,
+) -> Result<(), ApiError> {
+    let (view, copies) = (api.replica.view(), items.clone());
+    let rehearse = move || {
+        let mut tables = StagedView::new(&view);
+        copies
+            .into_iter()
+            .try_for_each(|item| apply_to_staged_tables(&mut tables, now, vec![item]).map(drop))
+    };
+    api.auth.effort.run(caller.principal, rehearse).await??;
+    let outcomes: Result<Vec<_>, ProposeError> = api.propose(origin::current(), items).await.into_iter().collect();
+    Ok(outcomes.map(drop)?)
+}
