@@ -2,6 +2,7 @@
 //!
 //! `docs/proof.md` describes the model and its limits.
 
+mod polls;
 mod properties;
 mod protocol;
 mod state;
