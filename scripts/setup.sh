@@ -224,7 +224,6 @@ prove_needs() {
     command -v systemd-nspawn >/dev/null || missing+=(systemd-container)
     command -v iptables-restore >/dev/null || missing+=(iptables)
     command -v ip >/dev/null || missing+=(iproute2)
-    command -v jq >/dev/null || missing+=(jq)
     command -v haproxy >/dev/null || missing+=(haproxy)
     command -v xfs_io >/dev/null || missing+=(xfsprogs)
     command -v kubectl >/dev/null || missing+=(kubernetes-client)
@@ -267,6 +266,7 @@ docs_needs() {
     local missing=()
     command -v curl >/dev/null || missing+=(curl)
     command -v openssl >/dev/null || missing+=(openssl)
+    command -v jq >/dev/null || missing+=(jq)
     [ ${#missing[@]} = 0 ] && return
     { can_apt && apt_install "${missing[@]}"; } || say "could not install ${missing[*]}: the tests of the commands in docs/ will report it"
 }
