@@ -64,15 +64,25 @@ proxied() {
         "$SCHED_WEB_URL$1"
 }
 
-# Logs in as a browser does, reads a page and a stream, and goes on after the loss of a node.
+# Polls as a worker with these ended attempts.
+poll() {
+    jq -n --argjson ended "$1" '{worker: "w", instance: ("7" * 32), seq: (now * 1000 | floor), queues: ["q"], slots: 1, $ended}' |
+        proxied /v1/poll -H "Authorization: Bearer $token" --json @-
+}
+
+# Logs in as a browser does, reads a page and a stream, works, and goes on after the loss of a node.
 behind_proxy() {
     eventually "the proxy answers" proxied /readyz
     proxied /login -H "Origin: https://example.org:$port" --data-urlencode "token=$(schedcli ui --print --name ann | grep -oE 'sched_[A-Za-z0-9_-]+')"
     [ "$(proxied /ui/tasks -o /dev/null -w '%{http_code}')" = 200 ] || die "no page after the login"
     proxied /v1/watch --no-buffer -H "Authorization: Bearer $token" >events 2>&1 &
     eventually "an event passes the proxy" eval 'schedcli enqueue --name watched --sample ok; grep watched events'
+    schedcli enqueue --name polled --queue q
+    eventually "a worker gets its job" eval 'poll "[]" | jq -e ".start[0].attempt" >attempt'
     kill -KILL "${pid[1]}"
     for _ in 1 2 3; do proxied /livez >/dev/null; done
+    eventually "its result is recorded" eval 'poll "$(jq "[{attempt: ., outcome: \"finished\"}]" attempt)" | jq -e ".recorded[0]"'
+    schedcli wait polled
     schedcli --endpoint "127.0.0.1:$port" status >advice 2>&1 || true
     grep 'pass TCP through instead of ending TLS$' advice || die "schedcli does not name the proxy: $(cat advice)"
 }

@@ -12,7 +12,7 @@ mod figures;
 mod mixes;
 mod net;
 mod proxy;
-mod read;
+pub mod read;
 mod recorder;
 pub mod sandbox;
 pub mod shim;
@@ -22,3 +22,4 @@ mod world;
 
 pub use figures::{Figures, Outcome};
 pub use mixes::{MIXES, Mix, run};
+pub use recorder::Clock;

@@ -16,7 +16,7 @@ const PAGE_SIZE: u32 = 1000;
 ///
 /// # Errors
 /// The node does not answer, or its answer is invalid.
-pub(super) async fn replica(node: &Node, clock: &Clock) -> Result<Replica> {
+pub async fn replica(node: &Node, clock: &Clock) -> Result<Replica> {
     let read_at_ms = clock.now_ms();
     let applied = node.metric("sched_log_applied_index").await?;
     let mut tasks = tasks(node).await.with_context(|| format!("tasks of {}", node.name))?;

@@ -16,14 +16,14 @@ use tokio::time::timeout;
 
 /// Clock of a history: reads the system time once and is monotonic from there. Processes that report to the recorder use the same clock.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock {
+pub struct Clock {
     wall_us: i64,
     boot_us: i64,
 }
 
 impl Clock {
     /// Starts the clock at the current system time.
-    pub(super) fn start() -> Self {
+    pub fn start() -> Self {
         Self {
             wall_us: micros(ClockId::Realtime),
             boot_us: micros(ClockId::Boottime),
@@ -31,7 +31,7 @@ impl Clock {
     }
 
     /// Returns the current time in milliseconds since the Unix epoch.
-    pub(super) fn now_ms(&self) -> i64 {
+    pub fn now_ms(&self) -> i64 {
         self.now_us().div_euclid(1000)
     }
 

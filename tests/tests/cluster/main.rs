@@ -19,6 +19,7 @@ mod members;
 mod misplaced;
 mod needs;
 mod policies;
+mod polls;
 mod runs;
 mod scheduler;
 mod schedules;

@@ -4,5 +4,6 @@ mod frozen;
 mod leases;
 mod no_quorum;
 mod notifications;
+mod polls;
 mod restarts;
 mod retries;
