@@ -14,7 +14,7 @@
 //! - `outbox.rs`: messages to the leader
 //!
 //! Four programs drive the engine: the nodes' own worker and the stand-alone one (`sched-worker`), the SDK for remote workers
-//! (`sched-client`), and the simulation. The Python client has an engine of its own that runs the same scripts.
+//! (`sched-client`), and the simulation.
 #![forbid(unsafe_code)]
 
 mod contact;

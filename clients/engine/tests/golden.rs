@@ -2,7 +2,7 @@
 //! diff.
 //!
 //! Commands come first, their results below: one line for each command, with everything that the engine wants done about it, and what it
-//! tells the leader. Run N of a script has the token N. The Python client runs the scripts whose worker has no journal on disk.
+//! tells the leader. Run N of a script has the token N.
 //!
 //! ```text
 //! worker slots=2            the worker: slots=N, journal, queue=Q, and what a restarted one finds: started=1,2 ended=3 refused=4 recorded=5
