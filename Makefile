@@ -41,6 +41,7 @@ verify: lint test ## run lint and test, before a push
 
 fix: setup ## apply formatting and clippy's suggestions
 	@cargo fmt --all
+	-@.tools/python/bin/python -m ruff format --quiet --no-cache clients/python examples/django examples/fastapi
 	cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 
 golden: build ## rewrite the expected output of golden tests; review the diff

@@ -44,9 +44,15 @@ scripts_parse() {
     for file in scripts/*.sh deploy/*.sh tests/*.sh tests/*/*.sh deploy/*/*.sh findings/*.sh .ci/run; do bash -n "$file" || return 1; done
 }
 
+python_style() {
+    local flags=(--quiet --no-cache clients/python examples/django examples/fastapi)
+    .tools/python/bin/python -m ruff check "${flags[@]}" && .tools/python/bin/python -m ruff format --check "${flags[@]}"
+}
+
 documentation() { RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --no-deps; }
 
 stage scripts scripts_parse
+stage python python_style
 stage fmt cargo fmt --all --check
 stage clippy cargo clippy --quiet --locked --workspace --all-targets -- -D warnings
 # `--all-targets` leaves out tests that `cargo test` does not run by default.

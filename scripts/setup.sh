@@ -2,7 +2,7 @@
 # Installs missing tools and libraries. Safe to run again: a second run changes nothing.
 #
 #   scripts/setup.sh build   C++ compilers, libclang and jemalloc: what `cargo build` needs
-#   scripts/setup.sh lint    cargo-deny and cargo-audit in .tools/
+#   scripts/setup.sh lint    cargo-deny, cargo-audit and ruff in .tools/
 #   scripts/setup.sh test    cargo-nextest, python-dateutil and the Python client's dependencies in .tools/; Chromium and its driver for
 #                            the dashboard; ntfy for alerts; curl and openssl for the commands in docs/
 #   scripts/setup.sh prove   docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for the deployment tests,
@@ -40,6 +40,8 @@ NTFY=2.21.0
 SCHEMATHESIS=4.32.5
 # Reference implementation for recurrence rules, with its dependencies.
 DATEUTIL=(python-dateutil==2.9.0.post0 six==1.17.0)
+# The range that the Python client supports.
+PYTHON_OLDEST=3.11 PYTHON_NEWEST=3.15 PYDANTIC_OLDEST=pydantic==2.11.0
 
 say() { printf 'setup: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
@@ -313,24 +315,38 @@ peers() {
     micromamba create -q -y -p "$folder/servers" -c conda-forge valkey-server postgresql >&2
 }
 
-# Creates a virtual environment with pinned dependencies, and generates the client's messages from the current .proto files.
+# Provides a version of Python in .tools/conda: from conda-forge, or else the one in the PATH.
+python_version() {
+    local prefix=$TOOLS/conda/python$1
+    "$prefix/bin/python" -c '' 2>/dev/null && return
+    rm -rf "$prefix"
+    "$(command -v micromamba || echo conda)" create -q -y -p "$prefix" --override-channels -c conda-forge "python=$1" ||
+        "python$1" -m venv "$prefix"
+}
+
+# Fetches the wheels with which a test installs the client on one version of Python.
+python_wheels() {
+    python_version "$1" && "$TOOLS/conda/python$1/bin/python" -m pip download --quiet --disable-pip-version-check --only-binary :all: \
+        --dest "$TOOLS/python/wheels/$1" --constraint <(grep -v ^pydantic clients/python/requirements.txt) flit_core "$2"
+}
+
+# Creates a virtual environment with pinned dependencies for the Python client and its examples.
 python_client() {
     local folder=$TOOLS/python wanted=clients/python/requirements.txt
     # Recreate it in the same cases as above, and when the requirements change.
-    if ! cmp -s "$wanted" "$folder/requirements.txt" || ! "$folder/bin/python" -c 'import grpc, pytest' 2>/dev/null; then
-        say "installing the Python client's dependencies into .tools/python"
-        { python3 -m venv --clear "$folder" >&2 &&
-            "$folder/bin/python" -m pip install --quiet --disable-pip-version-check -r "$wanted" >&2 &&
-            cp "$wanted" "$folder/"; } ||
-            { say "could not install them: the tests of the Python client will report it"; return; }
-    fi
-    "$folder/bin/python" clients/python/generate.py
+    cmp -s "$wanted" "$folder/requirements.txt" && "$folder/bin/python" -c 'import pytest' 2>/dev/null && return
+    say "installing the Python client's dependencies into .tools/python"
+    { python_version $PYTHON_NEWEST && "$TOOLS/conda/python$PYTHON_NEWEST/bin/python" -m venv --clear "$folder" &&
+        "$folder/bin/python" -m pip install --quiet --disable-pip-version-check -r "$wanted" &&
+        python_wheels $PYTHON_NEWEST "$(grep ^pydantic== "$wanted")" && python_wheels $PYTHON_OLDEST $PYDANTIC_OLDEST &&
+        cp "$wanted" "$folder/"; } >&2 ||
+        say "could not install them; they need micromamba, conda, or python$PYTHON_OLDEST and python$PYTHON_NEWEST"
 }
 
 for part in "${@:-build}"; do
     case $part in
         build) build ;;
-        lint) lint ;;
+        lint) lint; python_client ;;
         test) nextest; docs_needs; venv; dateutil; python_client; browser; receiver ;;
         prove) prove_needs; promtool; qemu; venv; helm; schemathesis; package ;;
         package) package ;;

@@ -85,6 +85,8 @@ jobs:
         run: |
           docker run --rm --volume "$PWD:/src" --workdir /src rust:1-bookworm make book
           tar -C target -czf "release/sched-${GITHUB_REF_NAME#v}-book.tar.gz" book
+      - name: Build the Python package
+        run: pipx run build==1.6.1 --outdir release clients/python
       - name: Create the release
         env:
           GH_TOKEN: ${{ secrets.GITHUB_TOKEN }}

@@ -1,1 +1,0 @@
-"""The messages, written by generate.py."""
