@@ -1,7 +1,8 @@
 """Dials nodes with TLS. Only a server that has proved to belong to the token's cluster ever receives the token.
 
 Every node has the name ``sched.internal`` in its certificate, whatever its address is. The cluster's own certificate comes from the node,
-over a connection that is not verified, and is recognized by the fingerprint in the token. gRPC then accepts only nodes that this certificate vouches for.
+over a connection that is not verified, and is recognized by the fingerprint in the token. A second connection then accepts only
+nodes that this certificate vouches for.
 """
 
 from __future__ import annotations
@@ -11,11 +12,7 @@ import re
 import socket
 import ssl
 import threading
-from typing import Any, List, Tuple
 
-import grpc
-
-from .credentials import Credentials
 from .errors import Untrusted
 from .keys import AccessToken, fingerprint_of, pem_blocks
 
@@ -24,36 +21,62 @@ CLUSTER_NAME = "sched.internal"
 _TRUST_BYTES_MAX = 256 * 1024
 #: OpenSSL's words for an answer in another protocol.
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
-_OPTIONS = [
-    # Also the name that the server's certificate must have.
-    ("grpc.default_authority", CLUSTER_NAME),
-    # gRPC would otherwise use a proxy even for 127.0.0.1.
-    ("grpc.enable_http_proxy", 0),
-]
 _UTC_TIME, _GENERALIZED_TIME = rb"\x17\x0d\d{12}Z", rb"\x18\x0f\d{14}Z"
 _VALIDITY = re.compile(rb"(?<=\x30[\x1e\x20\x22])(%b|%b)(%b|%b)" % (2 * (_UTC_TIME, _GENERALIZED_TIME)))
 
 
 class Connection:
-    """A channel to a node, and the token for its calls."""
+    """A verified connection to a node, for one request at a time.
 
-    def __init__(self, channel: grpc.Channel, token: AccessToken) -> None:
-        self.channel = channel
-        self.token = token
-        self.metadata = (("authorization", f"Bearer {token.text}"),)
-
-
-def connect(address: str, credentials: Credentials, options: List[Tuple[str, Any]], timeout: float) -> Connection:
-    """Returns a connection, which gRPC opens with the first call.
-
-    Raises :class:`~sched_client.errors.CredentialsError`, :class:`~sched_client.errors.Untrusted`, or ``OSError`` if the node does not answer.
+    Raises :class:`~sched_client.errors.Untrusted`, or ``OSError`` if the node does not answer.
     """
-    token = credentials.token()
-    certificate = _cluster_certificate(address, token.cluster, timeout)
-    # Encoded anew from the bytes whose hash was compared: gRPC reads all of a text, this module only a part.
-    trusted = ssl.DER_cert_to_PEM_cert(_undated(certificate)).encode()
-    tls = grpc.ssl_channel_credentials(root_certificates=trusted)
-    return Connection(grpc.secure_channel(address, tls, options=[*options, *_OPTIONS]), token)
+
+    _socket: ssl.SSLSocket
+
+    def __init__(self, address: str, token: AccessToken, timeout: float) -> None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # The cluster's certificate is the root of trust, even if a company's authority has signed it.
+        tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        tls.load_verify_locations(cadata=_undated(_cluster_certificate(address, token.cluster, timeout)))
+        try:
+            self._socket = _dial(address, tls, timeout)
+        except ssl.SSLCertVerificationError as error:
+            raise Untrusted(f"{address} does not belong to cluster {token.cluster}: {error.verify_message}") from None
+        self.token = token
+        self._headers = f"Host: {CLUSTER_NAME}\r\nAuthorization: Bearer {token.text}\r\nContent-Type: application/json\r\n"
+
+    def exchange(self, method: str, path: str, body: bytes, key: str, timeout: float) -> tuple[http.client.HTTPResponse, bytes]:
+        """Sends a request, and returns the answer with its body. Unlike ``http.client``, it writes head and body in one packet."""
+        headers = self._headers + (f"Idempotency-Key: {key}\r\n" if key else "")
+        self._socket.settimeout(timeout)
+        self._socket.sendall(f"{method} {path} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+        with http.client.HTTPResponse(self._socket, method=method) as response:
+            response.begin()
+            return response, response.read()
+
+    def is_closed(self) -> bool:
+        """Whether the node has closed this idle connection."""
+        self._socket.settimeout(0)
+        try:
+            self._socket.recv(1)
+        except OSError as error:
+            return not isinstance(error, ssl.SSLWantReadError)
+        return True
+
+    def close(self) -> None:
+        # This sends nothing, so a forked process does not disturb its parent's connection.
+        if hasattr(self, "_socket"):
+            self._socket.close()
+
+    __del__ = close
+
+
+def _dial(address: str, tls: ssl.SSLContext, timeout: float) -> ssl.SSLSocket:
+    host, _, port = address.rpartition(":")
+    tls.set_alpn_protocols(["http/1.1"])
+    with socket.create_connection((host.strip("[]"), int(port)), timeout) as plain:
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return tls.wrap_socket(plain, server_hostname=CLUSTER_NAME)
 
 
 def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> bytes:
@@ -81,41 +104,35 @@ def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> byte
 
 def _get_trust(address: str, timeout: float) -> bytes:
     """Reads ``/trust``. The answer is public, and a forged one is noticed. TLS only tells a proxy that routes by name where to go."""
-    connection = http.client.HTTPConnection(address, timeout=timeout)
-    try:
-        connection.connect()
-        # The Python of macOS has no TLS 1.3, which nodes require.
-        if ssl.HAS_TLSv1_3:
-            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-            tls.set_alpn_protocols(["http/1.1"])
-            connection.sock = tls.wrap_socket(connection.sock, server_hostname=CLUSTER_NAME)
-            # Only for the advice: gRPC verifies the name.
-            if CLUSTER_NAME.encode() not in (connection.sock.getpeercert(binary_form=True) or b""):
-                raise Untrusted(
-                    f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP "
-                    "through instead of ending TLS"
-                )
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    with _dial(address, tls, timeout) as stream, http.client.HTTPResponse(stream) as response:
+        # Only for the advice: the second connection verifies the name.
+        if CLUSTER_NAME.encode() not in (stream.getpeercert(binary_form=True) or b""):
+            raise Untrusted(
+                f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP "
+                "through instead of ending TLS"
+            )
         # `timeout` limits each read, so a server could send one byte after the other without end.
-        watchdog = threading.Timer(2 * timeout, connection.sock.shutdown, [socket.SHUT_RDWR])
+        watchdog = threading.Timer(2 * timeout, stream.shutdown, [socket.SHUT_RDWR])
         watchdog.start()
         try:
-            connection.request("GET", "/trust", headers={"Host": CLUSTER_NAME})
-            return connection.getresponse().read(_TRUST_BYTES_MAX)
+            stream.sendall(f"GET /trust HTTP/1.1\r\nHost: {CLUSTER_NAME}\r\n\r\n".encode())
+            response.begin()
+            return response.read(_TRUST_BYTES_MAX)
         finally:
             watchdog.cancel()
-    finally:
-        connection.close()
+            watchdog.join()
 
 
 def _undated(certificate: bytes) -> bytes:
     """Returns the certificate with the widest dates that fit into its bytes: until 2049, or until 9999.
 
-    The fingerprint alone decides whether a certificate is trusted, and one from a company's authority expires. gRPC would then refuse it.
-    It does not check the signature of the certificate that it is given to trust.
+    The fingerprint alone decides whether a certificate is trusted, and one from a company's authority expires. OpenSSL would then refuse
+    it. It does not check the signature of the certificate that it is given to trust.
     """
 
-    def widest(found: "re.Match[bytes]") -> bytes:
+    def widest(found: re.Match[bytes]) -> bytes:
         start, end = found.groups()
         start = start[:2] + (b"700101000000Z" if len(start) == 15 else b"19700101000000Z")
         end = end[:2] + (b"491231235959Z" if len(end) == 15 else b"99991231235959Z")

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import os
 import stat
-import sys
+import tomllib
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable, List, Optional, TypeVar
+from typing import TypeVar
 
 from .errors import CredentialsError
 from .keys import AccessToken, admin_token, parse_fingerprint
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 T = TypeVar("T")
 
@@ -39,13 +35,13 @@ class Credentials:
     before the first node has created the user's key.
     """
 
-    def __init__(self, token: Optional[str] = None) -> None:
-        self.endpoints: List[str] = []
+    def __init__(self, token: str | None = None) -> None:
+        self.endpoints: list[str] = []
         """Node addresses of the context; empty without one."""
         self._trust = _variable("SCHED_TRUST", parse_fingerprint)
-        self._file: Optional[Path] = None
+        self._file: Path | None = None
         if token is not None:
-            self._given: Optional[AccessToken] = _parse("token", token, AccessToken.parse)
+            self._given: AccessToken | None = _parse("token", token, AccessToken.parse)
             return
         self._given = _variable("SCHED_TOKEN", AccessToken.parse)
         if self._given is None and "SCHED_TOKEN_FILE" in os.environ:
@@ -61,7 +57,7 @@ class Credentials:
         token = self._given or (_key_token() if self._file is None else _file_token(self._file))
         return token if self._trust is None else token.of(self._trust)
 
-    def _context(self) -> Optional[AccessToken]:
+    def _context(self) -> AccessToken | None:
         """Returns the token of the current context, and keeps its endpoints."""
         path = _base("XDG_CONFIG_HOME", ".config", "sched/contexts.toml")
         text = None if path is None else _read(path)
@@ -113,12 +109,12 @@ def _parse(source: str, text: str, parse: Callable[[str], T]) -> T:
     raise CredentialsError(f"{source}: {problem}")
 
 
-def _variable(name: str, parse: Callable[[str], T]) -> Optional[T]:
+def _variable(name: str, parse: Callable[[str], T]) -> T | None:
     text = os.environ.get(name)
     return None if text is None else _parse(name, text, parse)
 
 
-def _base(variable: str, default: str, file: str) -> Optional[Path]:
+def _base(variable: str, default: str, file: str) -> Path | None:
     """Returns a file below a base folder of the XDG specification, which says that relative paths are ignored."""
     folder, home = Path(os.environ.get(variable, "")), Path(os.environ.get("HOME", ""))
     if folder.is_absolute():
@@ -131,7 +127,7 @@ def _open(path: str, flags: int) -> int:
     return os.open(path, flags | getattr(os, "O_NONBLOCK", 0))
 
 
-def _read(path: Path, *, is_private: bool = True) -> Optional[str]:
+def _read(path: Path, *, is_private: bool = True) -> str | None:
     """Reads a file; ``None`` if it does not exist. Refuses a private one to which other users have access."""
     try:
         with open(path, encoding="utf-8", opener=_open) as file:

@@ -1,31 +1,32 @@
 """Exceptions, with one class for each kind of error."""
 
-from __future__ import annotations
-
-from typing import Dict, Optional, Type
-
-from ._proto import scheduler_pb2 as pb
+from collections.abc import Mapping
+from typing import Any
 
 
 class SchedError(Exception):
-    """The parent of everything that this package raises by itself."""
+    """Base class of this package's errors."""
+
+
+class WrongArguments(SchedError, TypeError):
+    """The arguments do not fit the job's signature. Nothing was enqueued."""
+
+
+class JobFailed(SchedError):
+    """The job has ended without a result. The message has the reason, and a note has the end of its output."""
+
+
+class JobCancelled(JobFailed):
+    """The job was cancelled."""
 
 
 class Unreachable(SchedError):
-    """No node gave an answer in time.
+    """No node has answered in time."""
 
-    ``outcome_unknown`` says that the call changes something and may have been carried out: check before you repeat it, or repeat
-    it under the same ``request_id``. ``said`` has the last answer of each node.
-    """
-
-    def __init__(self, waited: float, said: Dict[str, str], outcome_unknown: bool) -> None:
-        lines = [f"no answer from the cluster within {waited:.1f} s"]
-        lines += [f"  {endpoint}: {what}" for endpoint, what in said.items()]
-        if outcome_unknown:
-            lines.append("whether it was carried out is not known: look before you repeat it")
-        super().__init__("\n".join(lines))
-        self.said = said
+    def __init__(self, message: str, outcome_unknown: bool = False) -> None:
+        super().__init__(message)
         self.outcome_unknown = outcome_unknown
+        """Whether a change may have been made. With a ``request_id``, it is safe to repeat."""
 
 
 class CredentialsError(SchedError):
@@ -37,13 +38,20 @@ class Untrusted(SchedError):
 
 
 class Refused(SchedError):
-    """The cluster refused the call. The subclass gives the kind of refusal, and the message says what would be accepted."""
+    """The cluster has refused the request. The message says what would be accepted."""
 
-    def __init__(self, failure: pb.Failure) -> None:
-        super().__init__(failure.message)
-        self.kind: str = pb.FailureKind.Name(failure.kind).replace("FAILURE_KIND_", "").lower()
-        self.retry_after: float = failure.retry_after_ms / 1000
-        """When to try again, in seconds; 0 when no such promise is made."""
+    def __init__(self, problem: Mapping[str, Any]) -> None:
+        super().__init__(problem)
+        self.problem = problem
+        """The node's problem document."""
+        self.status: int = problem["status"]
+        self.code: str = problem["code"]
+        self.field: str = problem.get("field", "")
+        self.retry_after: float = problem.get("retry_after_ms", 0) / 1000
+        self.is_temporary = self.status in (429, 502, 503, 504)
+
+    def __str__(self) -> str:
+        return str(self.problem["detail"])
 
 
 class NotFound(Refused):
@@ -51,27 +59,15 @@ class NotFound(Refused):
 
 
 class NameTaken(Refused):
-    """The name belongs to another task, ``existing_task``."""
-
-    def __init__(self, failure: pb.Failure) -> None:
-        super().__init__(failure)
-        self.existing_task: Optional[int] = failure.existing_task if failure.HasField("existing_task") else None
+    """The name belongs to another task."""
 
 
 class WrongState(Refused):
-    """Not possible in this state."""
-
-
-class Conflict(Refused):
-    """It changed since the caller looked."""
+    """The state of the task or run does not allow the request."""
 
 
 class Invalid(Refused, ValueError):
     """A value is not acceptable; ``field`` names it."""
-
-    def __init__(self, failure: pb.Failure) -> None:
-        super().__init__(failure)
-        self.field: str = failure.field
 
 
 class Unauthenticated(Refused):
@@ -82,44 +78,21 @@ class Denied(Refused):
     """The token's role or its namespaces do not include this, or the rules of the namespace forbid it."""
 
 
-class RequestExpired(Refused):
-    """The time of the request key has passed: nothing was done."""
-
-
 class Overloaded(Refused):
-    """A limit is reached: nothing was done, try again after ``retry_after``."""
+    """A limit is reached. Try again after ``retry_after`` seconds."""
 
 
-class WorkerUnreachable(Refused):
-    """The worker that holds the output does not answer."""
-
-
-class InternalError(Refused):
-    """A fault in the node, or a request that it is too old for."""
-
-
-_KINDS: Dict[int, Type[Refused]] = {
-    pb.FAILURE_KIND_NOT_FOUND: NotFound,
-    pb.FAILURE_KIND_NAME_TAKEN: NameTaken,
-    pb.FAILURE_KIND_WRONG_STATE: WrongState,
-    pb.FAILURE_KIND_CONFLICT: Conflict,
-    pb.FAILURE_KIND_STALE_ATTEMPT: Conflict,
-    pb.FAILURE_KIND_INVALID: Invalid,
-    pb.FAILURE_KIND_UNAUTHENTICATED: Unauthenticated,
-    pb.FAILURE_KIND_DENIED: Denied,
-    pb.FAILURE_KIND_REQUEST_EXPIRED: RequestExpired,
-    pb.FAILURE_KIND_OVERLOADED: Overloaded,
-    pb.FAILURE_KIND_WORKER_UNREACHABLE: WorkerUnreachable,
-    pb.FAILURE_KIND_INTERNAL: InternalError,
-    pb.FAILURE_KIND_UNSUPPORTED: InternalError,
+_CLASSES = {
+    "not_found": NotFound,
+    "name_taken": NameTaken,
+    "wrong_state": WrongState,
+    "invalid": Invalid,
+    "unauthenticated": Unauthenticated,
+    "denied": Denied,
+    "overloaded": Overloaded,
 }
 
 
-def refusal(failure: pb.Failure) -> Refused:
-    """Returns the exception of a refusal."""
-    return _KINDS.get(failure.kind, Refused)(failure)
-
-
-def invalid(field: str, problem: str) -> Invalid:
-    """Returns the refusal of a request that was found invalid before it was sent."""
-    return Invalid(pb.Failure(kind=pb.FAILURE_KIND_INVALID, message=f"{field}: {problem}", field=field))
+def from_problem(problem: Mapping[str, Any]) -> Refused:
+    """Returns the exception for a problem document."""
+    return _CLASSES.get(problem["code"], Refused)(problem)

@@ -7,7 +7,6 @@ import hashlib
 import hmac
 import re
 from dataclasses import dataclass, field, replace
-from typing import List, Tuple
 
 #: Separates keys derived by this program from those that others derive from the same key.
 _SALT = b"sched cluster key 1"
@@ -64,7 +63,7 @@ class AccessToken:
         return f"sched_{self.cluster}_{self.id}_{self.secret}"
 
 
-def pem_blocks(text: str) -> List[Tuple[str, bytes]]:
+def pem_blocks(text: str) -> list[tuple[str, bytes]]:
     """Returns tag and content of each block of a file in PEM. Raises ``ValueError``."""
     blocks = re.findall(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", text, re.DOTALL)
     return [(tag, base64.b64decode(body)) for tag, body in blocks]

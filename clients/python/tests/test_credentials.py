@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable, Dict
 
 import pytest
 from fake_node import ADMIN_TOKEN, CLUSTER, CLUSTER_KEY, token
@@ -102,7 +102,7 @@ def test_damaged_contexts_are_refused(write: Callable[[str, str], Path]) -> None
 def test_files_that_others_can_read_are_refused(write: Callable[[str, str], Path]) -> None:
     path = write(".local/state/sched/cluster.key", CLUSTER_KEY.read_text())
     is_root = os.geteuid() == 0
-    modes: Dict[int, bool] = {0o600: True, 0o400: True, 0o440: is_root, 0o644: False, 0o660: False, 0o602: False}
+    modes: dict[int, bool] = {0o600: True, 0o400: True, 0o440: is_root, 0o644: False, 0o660: False, 0o602: False}
     for mode, is_accepted in modes.items():
         path.chmod(mode)
         if is_accepted:
