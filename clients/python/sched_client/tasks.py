@@ -8,15 +8,17 @@
 {'rrule': ['FREQ=MINUTELY;BYSECOND=40']}
 
 What a task does is data, not a method of the object: the cluster runs it long after this process has ended. Your own work is a
-command, or the payload of a queue that a :class:`~sched_client.Worker` serves.
+command, or a job of an :class:`~sched_client.App`.
 """
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
-from typing import Any, Dict, Iterable, Mapping, Optional, Sequence, Union
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any
 
-from .documents import Instant, rule_text
+Instant = datetime | str
 
 
 class Task:
@@ -29,26 +31,26 @@ class Task:
     def __init__(
         self,
         action: Mapping[str, Any],
-        schedule: Optional[Mapping[str, Any]] = None,
+        schedule: Mapping[str, Any] | None = None,
         *,
-        name: Optional[str] = None,
-        policy: Optional[Mapping[str, Any]] = None,
+        name: str | None = None,
+        policy: Mapping[str, Any] | None = None,
         owner: str = "",
         description: str = "",
-        labels: Optional[Mapping[str, str]] = None,
+        labels: Mapping[str, str] | None = None,
         late_ok: bool = False,
     ) -> None:
-        self.id: Optional[int] = None
-        self.schedule: Dict[str, Any] = dict(schedule or {})
-        self.action: Dict[str, Any] = dict(action)
-        self.policy: Dict[str, Any] = dict(policy or {})
+        self.id: int | None = None
+        self.schedule: dict[str, Any] = dict(schedule or {})
+        self.action: dict[str, Any] = dict(action)
+        self.policy: dict[str, Any] = dict(policy or {})
         self.name = name
         self.owner = owner
         self.description = description
-        self.labels: Dict[str, str] = dict(labels or {})
+        self.labels: dict[str, str] = dict(labels or {})
         self.late_ok = late_ok
 
-    def document(self) -> Dict[str, Any]:
+    def document(self) -> dict[str, Any]:
         """Returns the task document; fields that are not set are left out."""
         fields = {
             "name": self.name,
@@ -64,7 +66,7 @@ class Task:
 
     # The original's accessors.
 
-    def getId(self) -> Optional[int]:  # noqa: N802
+    def getId(self) -> int | None:
         """Returns the id, once the task is enqueued."""
         return self.id
 
@@ -75,10 +77,10 @@ class Task:
 class OneShotTask(Task):
     """Runs once: at ``start``, or at once without one."""
 
-    def __init__(self, start: Optional[Instant] = None, action: Optional[Mapping[str, Any]] = None, **options: Any) -> None:
+    def __init__(self, start: Instant | None = None, action: Mapping[str, Any] | None = None, **options: Any) -> None:
         super().__init__(action or {}, {} if start is None else {"at": start}, **options)
 
-    def getStartOn(self) -> Optional[Instant]:  # noqa: N802
+    def getStartOn(self) -> Instant | None:
         """Returns when it is to run."""
         return self.schedule.get("at")
 
@@ -91,46 +93,42 @@ class PeriodicTask(Task):
 
     def __init__(
         self,
-        frequency: Union[int, str],
-        action: Optional[Mapping[str, Any]] = None,
+        frequency: int | str,
+        action: Mapping[str, Any] | None = None,
         *,
-        tz: Optional[str] = None,
-        name: Optional[str] = None,
-        policy: Optional[Mapping[str, Any]] = None,
+        tz: str | None = None,
+        name: str | None = None,
+        policy: Mapping[str, Any] | None = None,
         owner: str = "",
         description: str = "",
-        labels: Optional[Mapping[str, str]] = None,
+        labels: Mapping[str, str] | None = None,
         **rule: Any,
     ) -> None:
-        text, dtstart = rule_text(frequency, rule)
-        schedule: Dict[str, Any] = {"rrule": [text]}
+        text, dtstart = _rule_text(frequency, rule)
+        schedule: dict[str, Any] = {"rrule": [text]}
         if dtstart is not None:
             schedule["dtstart"] = dtstart
         if tz is not None:
             schedule["tz"] = tz
-        super().__init__(
-            action or {}, schedule, name=name, policy=policy, owner=owner, description=description, labels=labels
-        )
+        super().__init__(action or {}, schedule, name=name, policy=policy, owner=owner, description=description, labels=labels)
 
 
 class SampleOneShotTask(OneShotTask):
     """Does nothing, once."""
 
-    def __init__(self, start: Optional[Instant] = None, **options: Any) -> None:
+    def __init__(self, start: Instant | None = None, **options: Any) -> None:
         super().__init__(start, {"sample": "ok"}, **options)
 
 
 class SamplePeriodicTask(PeriodicTask):
     """Does nothing, by a rule."""
 
-    def __init__(self, frequency: Union[int, str], **options: Any) -> None:
+    def __init__(self, frequency: int | str, **options: Any) -> None:
         super().__init__(frequency, {"sample": "ok"}, **options)
 
 
-def _mail(
-    fromAddr: Optional[str], toAddr: Union[str, Sequence[str]], subject: str, text: str, cc: Iterable[str]
-) -> Dict[str, Any]:  # noqa: N803
-    mail: Dict[str, Any] = {"to": [toAddr] if isinstance(toAddr, str) else list(toAddr), "subject": subject, "text": text}
+def _mail(fromAddr: str | None, toAddr: str | Sequence[str], subject: str, text: str, cc: Iterable[str]) -> dict[str, Any]:
+    mail: dict[str, Any] = {"to": [toAddr] if isinstance(toAddr, str) else list(toAddr), "subject": subject, "text": text}
     if fromAddr is not None:
         mail["from"] = fromAddr
     if cc:
@@ -143,40 +141,43 @@ class SendMailTask(OneShotTask):
 
     def __init__(
         self,
-        start: Optional[Instant] = None,
+        start: Instant | None = None,
         *,
-        fromAddr: Optional[str] = None,
-        toAddr: Union[str, Sequence[str]],
+        fromAddr: str | None = None,
+        toAddr: str | Sequence[str],
         ccAddr: Iterable[str] = (),
         subject: str,
         text: str = "",
         **options: Any,
-    ) -> None:  # noqa: N803
+    ) -> None:
         super().__init__(start, _mail(fromAddr, toAddr, subject, text, ccAddr), **options)
 
 
 class AlarmTask(SendMailTask):
     """Sends a mail ``before`` an event, which :meth:`Client.move_task <sched_client.Client.move_task>` moves with the event."""
 
-    def __init__(self, event: Instant, before: Union[timedelta, str], **options: Any) -> None:
+    def __init__(self, event: Instant, before: timedelta | str, **options: Any) -> None:
         super().__init__(event, **options)
         self.schedule["before"] = before
 
 
 class HTTPTask(OneShotTask):
-    """Sends an HTTP request, at ``start`` or at once. Values of ``headers`` are texts, or secrets: ``{"secret": NAME, "prefix": "Bearer "}``."""
+    """Sends an HTTP request, at ``start`` or at once.
+
+    Values of ``headers`` are texts, or secrets: ``{"secret": NAME, "prefix": "Bearer "}``.
+    """
 
     def __init__(
         self,
         url: str,
-        start: Optional[Instant] = None,
+        start: Instant | None = None,
         *,
         method: str = "GET",
-        body: Union[str, bytes] = b"",
-        headers: Optional[Mapping[str, Any]] = None,
+        body: str = "",
+        headers: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        action: Dict[str, Any] = {"http": f"{method} {url}"}
+        action: dict[str, Any] = {"http": f"{method} {url}"}
         if body:
             action["body"] = body
         if headers:
@@ -186,9 +187,53 @@ class HTTPTask(OneShotTask):
 
 def now() -> datetime:
     """Returns this machine's time, aware and in UTC: the original's ``nowutc``."""
-    from datetime import timezone
-
-    return datetime.now(timezone.utc)
+    return datetime.now(UTC)
 
 
 nowutc = now
+
+
+def _rule_text(frequency: Any, options: Mapping[str, Any]) -> tuple[str, Instant | None]:
+    """Returns the RRULE of dateutil's arguments, and its dtstart.
+
+    ``frequency`` is one of dateutil's constants (``rrule.MINUTELY``), its name, or a text that is a rule already.
+    """
+    names: Sequence[str] = ("YEARLY", "MONTHLY", "WEEKLY", "DAILY", "HOURLY", "MINUTELY", "SECONDLY")
+    options = {key: value for key, value in options.items() if value is not None}
+    dtstart = options.pop("dtstart", None)
+    if isinstance(frequency, int) and 0 <= frequency < len(names):
+        parts = [f"FREQ={names[frequency]}"]
+    elif isinstance(frequency, str) and frequency.upper() in names:
+        parts = [f"FREQ={frequency.upper()}"]
+    elif isinstance(frequency, str) and "FREQ=" in frequency.upper():
+        parts = [frequency]
+    else:
+        raise ValueError(f"{frequency!r} is no frequency; expected one of {', '.join(names)}")
+    for key, value in options.items():
+        if key == "until":
+            parts.append(f"UNTIL={value.astimezone(UTC):%Y%m%dT%H%M%SZ}" if value.tzinfo else f"UNTIL={value:%Y%m%dT%H%M%S}")
+        elif key == "wkst":
+            parts.append(f"WKST={_weekday(value)}")
+        elif key in ("byweekday", "byday"):
+            parts.append(f"BYDAY={_list(value, _weekday)}")
+        elif key in ("interval", "count"):
+            parts.append(f"{key.upper()}={int(value)}")
+        elif re.fullmatch(r"by(month|monthday|yearday|weekno|hour|minute|second|setpos|easter)", key):
+            parts.append(f"{key.upper()}={_list(value, lambda number: str(int(number)))}")
+        else:
+            raise TypeError(f"{key} is no part of a rule; expected dateutil's arguments, for example interval=5")
+    return ";".join(parts), dtstart
+
+
+def _list(value: Any, text: Callable[[Any], str]) -> str:
+    return ",".join(text(item) for item in (value if isinstance(value, (list, tuple, set)) else [value]))
+
+
+def _weekday(value: Any) -> str:
+    days = ("MO", "TU", "WE", "TH", "FR", "SA", "SU")
+    if isinstance(value, int):
+        return days[value]
+    if isinstance(value, str):
+        return value.upper()
+    # One of dateutil's: MO, FR(-1).
+    return f"{value.n:+d}{days[value.weekday]}" if value.n else days[value.weekday]

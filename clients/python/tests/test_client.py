@@ -2,36 +2,53 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
-from conftest import Cluster, eventually
+from clusters import Cluster
+from dateutil import rrule
 
-from sched_client import Client, errors, tasks
-from sched_client.tasks import OneShotTask, SampleOneShotTask, SamplePeriodicTask
+from sched_client import App, Client, errors, tasks
+from sched_client.tasks import OneShotTask, SamplePeriodicTask
+
+AT = datetime(2027, 3, 1, 9, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("frequency", "options", "expected"),
+    [
+        (rrule.MINUTELY, {"bysecond": (40,)}, "FREQ=MINUTELY;BYSECOND=40"),
+        (rrule.WEEKLY, {"interval": 2, "byweekday": (rrule.MO, rrule.FR(-1))}, "FREQ=WEEKLY;INTERVAL=2;BYDAY=MO,-1FR"),
+        ("daily", {"byhour": 9, "count": 3}, "FREQ=DAILY;BYHOUR=9;COUNT=3"),
+        (rrule.YEARLY, {"byeaster": 0, "until": AT}, "FREQ=YEARLY;BYEASTER=0;UNTIL=20270301T090000Z"),
+        ("FREQ=HOURLY;BYMINUTE=5", {}, "FREQ=HOURLY;BYMINUTE=5"),
+    ],
+)
+def test_rules_are_dateutils(frequency: object, options: dict, expected: str) -> None:
+    assert SamplePeriodicTask(frequency, **options).schedule == {"rrule": [expected]}
 
 
 def test_task_classes_are_accepted_with_their_values(cluster: Cluster) -> None:
-    at = datetime(2037, 3, 1, 9, tzinfo=timezone.utc)
+    at = datetime(2037, 3, 1, 9, tzinfo=UTC)
     with Client(cluster.endpoints) as client:
         mail, alarm, http, periodic = (
-            client.get_task(client.enqueue(task)).spec
+            client.get_task(client.enqueue(task)).document
             for task in (
                 tasks.SendMailTask(at, fromAddr="a@x.org", toAddr="b@x.org", ccAddr=["c@x.org"], subject="s", text="t"),
                 tasks.AlarmTask(at, timedelta(minutes=15), toAddr=["b@x.org"], subject="soon"),
-                tasks.HTTPTask("http://localhost:1/x", method="POST", body=b"\xff", headers={"A": "1"}),
+                tasks.HTTPTask("http://localhost:1/x", method="POST", body="text", headers={"A": "1"}),
                 tasks.PeriodicTask("DAILY", {"command": ["/bin/true"]}, byhour=9, tz="Europe/Zurich", dtstart=at),
             )
         )
-    assert (getattr(mail.action.mail, "from"), mail.schedule.at.at_unix_ms) == ("a@x.org", at.timestamp() * 1000)
-    assert alarm.schedule.before.before_ms == 900_000
-    assert (http.action.http.method, http.action.http.body, http.action.http.headers[0].value) == ("POST", b"\xff", "1")
-    assert (list(periodic.schedule.rrule.rules), periodic.schedule.rrule.zone) == (["FREQ=DAILY;BYHOUR=9"], "Europe/Zurich")
+    assert (mail["action"]["mail"]["from"], datetime.fromisoformat(mail["schedule"]["at"])) == ("a@x.org", at)
+    assert alarm["schedule"]["before"] == "15m"
+    assert (http["action"]["http"], http["action"]["body"]) == ("POST http://localhost:1/x", "text")
+    assert (periodic["schedule"]["rrule"], periodic["schedule"]["tz"]) == (["FREQ=DAILY;BYHOUR=9"], "Europe/Zurich")
 
 
 def test_the_calls_of_the_original(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as c:
-        later = datetime.now(timezone.utc) + timedelta(hours=1)
+        later = datetime.now(UTC) + timedelta(hours=1)
         task = OneShotTask(later, {"sample": "ok"}, name="original")
         accepted = c.enqueue(task)
         assert accepted.id == task.id == task.getId() and accepted.state == "QUEUED"
@@ -40,17 +57,17 @@ def test_the_calls_of_the_original(cluster: Cluster) -> None:
         assert moved.next_run is not None and abs(moved.next_run - later - timedelta(hours=1)) < timedelta(milliseconds=1)
         assert c.dequeue(task).state == "TERMINATED"
         status = c.getStatus()
-        assert status.state == status["state"] == "RUNNING" and status.confirmed and dict(status)["nodes"] == 1
+        assert status.state == status["state"] == "RUNNING" and status.confirmed and len(status.nodes) == 1
 
         failing = c.enqueue({"action": {"sample": "fail"}})
         run = c.wait(failing, timeout=30)
-        assert run.state == "FAILED" and list(c.runs(failing))[0].run == run.run
+        assert run.state == "FAILED"
         assert c.startFailedTask(failing.id) == run.run
         assert c.wait(run.run, timeout=30).attempts == 2
 
         c.shutdown(msg="upgrade")
         try:
-            assert c.getStatus().state == "SHUTDOWN" and c.getStatus().message == "upgrade"
+            assert c.getStatus().state == "SHUTDOWN" and c.getStatus().shutdown_message == "upgrade"
             spooled = [c.enqueue({"action": {"sample": "ok"}}) for _ in range(3)]
             assert [op.task for op in c.getSpool()] == [task.id for task in spooled]
             assert c.getSpool()[0].kind == "enqueue"
@@ -60,22 +77,17 @@ def test_the_calls_of_the_original(cluster: Cluster) -> None:
         assert c.getStatus().state == "RUNNING"
 
 
-def test_tasks_are_triggered_paused_explained_and_listed(cluster: Cluster) -> None:
+def test_request_reaches_other_routes(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as c:
-        task = c.enqueue({"schedule": {"manual": True}, "params": {"A": {}}, "action": {"command": ["/bin/sh", "-c", "echo $SCHED_PARAM_A"]}})
+        task = c.enqueue(
+            {"schedule": {"manual": True}, "params": {"A": {}}, "action": {"command": ["/bin/sh", "-c", "echo $SCHED_PARAM_A"]}}
+        )
         run = c.run_task(task, {"A": "hello"})
         assert run is not None
         done = c.wait(run, timeout=30)
-        assert (done.state, done.exit_code, done.output_tail) == ("FINISHED", 0, b"hello\n")
-        assert b"".join(c.logs(run)) == b"hello\n"
-        assert c.pause(task, note="month end").state == "QUEUED" and c.get_task(task).paused
-        assert any("month end" in line for line in c.explain(task))
-        assert not c.get_task(c.resume(task)).paused
-        assert task.id in [found.id for found in c.tasks(states=["queued"])]
-        slow = c.enqueue({"action": {"sample": "ok,600000"}})
-        run = eventually("it runs", lambda: next(c.runs(slow, states=["RUNNING"]), None)).run
-        assert c.cancel(run) == run
-        assert c.wait(run, timeout=30).state == "TERMINATED"
+        assert (done.state, done.exit_code, done.output_tail) == ("FINISHED", 0, "hello\n")
+        assert c.request("GET", f"/v1/runs/{run}/output") == "hello\n"
+        assert c.request("POST", f"/v1/tasks/{task.id}/pause", {"note": "month end"})["paused"]
         with pytest.raises(TimeoutError):
             c.wait(task, timeout=0.05)
 
@@ -90,7 +102,7 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
         first = c.enqueue(named)
         with pytest.raises(errors.NameTaken) as taken:
             c.enqueue(named)
-        assert taken.value.existing_task == first.id
+        assert taken.value.problem["existing_task"] == first.id
         with pytest.raises(errors.Invalid) as wrong:
             c.enqueue({"action": {"command": [""]}})
         assert wrong.value.field == "action.command"
@@ -101,33 +113,28 @@ def test_refusals_are_exceptions(cluster: Cluster) -> None:
         with pytest.raises(errors.Invalid, match="unknown field `of_a_newer_release`"):
             c.enqueue({"action": {"sample": "ok"}, "policy": {"of_a_newer_release": 1}})
         with pytest.raises(errors.Invalid, match="manual"):
-            c.move_task(first, delay="1h")
+            c.move_task(first, "2037-01-01T00:00:00Z")
         with pytest.raises(errors.WrongState, match="not paused"):
-            c.resume(first)
-        for bad in ("42", "a:b", "1:"):
-            with pytest.raises(errors.Invalid, match="TASK:NUMBER"):
-                c.get_run(bad)
+            c.request("POST", "/v1/tasks/taken/resume")
+        with pytest.raises(errors.NameTaken):
+            c.enqueue_many([named])
+        with pytest.raises(errors.Denied, match="role app"):
+            Client(cluster.endpoints, token=cluster.create_token("shop", "app")).shutdown()
     with pytest.raises(errors.Unreachable) as nobody:
         Client("127.0.0.1:1", deadline=0.3).enqueue(named)
-    assert not nobody.value.outcome_unknown and "127.0.0.1:1" in nobody.value.said
+    assert not nobody.value.outcome_unknown and "127.0.0.1:1" in str(nobody.value)
 
 
-def test_a_request_id_makes_a_repeat_harmless(cluster: Cluster) -> None:
-    with Client(cluster.endpoints) as c:
-        document = {"schedule": {"manual": True}, "action": {"sample": "ok"}}
-        assert c.enqueue(document, request_id="once").id == c.enqueue(document, request_id="once").id
-        assert c.enqueue(document).id != c.enqueue(document).id
+def test_options_of_a_job_reach_its_task_in_the_namespace_of_the_client(cluster: Cluster) -> None:
+    client = Client(cluster.endpoints, namespace="team")
+    job = App("options", client).job(name="f", queue="slow", concurrency=2, time_limit=timedelta(minutes=2), priority=1)(lambda: None)
+    once = job.options(request_id="once", priority=5, delay=3600)
+    assert once.enqueue() == once.enqueue() != job.enqueue()
+    task = client.get_task(once.enqueue().id)
+    assert (task.namespace, task.state, task.document["action"]["queue"]) == ("team", "QUEUED", "slow")
+    assert task.document["policy"] == {"group": "options.f:2", "time_limit": "2m", "priority": 5}
 
 
-def test_the_client_follows_the_leader(three: Cluster) -> None:
-    with Client(three.endpoints, deadline=30) as c:
-        # From any node.
-        for address in three.addresses:
-            assert Client(address).enqueue(SampleOneShotTask()).id > 0
-        before = c.enqueue(SamplePeriodicTask("YEARLY", name="kept"))
-        leader = three.leader()
-        assert leader is not None
-        three.nodes[leader].kill()
-        after = c.enqueue(SampleOneShotTask())
-        assert after.id > before.id and c.get_task("kept").id == before.id
-        assert c.wait(after, timeout=30).state == "FINISHED"
+def test_more_tasks_than_fit_into_a_request_are_enqueued_in_order(client: Client) -> None:
+    ids = [task.id for task in client.enqueue_many(80 * [{"action": {"queue": "large", "payload": "x" * 60_000}}])]
+    assert len(ids) == 80 and ids == sorted(set(ids)) and client.enqueue_many([]) == []

@@ -1,0 +1,184 @@
+"""Values as JSON: durations, documents, and the arguments and results of jobs."""
+
+import inspect
+import json
+import math
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from types import GenericAlias, NoneType
+from typing import Any, get_type_hints
+
+import pydantic_core
+from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
+
+from .errors import WrongArguments
+
+#: A text such as ``"90s"``, a ``timedelta``, or seconds.
+Duration = str | timedelta | float
+
+#: Nodes refuse a whole request that is nested 128 levels deep.
+DEPTH_MAX = 64
+#: The nodes' limit for a result.
+RESULT_BYTES_MAX = 16 * 1024
+_UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
+#: By default, Pydantic takes bytes for UTF-8, and turns NaN into null.
+_CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants")
+
+
+def format_duration(value: Duration) -> str:
+    if isinstance(value, str):
+        return value
+    return f"{round(1000 * (value.total_seconds() if isinstance(value, timedelta) else value))}ms"
+
+
+def to_seconds(value: Duration) -> float:
+    text = format_duration(value)
+    parts = re.findall(r"([0-9]+(?:\.[0-9]+)?)(ms|[smhdw])", text)
+    if not parts or "".join(map("".join, parts)) != text:
+        raise ValueError(f"{value!r} is not a duration; expected for example 500ms, 90s or 1h30m")
+    return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
+
+
+def _convert(value: object) -> Any:
+    if isinstance(value, timedelta):
+        return format_duration(value)
+    if isinstance(value, datetime):
+        return value.isoformat()
+    if isinstance(value, Mapping):
+        return dict(value)
+    raise TypeError(f"{type(value).__name__} is not a JSON value")
+
+
+_ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=_convert)
+
+
+def to_json(document: object) -> bytes:
+    """Encodes a document, which may contain ``datetime`` and ``timedelta`` objects."""
+    return _ENCODER.encode(document).encode()
+
+
+def check_json(value: object, depth: int = 0) -> None:
+    """Raises ``ValueError`` for a JSON value that a node would change or refuse."""
+    if isinstance(value, (dict, list)):
+        if depth >= DEPTH_MAX:
+            raise ValueError(f"is nested more than {DEPTH_MAX} levels deep")
+        for item in value.values() if isinstance(value, dict) else value:
+            check_json(item, depth + 1)
+    elif isinstance(value, int) and not -(2**63) <= value < 2**64:
+        raise ValueError("has an integer beyond 64 bits; use Decimal or str")
+    elif isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(f"{value} is not a JSON number")
+
+
+class Codec:
+    """Converts values of one type to JSON values, and back. Raises ``ValueError`` with the value's name."""
+
+    def __init__(self, hint: Any) -> None:
+        # In a list, because Pydantic takes no configuration for a model itself.
+        self._adapter = TypeAdapter[list[Any]](list[hint], config=_CONFIG)
+        self._takes_none = hint in (NoneType, Any)
+
+    def encode(self, name: str, value: Any) -> Any:
+        # The usual result.
+        if value is None and self._takes_none:
+            return None
+        try:
+            checked = self._adapter.validate_python([value], strict=True)
+            text = self._adapter.dump_json(checked, round_trip=True, by_alias=False, warnings=False)
+            if b'"**********"' in text and "Secret" in repr(value):
+                raise ValueError("Pydantic writes a secret as asterisks; let the job read it from its settings")
+            (encoded,) = pydantic_core.from_json(text)
+            check_json(encoded)
+            # Pydantic trusts the fields of an existing model or dataclass. The reader will not.
+            read = type(self._adapter.validate_json(text, by_name=True)[0])
+            if (issubclass(read, BaseModel) or is_dataclass(read)) and not isinstance(checked[0], read):
+                raise ValueError(f"a {type(value).__name__} would arrive as a {read.__name__}; tell them apart by a Literal field")
+            return encoded
+        except ValueError as error:
+            raise _name_error(name, error) from None
+
+    def decode(self, name: str, value: Any) -> Any:
+        try:
+            return self._adapter.validate_json(pydantic_core.to_json([value]), by_name=True)[0]
+        except ValueError as error:
+            raise _name_error(name, error) from None
+
+
+def _name_error(name: str, error: ValueError) -> ValueError:
+    if not isinstance(error, ValidationError):
+        return ValueError(f"{name}: {error}")
+    return ValueError("; ".join(f"{'.'.join(map(str, (name, *one['loc'][1:])))}: {one['msg']}" for one in error.errors()[:5]))
+
+
+class Signature:
+    """Converts the arguments of a function to an object by parameter name, and back. Defaults are left to the worker."""
+
+    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+        self._name = name
+        self._signature = inspect.signature(function)
+        self._function = function
+        kinds = {parameter.kind for parameter in inspect.signature(function, follow_wrapped=False).parameters.values()}
+        self._takes_keywords = kinds.isdisjoint([inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL])
+        self._codecs: dict[str, Codec] = {}
+        self._required: list[str] = []
+        self._keywords: tuple[str, Codec] | None = None
+        hints = get_type_hints(function, include_extras=True)
+        self.result = self._build_codec("result", hints.get("return", Any))
+        for key, parameter in self._signature.parameters.items():
+            hint = hints.get(key, JsonValue)
+            if parameter.kind is parameter.VAR_KEYWORD:
+                self._keywords = key, self._build_codec(key, hint)
+            elif parameter.kind is parameter.VAR_POSITIONAL:
+                self._codecs[key] = self._build_codec(key, GenericAlias(tuple, (hint, ...)))
+            else:
+                self._codecs[key] = self._build_codec(key, hint)
+                if parameter.default is parameter.empty:
+                    self._required.append(key)
+
+    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        try:
+            named = self._signature.bind(*args, **kwargs).arguments
+            extra = named.pop(self._keywords[0], {}) if self._keywords else {}
+            if clashes := extra.keys() & self._codecs.keys():
+                raise ValueError(f"{min(clashes)}: a positional parameter has this name")
+            return {key: self._find_codec(key).encode(key, value) for key, value in (named | extra).items()}
+        except (TypeError, ValueError) as error:
+            raise WrongArguments(f"{self._name}: {error}") from None
+
+    def decode(self, arguments: object) -> dict[str, Any]:
+        if not isinstance(arguments, dict):
+            raise WrongArguments(f"{self._name}: expected an object with arguments by name")
+        if missing := [key for key in self._required if key not in arguments]:
+            raise WrongArguments(f"{self._name}: missing a required argument: {missing[0]!r}")
+        try:
+            return {key: self._find_codec(key).decode(key, value) for key, value in arguments.items()}
+        except ValueError as error:
+            raise WrongArguments(f"{self._name}: {error}") from None
+
+    def bind(self, arguments: object) -> Callable[[], Any]:
+        """Returns the function with its decoded arguments."""
+        values = self.decode(arguments)
+        if self._takes_keywords:
+            return partial(self._function, **values)
+        bound = self._signature.bind_partial()
+        bound.arguments.update((key, values.pop(key)) for key in self._codecs if key in values)
+        if self._keywords:
+            bound.arguments[self._keywords[0]] = values
+        bound.apply_defaults()
+        return partial(self._function, *bound.args, **bound.kwargs)
+
+    def _build_codec(self, key: str, hint: Any) -> Codec:
+        try:
+            return Codec(hint)
+        except PydanticUserError as error:
+            raise TypeError(f"{self._name}: {key}: {hint} has no form in JSON; use a model, a dataclass or an id") from error
+
+    def _find_codec(self, key: str) -> Codec:
+        if key in self._codecs:
+            return self._codecs[key]
+        if self._keywords:
+            return self._keywords[1]
+        raise ValueError(f"got an unexpected keyword argument {key!r}")
