@@ -1,31 +1,26 @@
-"""Client and remote worker of the sched replicated task scheduler.
+"""Typed background jobs on the sched replicated task scheduler. Begin with :class:`App`."""
 
->>> from sched_client import Client
->>> from sched_client.tasks import SampleOneShotTask
->>> client = Client()  # doctest: +SKIP
->>> client.enqueue(SampleOneShotTask())  # doctest: +SKIP
-Accepted(id=1, …)
-"""
-
-from . import access, errors, tasks
-from .client import Accepted, Client, Progress, Run, SpoolOp, Status, TaskInfo
-from .errors import SchedError
-from .worker import Cancelled, Job, Snooze, Worker
+from . import errors
+from .app import App
+from .client import Client
+from .context import Context, GiveUp, Snooze, Stopped, current
+from .errors import JobCancelled, JobFailed, SchedError, WrongArguments
+from .job import Call, Handle, Job
 
 __all__ = [
-    "Accepted",
-    "Cancelled",
+    "App",
+    "Call",
     "Client",
+    "Context",
+    "GiveUp",
+    "Handle",
     "Job",
-    "Progress",
-    "Run",
+    "JobCancelled",
+    "JobFailed",
     "SchedError",
     "Snooze",
-    "SpoolOp",
-    "Status",
-    "TaskInfo",
-    "Worker",
-    "access",
+    "Stopped",
+    "WrongArguments",
+    "current",
     "errors",
-    "tasks",
 ]

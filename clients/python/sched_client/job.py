@@ -1,207 +1,248 @@
-"""The input of a worker's function, and the exceptions that snooze or stop it."""
+"""A job, a call of it, and the handle of an enqueued call."""
 
 from __future__ import annotations
 
-import json
-import threading
-import time
-from dataclasses import dataclass
+import asyncio
+import contextvars
+import copy
+import functools
+import inspect
+import os
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Callable, Dict, Optional, Tuple
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
 
-from ._proto import worker_pb2 as pb
-from .documents import Duration, duration_ms
+from .client import Accepted, Record
+from .encoding import RESULT_BYTES_MAX, Duration, Signature, format_duration, to_json
+from .errors import JobCancelled, JobFailed, WrongState
 
-#: Output kept while it runs, and of a line.
-OUTPUT_BYTES_MAX = 64 * 1024
-LINE_BYTES_MAX = 4 * 1024
+if TYPE_CHECKING:
+    from .app import App
 
+P = ParamSpec("P")
+#: The result of a job, and what a direct call returns. They differ for an ``async`` function.
+R = TypeVar("R", covariant=True)
+D = TypeVar("D", covariant=True)
 
-class Snooze(Exception):  # noqa: N818
-    """Raised by a function to snooze its run: it starts again after ``delay``, without using up a try."""
-
-    def __init__(self, delay: Duration, reason: str = "") -> None:
-        super().__init__(reason)
-        self.delay_ms = duration_ms("delay", delay)
-        self.reason = reason
-
-
-class Cancelled(BaseException):  # noqa: N818
-    """The attempt must stop: :meth:`Job.raise_if_cancelled` raises it, and so does the worker, in the function's thread, when the grace
-    is over. It is not an ``Exception``, so that a function's own ``except Exception`` does not take it for an error of its work."""
+#: Requests of coroutines at once. They have threads of their own, so that a cluster that is down does not use up those of asyncio.
+ASYNC_REQUESTS_MAX = 32
+#: First and longest pause of ``aresult``. It asks repeatedly, because a request that waits would hold one of these threads.
+RESULT_PAUSE_MIN, RESULT_PAUSE_MAX = 0.01, 0.5
 
 
-@dataclass(frozen=True, order=True)
-class Token:
-    """The attempt's place in the cluster's log. Tokens of later attempts, of whatever run, are greater: a system that keeps the greatest
-    token it has seen can refuse requests of attempts that were given up."""
+class JobOptions(TypedDict, total=False):
+    """Options of :meth:`App.job`, as in the README."""
 
-    index: int
-    position: int
+    name: str
+    queue: str
+    tries: int
+    retry_delay: Duration
+    time_limit: Duration
+    progress_timeout: Duration
+    rate: str
+    concurrency: int
+    priority: int
+    """-100 to 100; higher starts first."""
+    cron: str
+    tz: str
+    every: Duration
+    policy: Mapping[str, Any]
 
 
-class Output:
-    """The newest output of an attempt, and its offset. The caller holds the job's lock."""
+class CallOptions(TypedDict, total=False):
+    """Options of :meth:`Job.options`, as in the README."""
 
-    def __init__(self) -> None:
-        self.dropped = 0
-        self.kept = bytearray()
-        self.ended = False
+    delay: Duration
+    at: datetime
+    key: str
+    if_exists: Literal["keep", "replace"]
+    priority: int
+    """-100 to 100; higher starts first."""
+    request_id: str
 
-    def line(self, text: str) -> None:
-        """Adds a line."""
-        self.kept += text.rstrip().encode(errors="replace")[:LINE_BYTES_MAX] + b"\n"
-        if len(self.kept) > OUTPUT_BYTES_MAX:
-            over = len(self.kept) - OUTPUT_BYTES_MAX // 2
-            del self.kept[:over]
-            self.dropped += over
+
+class Backend(Protocol):
+    """What jobs need of a :class:`Client`. Tests replace it."""
+
+    def enqueue(self, document: Mapping[str, Any], /) -> Accepted: ...
+    def enqueue_many(self, documents: Iterable[Mapping[str, Any]], /) -> list[Accepted]: ...
+    def wait(self, task: int, timeout: float | None, /) -> Record: ...
+    def dequeue(self, task: int, /, *, kill: bool) -> object: ...
+
+
+class Job(Generic[P, R, D]):
+    """A function that workers can run. :meth:`App.job` creates it."""
+
+    def __init__(self, app: App, function: Callable[P, D], options: JobOptions) -> None:
+        _check_names(options, JobOptions)
+        functools.update_wrapper(self, function)
+        self.app = app
+        self.function = function
+        self.name = options.get("name", function.__name__)
+        self.queue = options.get("queue", app.name)
+        self.is_async = inspect.iscoroutinefunction(function)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"{self.name}: a generator cannot be a job; return a list")
+        self._schedule = _pick(options, "cron", "tz", durations=["every"])
+        if ("cron" in options and "every" in options) or self._schedule.keys() == {"tz"}:
+            raise ValueError(f"{self.name}: expected either cron, with an optional tz, or every")
+        self._action = {"queue": self.queue, **_pick(options, durations=["progress_timeout"])}
+        self._policy = _pick(options, "tries", "rate", "priority", durations=["retry_delay", "time_limit"])
+        if "rate" in options or "concurrency" in options:
+            self._policy["group"] = f"{app.name}.{self.name}" + (f":{options['concurrency']}" if "concurrency" in options else "")
+        self._policy.update(options.get("policy", {}))
+        self._call_options: CallOptions = {}
+        # Read at first use, because a hint can name a class further down in its module.
+        self._signature = functools.cache(lambda: Signature(self.name, function))
+
+    def __repr__(self) -> str:
+        return f"<Job {self.app.name}.{self.name}>"
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> D:
+        """Calls the function here and now."""
+        return self.function(*args, **kwargs)
+
+    def options(self, **options: Unpack[CallOptions]) -> Self:
+        """Returns a copy of the job whose calls have these options."""
+        _check_names(options, CallOptions)
+        options = self._call_options | options
+        if "delay" in options and "at" in options:
+            raise ValueError("expected either delay or at")
+        if "at" in options and not (isinstance(options["at"], datetime) and options["at"].tzinfo):
+            raise ValueError(f"at: {options['at']!r}; expected a datetime with a time zone")
+        if "if_exists" in options and "key" not in options:
+            raise ValueError("if_exists needs a key")
+        job = copy.copy(self)
+        job._call_options = options
+        return job
+
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
+        """Checks and encodes the arguments, and sends nothing. Raises :class:`WrongArguments`."""
+        options = self._call_options
+        policy = self._policy | _pick(options, "priority")
+        document = {
+            "action": {**self._action, "payload": {"job": self.name, "args": self._signature().encode(args, kwargs)}},
+            "labels": {"job": self.name},
+            "policy": policy,
+            **_pick(options, "request_id"),
+        }
+        if "delay" in options:
+            document["schedule"] = {"in": format_duration(options["delay"])}
+        if "at" in options:
+            document.update(schedule={"at": options["at"]}, late_ok=True)
+        if "key" in options:
+            # A name has no comma, and does not end in a colon and digits.
+            document["name"] = f"{self.app.name}:{self.name}[{options['key'].replace('%', '%25').replace(',', '%2C')}]"
+            policy["if_exists"] = options.get("if_exists", "keep")
+        return Call(self, document)
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Stores a call in the cluster. Raises :class:`WrongArguments`, or another :class:`SchedError`."""
+        return self.prepare(*args, **kwargs).enqueue()
+
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """:meth:`enqueue` for coroutines. A cancelled call may still be stored."""
+        return await offload(self.prepare(*args, **kwargs).enqueue)
+
+    def handle(self, id: int) -> Handle[R]:
+        """Returns the handle of an earlier call of this job."""
+        return Handle(id, self, self.app._backend)
+
+    def _periodic_document(self) -> dict[str, Any] | None:
+        if not self._schedule:
+            return None
+        call = cast("Job[[], R, D]", self).prepare()
+        return {**call.document, "name": f"{self.app.name}.{self.name}", "schedule": self._schedule}
+
+    def _bind(self, arguments: object) -> Callable[[], Any]:
+        return self._signature().bind({} if arguments is None else arguments)
+
+    def _encode_result(self, value: object) -> Any:
+        result = self._signature().result.encode("result", value)
+        if result is not None and (size := len(to_json(result))) > RESULT_BYTES_MAX:
+            raise ValueError(f"result: has {size} bytes, at most {RESULT_BYTES_MAX // 1024} KiB; return the address of large data")
+        return result
+
+
+@dataclass(frozen=True)
+class Call(Generic[R]):
+    """A job with its arguments and options, as a task document."""
+
+    job: Job[..., R, Any] = field(compare=False)
+    document: Mapping[str, Any]
 
     @property
-    def written(self) -> int:
-        """All bytes, including dropped ones."""
-        return self.dropped + len(self.kept)
+    def arguments(self) -> Mapping[str, Any]:
+        """The arguments as the job will get them, by parameter name."""
+        return self.job._signature().decode(self.document["action"]["payload"]["args"])
 
-    def read(self, offset: int, limit: int) -> Tuple[int, bytes, int, bool]:
-        """Returns offset, bytes, the next offset, and whether nothing follows."""
-        offset = min(max(offset, self.dropped), self.written)
-        start = offset - self.dropped
-        data = bytes(self.kept[start : start + limit])
-        return offset, data, offset + len(data), self.ended and start + len(data) == len(self.kept)
+    def enqueue(self) -> Handle[R]:
+        """Stores the call in the cluster."""
+        return self.job.handle(self.job.app._backend.enqueue(self.document).id)
 
 
-class Job:
-    """One attempt of a run. ``run`` is the same for all attempts, so that it serves as a key against doing the same work twice."""
+@dataclass(frozen=True)
+class Handle(Generic[R]):
+    """An enqueued call. ``id`` is that of its task."""
 
-    def __init__(
-        self,
-        *,
-        queue: str,
-        payload: bytes,
-        run: str,
-        attempt: int,
-        token: Token,
-        scheduled_at: datetime,
-        time_limit: Optional[float],
-        progress_timeout: Optional[float],
-        params: Dict[str, str],
-        inputs: Dict[str, bytes],
-        follows: Optional[str],
-        namespace: str,
-        task_name: Optional[str],
-        traceparent: Optional[str],
-        heard: Callable[[], None],
-    ) -> None:
-        self.queue = queue
-        self.payload = payload
-        self.run = run
-        """The run, ``TASK:NUMBER``."""
-        self.attempt = attempt
-        """Which attempt of the run this is, from 1."""
-        self.token = token
-        self.scheduled_at = scheduled_at
-        """When the run was to start: the instant it stands for, however late it is."""
-        self.deadline = None if time_limit is None else time.monotonic() + time_limit
-        """When the task's time limit is over, by ``time.monotonic()``; then it is told to stop."""
-        self.progress_timeout = progress_timeout
-        """Seconds that it may go without :meth:`progress`, if its task says so; then it is told to stop. What is logged does not count."""
-        self.params = params
-        """Parameters of a manual trigger, or of the run that it follows."""
-        self.inputs = inputs
-        """Results of the runs that it follows or needs, by task name."""
-        self.follows = follows
-        """The run that it follows, ``TASK:NUMBER``, if its task runs after each run of others."""
-        self.namespace = namespace
-        self.task_name = task_name
-        self.traceparent = traceparent
-        """The trace to which the attempt belongs, as the value of the header ``traceparent``, for the function's own spans and calls."""
-        self._heard = heard
-        self._wire = pb.Attempt()
-        #: Notified when the function ends, is asked to stop, reports progress or writes output.
-        self._changed = threading.Condition()
-        self._stop = threading.Event()
-        self._is_killed = False
-        self._cause = ""
-        self._progress: Optional[Tuple[Optional[int], str]] = None
-        self._progressed_at = time.monotonic()
-        self._output = Output()
+    id: int
+    job: Job[..., R, Any] = field(compare=False)
+    _backend: Backend = field(compare=False, repr=False)
 
-    @property
-    def data(self) -> Any:
-        """The payload, read as JSON; ``None`` when there is none. A payload that is not JSON fails the attempt."""
-        return json.loads(self.payload) if self.payload else None
+    def result(self, timeout: float | None = None) -> R:
+        """Waits for the job's end. Raises :class:`JobFailed`, or ``TimeoutError`` after ``timeout`` seconds; 0 only looks."""
+        run = self._backend.wait(self.id, timeout)
+        if run.state == "FINISHED":
+            return cast(R, self.job._signature().result.decode("result", run.get("result")))
+        if run.state == "TERMINATED":
+            raise JobCancelled(f"{self.job.name} (task {self.id}) was cancelled")
+        error = JobFailed(f"{self.job.name} (task {self.id}) failed: {run.get('reason') or f'see `schedcli explain {self.id}`'}")
+        if run.get("output_tail"):
+            error.add_note(run.output_tail)
+        raise error
 
-    def progress(self, percent: Optional[int] = None, message: str = "") -> None:
-        """Reports progress: ``schedcli get`` and ``schedcli runs`` show the newest, ``schedcli logs`` all. Cheap."""
-        if percent is not None:
-            percent = max(0, min(100, int(percent)))
-        with self._changed:
-            self._progress = (percent, message[:LINE_BYTES_MAX])
-            self._progressed_at = time.monotonic()
-            self._output.line(message if percent is None else f"{percent} % {message}")
-            self._changed.notify_all()
-        self._heard()
+    async def aresult(self, timeout: float | None = None) -> R:
+        """:meth:`result` for coroutines."""
+        clock = asyncio.get_running_loop().time
+        until, pause = float("inf") if timeout is None else clock() + timeout, RESULT_PAUSE_MIN
+        while True:
+            try:
+                return await offload(lambda: self.result(0))
+            except TimeoutError:
+                if clock() >= until:
+                    raise TimeoutError(f"{self.job.name} (task {self.id}) has not ended within {timeout} s") from None
+            await asyncio.sleep(min(pause, until - clock()))
+            pause = min(1.5 * pause, RESULT_PAUSE_MAX)
 
-    def log(self, line: str) -> None:
-        """Writes a line of output, for ``schedcli logs``. The last 64 KiB are kept while it runs, the last 16 KiB with the run."""
-        with self._changed:
-            self._output.line(line)
-            self._changed.notify_all()
+    def cancel(self) -> None:
+        """Cancels the call, and stops it if it runs. One that has ended keeps its result."""
+        with suppress(WrongState):
+            self._backend.dequeue(self.id, kill=True)
 
-    @property
-    def cancelled(self) -> bool:
-        """Whether it must stop: it was cancelled, its time is over, it reported no progress in time, the worker lost contact with the
-        cluster, or it is leaving."""
-        return self._stop.is_set()
+    async def acancel(self) -> None:
+        """:meth:`cancel` for coroutines."""
+        await offload(self.cancel)
 
-    @property
-    def cancel_reason(self) -> str:
-        """Why it must stop; empty while it may continue."""
-        return self._cause
 
-    def wait_cancelled(self, timeout: Optional[float] = None) -> bool:
-        """Waits until it must stop, for at most the given seconds. Use it in place of ``time.sleep``. Returns whether it must stop."""
-        return self._stop.wait(timeout)
+async def offload(function: Callable[[], R]) -> R:
+    """Makes a blocking request in a thread."""
+    return await asyncio.wrap_future(_thread_pool(os.getpid()).submit(contextvars.copy_context().run, function))
 
-    def raise_if_cancelled(self) -> None:
-        """Raises :class:`Cancelled` when it must stop."""
-        if self._stop.is_set():
-            raise Cancelled(self._cause)
 
-    # ---- for the worker ----
+@functools.cache
+def _thread_pool(process: int) -> ThreadPoolExecutor:
+    """Returns the pool of a process: threads do not survive a fork."""
+    return ThreadPoolExecutor(ASYNC_REQUESTS_MAX, f"sched-{process}")
 
-    def _limit(self) -> Tuple[Optional[float], str]:
-        """Returns when the next limit is reached, and the reason to stop then."""
-        limits = []
-        if self.deadline is not None:
-            limits.append((self.deadline, "it ran longer than its time limit"))
-        if self.progress_timeout is not None:
-            reason = f"it reported no progress for {self.progress_timeout:g} s, its progress timeout"
-            limits.append((self._progressed_at + self.progress_timeout, reason))
-        return min(limits, default=(None, ""))
 
-    def _tell_to_stop(self, cause: str, is_kill: bool = False) -> None:
-        """The first cause stays: later ones did not end the attempt."""
-        with self._changed:
-            self._cause = self._cause or cause
-            self._is_killed = self._is_killed or is_kill
-            self._stop.set()
-            self._changed.notify_all()
+def _check_names(options: Mapping[str, object], known: type) -> None:
+    if unknown := options.keys() - known.__annotations__.keys():
+        raise TypeError(f"unknown option {min(unknown)!r}; expected {', '.join(known.__annotations__)}")
 
-    def _newest(self) -> pb.Progress:
-        """Returns the newest progress."""
-        with self._changed:
-            percent, message = self._progress or (None, "")
-        return pb.Progress(attempt=self._wire, percent=percent, message=message)
 
-    def _read(self, offset: int, limit: int, wait: float) -> Tuple[int, bytes, int, bool]:
-        """Reads output, and waits for more at its current end."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._output.ended or offset < self._output.written, wait)
-            return self._output.read(offset, limit)
-
-    def _end(self) -> bytes:
-        """Ends the output, and returns the part that is kept."""
-        with self._changed:
-            self._output.ended = True
-            self._changed.notify_all()
-            return bytes(self._output.kept)
+def _pick(options: Mapping[str, Any], *names: str, durations: Iterable[str] = ()) -> dict[str, Any]:
+    plain = {name: options[name] for name in names if name in options}
+    return plain | {name: format_duration(options[name]) for name in durations if name in options}

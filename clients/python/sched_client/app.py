@@ -1,0 +1,71 @@
+"""An application: jobs that are deployed together."""
+
+import functools
+import os
+import re
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Protocol, Unpack, overload
+
+from .client import Client
+from .job import Backend, Call, Handle, Job, JobOptions, P, R, offload
+
+
+class JobDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Job[P, R, Coroutine[Any, Any, R]]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Job[P, R, R]: ...
+
+
+class App:
+    """A set of jobs. ``name`` is their queue, and the prefix of their periodic tasks. It connects at the first request."""
+
+    def __init__(self, name: str, client: Client | None = None) -> None:
+        if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
+            raise ValueError(f"{name!r} is not the name of an application; expected 1 to 64 letters, digits, - and _")
+        self.name = name
+        self.jobs: dict[str, Job[..., Any, Any]] = {}
+        self._client = client
+        self._capture: Backend | None = None
+
+    @property
+    def client(self) -> Client:
+        """The given client, or else one for the cluster that the environment names now."""
+        return self._client or _default_client(os.environ.get("SCHED_ENDPOINT"), os.environ.get("SCHED_TOKEN"))
+
+    def job(self, **options: Unpack[JobOptions]) -> JobDecorator:
+        """Returns a decorator that makes a plain or ``async`` function a job: ``@app.job(tries=5)``."""
+
+        def register(function: Callable[..., Any], /) -> Any:
+            job: Job[..., Any, Any] = Job(self, function, options)
+            if self.jobs.setdefault(job.name, job) is not job:
+                raise ValueError(f"{self.name} already has a job {job.name!r}; give one of them another `name`")
+            return job
+
+        return register
+
+    def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
+        """Stores calls from :meth:`Job.prepare` in batches. All arguments are checked first, but a later error leaves some stored."""
+        calls, backend = list(calls), self._backend
+        accepted = backend.enqueue_many(call.document for call in calls)
+        return [Handle(task.id, call.job, backend) for call, task in zip(calls, accepted, strict=True)]
+
+    async def aenqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
+        """:meth:`enqueue_many` for coroutines."""
+        prepared = list(calls)
+        return await offload(lambda: self.enqueue_many(prepared))
+
+    @property
+    def _backend(self) -> Backend:
+        return self._capture or self.client
+
+    def _find_job(self, name: str) -> Job[..., Any, Any] | None:
+        return self.jobs.get(name)
+
+    def _queues(self) -> set[str]:
+        return {job.queue for job in self.jobs.values()} or {self.name}
+
+
+@functools.lru_cache(maxsize=1)
+def _default_client(*environment: str | None) -> Client:
+    return Client()

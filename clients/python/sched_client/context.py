@@ -1,0 +1,75 @@
+"""What a running job can read, report and raise."""
+
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from typing import Any
+
+from .encoding import Duration, format_duration, to_seconds
+
+#: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
+SNOOZE_MAX = 366 * 86400
+
+
+class GiveUp(Exception):
+    """Fails the job without another try."""
+
+
+class Snooze(Exception):
+    """Starts the job again after ``delay``, without using a try."""
+
+    def __init__(self, delay: Duration, reason: str = "") -> None:
+        super().__init__(reason)
+        # Checked here: a node would refuse the worker's whole request, with the results of other jobs.
+        self.delay = format_duration(min(to_seconds(delay), SNOOZE_MAX))
+
+
+class Stopped(BaseException):
+    """Raised inside a plain function that must end. An ``async`` function gets ``asyncio.CancelledError`` instead."""
+
+
+class FailureWithResult(Exception):
+    """Fails the attempt like its ``__cause__``, and gives the next one a ``last_result``."""
+
+    def __init__(self, result: Any) -> None:
+        self.result = result
+
+
+class Context:
+    """One attempt of a job."""
+
+    def __init__(self, start: Mapping[str, Any], worker: str, report: Callable[[int, str], None]) -> None:
+        self.run: str = start["run"]
+        """``TASK:NUMBER``; the same for all attempts."""
+        self.attempt: str = start["attempt"]
+        self.attempt_number: int = start["attempt_number"]
+        """From 1. A snooze or a lost worker costs an attempt, but no try."""
+        self.try_number: int = start["try_number"]
+        self.scheduled_at = datetime.fromtimestamp(start["scheduled_at_ms"] / 1000, UTC)
+        self.params: Mapping[str, str] = start.get("params", {})
+        self.inputs: Mapping[str, Any] = start.get("inputs", {})
+        """Results of the tasks that this one follows or needs, by name."""
+        self.last_result: Any = start.get("last_result")
+        self.traceparent: str | None = start.get("traceparent")
+        self.worker = worker
+        self._report = report
+
+    def progress(self, percent: float, message: str = "") -> None:
+        """Reports progress for ``schedcli get`` and the dashboard, and restarts the ``progress_timeout``."""
+        if not 0 <= percent <= 100:
+            raise ValueError(f"percent: {percent}; expected 0 to 100")
+        self._report(int(percent), message)
+
+
+CURRENT = ContextVar[Context | None]("sched_client.current", default=None)
+
+
+def current() -> Context:
+    """Returns the attempt that this code runs in. In a direct call of a job, its ``run`` is ``0:0``, and progress goes nowhere."""
+    return CURRENT.get() or local_context("0:0")
+
+
+def local_context(run: str) -> Context:
+    """Returns the context of a job that runs without a cluster."""
+    now_ms = 1000 * datetime.now(UTC).timestamp()
+    return Context({"run": run, "attempt": run, "attempt_number": 1, "try_number": 1, "scheduled_at_ms": now_ms}, "", lambda *_: None)

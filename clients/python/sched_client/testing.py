@@ -1,0 +1,132 @@
+"""Tools for the tests of an application: a queue in memory, and a real node and worker."""
+
+import asyncio
+import contextvars
+import inspect
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+from unittest.mock import patch
+
+from .app import App
+from .client import Accepted, Client, Record
+from .context import CURRENT, local_context
+from .errors import SchedError
+from .job import Call
+from .keys import admin_token
+
+T = TypeVar("T")
+
+#: Time for a program to start or stop, in seconds; enough for a busy machine.
+PROGRAM_TIMEOUT = 60.0
+
+
+class Queue:
+    """Calls in memory. Arguments and results pass through JSON as usual. Delays, keys, rates and tries have no effect."""
+
+    def __init__(self, app: App, inline: bool) -> None:
+        self.calls: list[Call[Any]] = []
+        """All calls so far, also those that have run."""
+        self._app = app
+        self._inline = inline
+        self._runs: dict[int, Record] = {}
+
+    def run(self) -> None:
+        """Runs the waiting calls in their order, and those that they enqueue. Raises what a job raises."""
+        for id, call in enumerate(self.calls, 1):
+            if id not in self._runs:
+                run = self._runs[id] = Record(state="FAILED", reason="it has not returned")
+                run.update(result=contextvars.copy_context().run(_execute, id, call), state="FINISHED")
+
+    def enqueue(self, document: Mapping[str, Any]) -> Accepted:
+        self.calls.append(Call(self._app.jobs[document["labels"]["job"]], document))
+        accepted = Accepted(len(self.calls), document.get("name"), "QUEUED", None)
+        if self._inline:
+            self.run()
+        return accepted
+
+    def enqueue_many(self, documents: Iterable[Mapping[str, Any]]) -> list[Accepted]:
+        return [self.enqueue(document) for document in documents]
+
+    def wait(self, task: int, timeout: float | None) -> Record:
+        if task not in self._runs:
+            raise TimeoutError(f"call {task} has not run; call run() of the captured queue first")
+        return self._runs[task]
+
+    def dequeue(self, task: int, *, kill: bool) -> None:
+        self._runs.setdefault(task, Record(state="TERMINATED"))
+
+
+def _execute(id: int, call: Call[Any]) -> Any:
+    CURRENT.set(local_context(f"{id}:1"))
+    value = call.job._bind(call.document["action"]["payload"]["args"])()
+    if inspect.iscoroutine(value):
+        # The test's thread may already run an event loop.
+        with ThreadPoolExecutor(1) as thread:
+            value = thread.submit(contextvars.copy_context().run, lambda: asyncio.run(value)).result()
+    return call.job._encode_result(value)
+
+
+@contextmanager
+def capture(app: App, *, inline: bool = False) -> Iterator[Queue]:
+    """Keeps the app's calls in memory instead of sending them. With ``inline``, each runs when it is enqueued."""
+    with patch.object(app, "_capture", Queue(app, inline)) as queue:
+        yield queue
+
+
+@contextmanager
+def node() -> Iterator[Client]:
+    """Runs an empty ``schednode dev``, and names it in the environment. An app that was given a client of its own does not use it."""
+    program = shutil.which("schednode")
+    if program is None:
+        raise SchedError("schednode is not in the PATH; install sched")
+    # Settings for another cluster must reach neither this node nor its clients.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("SCHED_")}
+    with tempfile.TemporaryDirectory(prefix="sched-") as folder, open(log := Path(folder, "log"), "wb") as output:
+        command = [program, "dev", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", f"--data-dir={folder}/data"]
+        with _running(command, stdout=output, stderr=output, env={**environment, "XDG_STATE_HOME": folder}) as process:
+            address = _wait_for_start(process, lambda: re.search(r"^\s*clients\s+(\S+)\s", log.read_text(), re.MULTILINE), log)[1]
+            environment.update(SCHED_ENDPOINT=address, SCHED_TOKEN=admin_token(Path(folder, "sched/cluster.key").read_text()).text)
+            with patch.dict(os.environ, environment, clear=True), Client() as client:
+                yield client
+
+
+@contextmanager
+def worker(target: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Runs a worker with one process for ``MODULE:APP``, and waits until the cluster of the environment lists it."""
+    name = f"test-{os.urandom(4).hex()}"
+    command = [sys.executable, "-m", "sched_client", "worker", target, "--processes=1", "--grace=0", *flags, f"--name={name}"]
+    with _running(command, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}) as process, Client() as client:
+        _wait_for_start(process, lambda: any(one["name"] == name for one in client.request("GET", "/v1/workers")["workers"]))
+        yield process
+
+
+@contextmanager
+def _running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, **options) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+            try:
+                process.wait(PROGRAM_TIMEOUT)
+            finally:
+                process.kill()
+
+
+def _wait_for_start(process: subprocess.Popen[bytes], check: Callable[[], T | None], log: Path | None = None) -> T:
+    until = time.monotonic() + PROGRAM_TIMEOUT
+    while not (found := check()):
+        if process.poll() is not None or time.monotonic() > until:
+            raise SchedError(f"{process.args!r} has not started: {log.read_text() if log else 'see its output'}")
+        time.sleep(0.05)
+    return found

@@ -1,0 +1,151 @@
+"""Arguments, options and test tools, without a cluster."""
+
+import asyncio
+import socket
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from http import HTTPStatus
+from typing import Annotated, Any
+from uuid import UUID
+
+import pytest
+from fake_node import token
+from pydantic import BaseModel, Field, SecretStr
+
+from sched_client import App, Client, Job, JobCancelled, JobFailed, WrongArguments, current, errors, testing
+
+NOON = datetime(2027, 3, 1, 12, 0, 0, 123456, UTC)
+app = App("shop")
+
+
+@app.job()
+def every_kind(first: "Line", /, second: int = 2, *rest: UUID, self: bool = False, **dates: datetime) -> str:
+    return repr((first, second, rest, self, {name: date.timestamp() for name, date in dates.items()}))
+
+
+@app.job()
+async def count_down(number: int) -> str:
+    if number:
+        await count_down.aenqueue(number - 1)
+    return current().run
+
+
+@app.job()
+def divide(a, b):
+    return a / b
+
+
+@dataclass
+class Line:
+    price: Decimal
+
+
+@dataclass
+class Refund:
+    price: Decimal
+
+
+class Order(BaseModel):
+    placed_at: datetime = Field(alias="placedAt")
+    lines: list[Line]
+
+
+def identity(hint: Any) -> Job[..., Any, Any]:
+    def function(value):
+        return value
+
+    function.__annotations__ = {"value": hint, "return": hint}
+    return App("shop").job()(function)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (list[Order], [Order(placedAt=NOON, lines=[Line(Decimal("0.10"))])]),
+        (dict[int, set[UUID]], {1: {UUID(int=7)}}),
+        (tuple[bytes, timedelta, HTTPStatus], (b"\xff\x00", timedelta(days=-400, microseconds=1), HTTPStatus.OK)),
+        (Line | None, None),
+        (int, 2**64 - 1),
+    ],
+)
+def test_arguments_and_results_keep_their_types(hint: Any, value: Any) -> None:
+    job = identity(hint)
+    with testing.capture(job.app, inline=True):
+        assert job.enqueue(value).result() == value
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "message"),
+    [
+        (int, "1", "value: Input should be a valid integer"),
+        (Annotated[int, Field(gt=0)], 0, "value: Input should be greater than 0"),
+        (list[Line], [Line("free")], "value.0.price: "),
+        (int, 2**64, "value: has an integer beyond 64 bits"),
+        (float, float("inf"), "value: inf is not a JSON number"),
+        (list[SecretStr], [SecretStr("x")], "value: Pydantic writes a secret as asterisks"),
+        (Line | Refund, Refund(Decimal(1)), "value: a Refund would arrive as a Line"),
+        (Any, object(), "value: "),
+    ],
+)
+def test_a_wrong_argument_fails_with_its_name(hint: Any, value: Any, message: str) -> None:
+    with pytest.raises(WrongArguments, match=f"^function: {message}"):
+        identity(hint).enqueue(value)
+
+
+def test_a_call_must_fit_the_signature() -> None:
+    for arguments, name in (({"a": 1}, "'b'"), ({"a": 1, "b": 2, "c": 3}, "'c'"), ({"a": 1, "b": NOON}, "b: ")):
+        with pytest.raises(WrongArguments, match=name):
+            divide.enqueue(**arguments)
+
+
+def test_hints_hold_for_every_kind_of_parameter() -> None:
+    line = Line(Decimal(1))
+    with testing.capture(app, inline=True):
+        for args, kwargs in (([line], {}), ([line, 3, UUID(int=1)], {"self": True, "due": NOON, "dates": NOON})):
+            assert every_kind.enqueue(*args, **kwargs).result() == every_kind(*args, **kwargs)
+    assert every_kind.prepare(line).document["action"]["payload"] == {"job": "every_kind", "args": {"first": {"price": "1"}}}
+
+
+def test_mistakes_in_options_are_refused() -> None:
+    for mistake, message in (
+        (lambda: App("a.b"), "not the name of an application"),
+        (lambda: app.job(retries=3)(print), "unknown option 'retries'; expected name, queue, tries"),
+        (lambda: app.job(name="divide")(print), "already has a job"),
+        (lambda: app.job(tz="UTC")(print), "either cron"),
+        (lambda: app.job()(lambda: (yield)), "generator"),
+        (lambda: divide.options(countdown=1), "unknown option"),
+        (lambda: divide.options(delay=1).options(at=NOON), "either delay or at"),
+        (lambda: divide.options(at=datetime(2027, 1, 1)), "time zone"),
+        (lambda: divide.options(if_exists="keep"), "needs a key"),
+    ):
+        with pytest.raises((TypeError, ValueError), match=message):
+            mistake()
+
+
+def test_captured_calls_wait_until_they_are_run() -> None:
+    with testing.capture(app) as queue:
+        first, cancelled = count_down.enqueue(1), divide.options(delay=5).enqueue(1, 0)
+        assert queue.calls[1] == divide.options(delay=5).prepare(b=0, a=1) != divide.prepare(1, 0)
+        with pytest.raises(TimeoutError):
+            asyncio.run(first.aresult(0.01))
+        cancelled.cancel()
+        queue.run()
+        assert first.result() == "1:1" and queue.calls[2].arguments == {"number": 0}
+        failing = divide.enqueue(1, 0)
+        for call, error in ((cancelled.result, JobCancelled), (queue.run, ZeroDivisionError), (failing.result, JobFailed)):
+            with pytest.raises(error):
+                call()
+
+
+def test_the_event_loop_and_its_threads_work_while_the_cluster_is_silent() -> None:
+    async def enqueue(job: Job[[], None, None]) -> None:
+        calls = [asyncio.create_task(job.aenqueue()) for _ in range(32)]
+        await asyncio.sleep(0)
+        await asyncio.to_thread(print)
+        assert not any(call.done() for call in calls)
+        assert {type(error) for error in await asyncio.gather(*calls, return_exceptions=True)} == {errors.Unreachable}
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        client = Client(f"127.0.0.1:{silent.getsockname()[1]}", token=token(7), deadline=3)
+        asyncio.run(enqueue(App("shop", client).job()(lambda: None)))

@@ -1,0 +1,31 @@
+"""Input for `mypy --strict`, which also fails if an ignored error does not occur."""
+
+from typing import assert_type
+
+from sched_client import App, Handle
+
+app = App("shop")
+
+
+@app.job(tries=3)
+def add(a: int, b: int = 0) -> int:
+    return a + b
+
+
+@app.job()
+async def greet(*, name: str) -> str:
+    return name
+
+
+async def use() -> None:
+    assert_type(add(1), int)
+    assert_type(await greet(name="Ann"), str)
+    assert_type(add.options(delay="1m").enqueue(1, b=2).result(), int)
+    assert_type(await (await greet.aenqueue(name="Ann")).aresult(), str)
+    assert_type(app.enqueue_many(add.prepare(n) for n in range(3)), list[Handle[int]])
+    app.enqueue_many([add.prepare(1), greet.prepare(name="Ann")])
+    add.enqueue("1")  # type: ignore[arg-type]
+    add.options(key="a").prepare()  # type: ignore[call-arg]
+    await greet.aenqueue(name=1)  # type: ignore[arg-type]
+    add.options(if_exists="drop")  # type: ignore[arg-type]
+    app.job(retries=3)  # type: ignore[call-arg]
