@@ -1,161 +1,276 @@
-"""A remote worker: takes the runs of queues from the cluster and executes them in threads of this process.
+"""A worker's session with the cluster: the loop of ``POST /v1/poll`` in docs/http-workers.md, periodic jobs, and the shutdown."""
 
-A run is executed at least once: an attempt whose worker died or was cut off is given to another worker, by default within 12 s. An attempt
-is begun at most once by a worker, and its end is sent again until the cluster has recorded it. A worker that has lost contact begins
-nothing after 4 s, asks its handlers to stop after 6 s, interrupts them after 8 s and has given everything up after 10 s. A process
-that is started again is a new worker, which does not claim the runs of the old one.
-"""
-
-from __future__ import annotations
-
-import logging
-import secrets
+import asyncio
+import hashlib
+import json
+import math
+import os
+import random
 import signal
 import threading
-from typing import Any, Callable, Dict, Iterable, Mapping, Optional, TypeVar, Union
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
-from ._proto import worker_pb2 as pb
-from .credentials import Credentials
-from .documents import Duration, duration_ms
-from .driver import Driver
-from .errors import invalid
-from .job import Cancelled, Job, Snooze
-from .transport import addresses
+from pydantic_core import to_json
 
-__all__ = ["Cancelled", "Job", "Snooze", "Worker"]
+from .client import Client
+from .errors import Denied, Invalid, Refused, SchedError, Untrusted
+from .pool import CONTACT_AGE_MAX, KILL_DELAY, Pool, log, now
+from .transport import PAUSE_MAX, PAUSE_MIN
 
-log = logging.getLogger("sched_client.worker")
-Handler = Callable[[Job], Any]
-H = TypeVar("H", bound=Handler)
+#: Interval between checks of the attempts' limits, in seconds.
+TICK = 0.1
+#: Time for an answer. A node holds a request for 2 s, or 1 s if the worker has attempts. Their lease leaves time for two more nodes.
+POLL_TIMEOUT_IDLE, POLL_TIMEOUT_BUSY = 3.5, 2.2
+#: Time in which short jobs can end before the next request, so that it has their results and is not replaced at once.
+LINGER = 0.002
+#: Results and output in one request. It leaves room below the nodes' 4 MiB, and a slow link can send it in time.
+REPORT_BYTES_MAX = 1024 * 1024
+#: Time to deliver the last results at a shutdown. After the default lease, their runs have moved.
+DELIVERY_TIMEOUT = 10.0
+#: Time without contact before the first warning, which is more than an election takes, and between further ones.
+WARNING_DELAY, WARNING_INTERVAL = 3.0, 30.0
+#: Interval between requests for the periodic jobs, and the one until they are applied.
+PERIODIC_INTERVAL, PERIODIC_RETRY = 60.0, 2.0
 
-QUEUES_MAX = 32
-SLOTS_MAX = 10_000
-PREFETCH_MAX = 1_000
-NAME_BYTES_MAX = 256
+
+@dataclass(frozen=True)
+class Settings:
+    """The command line of a worker."""
+
+    target: str
+    name: str
+    processes: int
+    slots: int
+    prefetch: int
+    queues: list[str]
+    labels: dict[str, str]
+    grace: float
 
 
 class Worker:
-    """Serves queues, each with one of your functions.
+    """Runs on one event loop. Only requests use other threads."""
 
-    ::
+    _client: Client
+    _identity: dict[str, Any]
 
-        worker = Worker("node1:7400,node2:7400", slots=4)
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._pool = Pool(settings.target, settings.name, settings.processes, settings.slots, self._on_end)
+        self._seq = 0
+        self._send_output: list[str] = []
+        self._news: asyncio.Future[None] = asyncio.Future()
+        self._idle = asyncio.Event()
+        self._connected = asyncio.Event()
+        self._stop_at = math.inf
+        self._warn_at = 0.0
+        self._has_failed = False
 
-        @worker.task("images")
-        def resize(job):
-            for percent in (25, 50, 75):
-                job.progress(percent, "resizing")
-                job.raise_if_cancelled()
-            return {"pixels": job.data["width"] ** 2}
+    async def run(self) -> int:
+        """Works until SIGTERM, SIGINT or a lasting error, and returns the exit code."""
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
+        async with asyncio.TaskGroup() as group:
+            children = [group.create_task(self._drain_on_error(self._pool.keep_child())) for _ in range(self._settings.processes)]
+            helpers = [group.create_task(self._tick()), group.create_task(self._drain_on_error(self._apply_periodic_jobs()))]
+            await self._drain_on_error(self._serve())
+            # Attempts remain only if the cluster has refused the worker, or cannot be reached.
+            self._stop_at = now()
+            if not self._pool.is_idle:
+                self._idle.clear()
+                await self._idle.wait()
+            self._pool.close()
+            await asyncio.wait(children, timeout=KILL_DELAY)
+            for task in children + helpers:
+                task.cancel()
+        return int(self._has_failed)
 
-        worker.run()
+    @property
+    def _is_draining(self) -> bool:
+        return self._stop_at < math.inf
 
-    What a function returns is recorded with the run: bytes as they are, anything else as JSON, at most 16 KiB. An exception fails
-    the attempt, with its text as the reason and its traceback as the end of the output; :class:`Snooze` snoozes the run without using up
-    a try.
-
-    The logger ``sched_client.worker`` gets the start and each session as INFO, a cluster that does not answer as WARNING, and a
-    function's exception as ERROR. Python prints the last two if a program has not configured logging.
-
-    ``endpoints`` and ``token`` as for :class:`~sched_client.Client`; a token of the role worker is enough. ``slots`` is the maximum number
-    of concurrent runs; a thread serves one after the other. ``name`` must be unique in the cluster; without it, it is the first queue and a random number.
-    ``labels`` are for tasks to select by. ``grace`` is the time between asking a function to stop and interrupting it. ``patience`` is the
-    time for functions to finish by themselves when the worker leaves.
-
-    ``prefetch`` is the number of runs that it takes beyond its slots. They wait in the worker, so that a slot does not wait for the cluster
-    between two runs. Use it for short runs only: neither an idle worker nor a higher priority takes a waiting run's place.
-    """
-
-    def __init__(
-        self,
-        endpoints: Union[None, str, Iterable[str]] = None,
-        *,
-        token: Optional[str] = None,
-        name: Optional[str] = None,
-        slots: int = 1,
-        prefetch: int = 0,
-        labels: Optional[Mapping[str, str]] = None,
-        grace: Duration = 5,
-        patience: Duration = 20,
-    ) -> None:
-        if not 1 <= slots <= SLOTS_MAX:
-            raise invalid("slots", f"{slots}; expected 1 to {SLOTS_MAX}")
-        if not 0 <= prefetch <= PREFETCH_MAX:
-            raise invalid("prefetch", f"{prefetch}; expected 0 to {PREFETCH_MAX}")
-        self._credentials = Credentials(token)
-        self._endpoints = addresses(endpoints, self._credentials.endpoints)
-        self._name = name
-        self._slots, self._prefetch = slots, prefetch
-        self._labels = dict(labels or {})
-        self._grace = duration_ms("grace", grace) / 1000
-        self._patience = duration_ms("patience", patience) / 1000
-        self._handlers: Dict[str, Handler] = {}
-        self._driver: Optional[Driver] = None
-        self._thread: Optional[threading.Thread] = None
-
-    def task(self, queue: str) -> Callable[[H], H]:
-        """Registers a function that executes the runs of a queue. The function itself is unchanged."""
-        if not queue or len(queue.encode()) > NAME_BYTES_MAX:
-            raise invalid("queue", f"has {len(queue.encode())} bytes, expected 1 to {NAME_BYTES_MAX}")
-        if queue in self._handlers:
-            raise invalid("queue", f"{queue!r} has a function already")
-        if len(self._handlers) == QUEUES_MAX:
-            raise invalid("queue", f"{QUEUES_MAX} are served already, which is the most")
-
-        def register(handler: H) -> H:
-            self._handlers[queue] = handler
-            return handler
-
-        return register
-
-    def start(self) -> None:
-        """Works in a thread of its own, until :meth:`stop`. Unreachable nodes are not an error: it keeps looking for the leader."""
-        if self._thread is not None:
-            raise RuntimeError("the worker was started already")
-        if not self._handlers:
-            raise invalid("queue", "there is none; name one with @worker.task(…)")
-        name = self._name or f"{next(iter(self._handlers))[:48]}-{secrets.token_hex(8)}"
-        hello = pb.Hello(
-            worker=name,
-            # Random: another process is another worker.
-            journal_high=secrets.randbits(64),
-            journal_low=secrets.randbits(64),
-            slots=self._slots,
-            prefetch=self._prefetch,
-            labels=self._labels,
-            queues=sorted(self._handlers),
-        )
-        queues, nodes = ", ".join(hello.queues), ", ".join(self._endpoints)
-        log.info("worker %s starts: queues %s; slots %d; nodes %s", name, queues, self._slots, nodes)
-        self._driver = Driver(hello, dict(self._handlers), self._endpoints, self._credentials, self._grace, self._patience)
-        self._thread = threading.Thread(target=self._driver.run, name="sched-worker", daemon=True)
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Leaves: accepts no new runs, gives current ones ``patience`` to finish, then asks them to stop. Results are recorded. Returns
-        when the worker has left; some seconds after patience and grace it leaves in any case."""
-        if self._driver is None or self._thread is None:
+    async def _serve(self) -> None:
+        await _first_of(self._pool.app, self._news)
+        if self._is_draining:
             return
-        self._driver.leave()
-        self._thread.join()
+        app, settings = self._pool.app.result(), self._settings
+        self._client = Client(**app["client"])
+        version = hashlib.sha256(json.dumps(app["periodic"], sort_keys=True).encode()).hexdigest()[:16]
+        self._identity = {
+            "worker": settings.name,
+            "instance": os.urandom(16).hex(),
+            "queues": settings.queues or app["queues"],
+            "labels": {**settings.labels, "app": app["name"], "app-version": version},
+        }
+        await self._poll_until_left()
 
-    def run(self) -> None:
-        """Works until the process is asked to end (SIGTERM, SIGINT), then leaves as :meth:`stop` does.
+    async def _poll_until_left(self) -> None:
+        transport, failures = self._client._transport, 0
+        strangers: set[str] = set()
+        while now() < self._stop_at + KILL_DELAY + DELIVERY_TIMEOUT:
+            address = transport.preferred
+            is_leaving = self._is_draining and not self._pool.held
+            try:
+                await self._poll(address, is_leaving, is_urgent=failures > 0 or not self._connected.is_set())
+                if is_leaving:
+                    return
+                failures = 0
+            except SchedError as error:
+                failures += 1
+                if isinstance(error, Untrusted) and not self._connected.is_set():
+                    strangers.add(address)
+                if len(strangers) == len(transport.addresses) or _is_lasting(error):
+                    raise
+                self._warn(address, error)
+                rounds, rest = divmod(failures, len(transport.addresses))
+                if is_leaving and rounds:
+                    return
+                if not rest:
+                    await asyncio.sleep(min(rounds * PAUSE_MIN, PAUSE_MAX) * random.uniform(0.5, 1))
+        log.warning("results that the cluster has not recorded: %d; their jobs may run again", len(self._pool.held))
 
-        Outside the main thread no signal arrives, and it works until :meth:`stop`.
-        """
-        self.start()
-        driver, thread = self._driver, self._thread
-        assert driver is not None and thread is not None, "start has set both"
-        if threading.current_thread() is not threading.main_thread():
-            thread.join()
+    async def _poll(self, address: str, is_leaving: bool, is_urgent: bool) -> None:
+        """Sends one request, and applies its answer unless there is news first."""
+        request = self._build_request(is_leaving)
+        timeout = POLL_TIMEOUT_BUSY if self._pool.held else POLL_TIMEOUT_IDLE
+        path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
+        self._news, sent_at = asyncio.Future(), now()
+        answer = _in_thread(partial(self._client._transport.send, address, "POST", path, to_json(request), timeout))
+        # A request with results is answered after one commit, and the next results gather meanwhile.
+        if not (request["ended"] or is_leaving or is_urgent):
+            await _first_of(answer, self._news)
+            if answer.cancel():
+                return
+        changes = await answer
+        if is_leaving or now() - sent_at > CONTACT_AGE_MAX:
             return
-        signals = (signal.SIGTERM, signal.SIGINT)
-        before = {number: signal.signal(number, lambda *_: driver.leave()) for number in signals}
+        if self._warn_at or not self._connected.is_set():
+            log.info("worker %s is connected to %s, and serves %s", self._settings.name, address, ", ".join(request["queues"]))
+        self._connected.set()
+        self._pool.contact_at, self._warn_at = sent_at, 0
+        self._apply_answer(changes)
+        if changes["start"] and not self._pool.is_idle:
+            self._idle.clear()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._idle.wait(), LINGER)
+
+    def _build_request(self, is_leaving: bool) -> dict[str, Any]:
+        running, ended, space = [], [], REPORT_BYTES_MAX
+        for attempt in self._pool.held.values():
+            if attempt.report and space > 0:
+                ended.append(attempt.report)
+                space -= len(to_json(attempt.report))
+                continue
+            running.append({"attempt": attempt.id, **attempt.progress})
+            if attempt.id in self._send_output and space > 0:
+                running[-1].update(attempt.output_fields())
+                space -= len(to_json(running[-1]))
+        self._seq += 1
+        slots, prefetch = (0, 0) if self._is_draining else (self._settings.slots, self._settings.prefetch)
+        return dict(self._identity, seq=self._seq, slots=slots, prefetch=prefetch, running=running, ended=ended, leave=is_leaving)
+
+    def _apply_answer(self, answer: dict[str, Any]) -> None:
+        pool = self._pool
+        for start in answer["start"]:
+            pool.add(start)
+        for id in answer["stop"]:
+            # An unknown attempt is refused like one that waits.
+            pool.add({"attempt": id})
+            pool.stop(pool.held[id], "the cluster has asked for its end")
+        for id in answer["recorded"]:
+            if id in pool.held and pool.held[id].report:
+                del pool.held[id]
+        self._send_output = answer["send_output"]
+        self._stop_for_shutdown()
+        pool.start_waiting()
+
+    async def _apply_periodic_jobs(self) -> None:
+        await self._connected.wait()
+        app, previous = self._pool.app.result(), None
+        path = f"/v1/apps/{app['name']}/tasks?version={self._identity['labels']['app-version']}&{self._client._scope}"
+        while not self._is_draining:
+            try:
+                answer = await _in_thread(partial(self._client.request, "PUT", path, app["periodic"]))
+                if answer != previous and any(answer.values()):
+                    log.info("periodic jobs: %s", {key: names for key, names in answer.items() if names})
+                previous, pause = answer, PERIODIC_RETRY if answer["waiting_for"] else PERIODIC_INTERVAL
+            except SchedError as error:
+                # The role `worker` is enough for an application without periodic jobs.
+                if isinstance(error, Denied) and not app["periodic"]:
+                    return
+                if isinstance(error, (Denied, Invalid)) and previous is None:
+                    raise SchedError(f"the cluster refuses the periodic jobs: {error}") from None
+                log.warning("periodic jobs are not applied: %s", error)
+                pause = PERIODIC_INTERVAL if _is_lasting(error) else PERIODIC_RETRY
+            await asyncio.sleep(pause)
+
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(TICK)
+            self._stop_for_shutdown()
+            self._pool.enforce_limits()
+
+    async def _drain_on_error(self, work: Coroutine[Any, Any, None]) -> None:
         try:
-            # With a bound, so that a signal is seen on every system.
-            while thread.is_alive():
-                thread.join(0.5)
-        finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
+            await work
+        except (SchedError, OSError) as error:
+            log.error("%s", error)
+            self._has_failed = True
+            self._drain(self._settings.grace)
+
+    def _on_signal(self) -> None:
+        grace = 0 if self._is_draining else self._settings.grace
+        log.info("stopping; running jobs have %g s", grace)
+        self._drain(grace)
+
+    def _drain(self, grace: float) -> None:
+        self._stop_at = min(self._stop_at, now() + grace)
+        self._stop_for_shutdown()
+        self._interrupt_poll()
+
+    def _stop_for_shutdown(self) -> None:
+        if self._is_draining:
+            for attempt in self._pool.held.values():
+                if attempt.child is None or now() >= self._stop_at:
+                    self._pool.stop(attempt, "the worker is stopping")
+
+    def _on_end(self) -> None:
+        self._interrupt_poll()
+        if self._pool.is_idle:
+            self._idle.set()
+
+    def _interrupt_poll(self) -> None:
+        if not self._news.done():
+            self._news.set_result(None)
+
+    def _warn(self, address: str, error: SchedError) -> None:
+        if now() >= max(self._warn_at, self._pool.contact_at + WARNING_DELAY):
+            self._warn_at = now() + WARNING_INTERVAL
+            log.warning("no contact with the cluster, still trying: %s: %s", address, error)
+
+
+def _is_lasting(error: SchedError) -> bool:
+    return isinstance(error, Refused) and error.status < 500 and error.status not in (408, 409, 429)
+
+
+async def _first_of(*futures: asyncio.Future[Any]) -> None:
+    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+
+
+def _in_thread(request: Callable[[], Any]) -> asyncio.Future[Any]:
+    """Makes a request in a thread. Unlike one of a pool, it does not delay the exit when the request is abandoned."""
+    future = Future[Any]()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(request())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return asyncio.wrap_future(future)

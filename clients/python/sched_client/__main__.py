@@ -1,0 +1,45 @@
+"""The command line: ``python -m sched_client worker MODULE:APP``."""
+
+import argparse
+import asyncio
+import logging
+import os
+import socket
+import sys
+
+from .worker import Settings, Worker
+
+#: The nodes' limit for slots, and for prefetch.
+SLOTS_MAX = 1000
+
+
+def parse_settings() -> Settings:
+    verbs = argparse.ArgumentParser(prog="python -m sched_client")
+    parser = verbs.add_subparsers(required=True).add_parser("worker", help="run the jobs of an application until SIGTERM")
+    add = parser.add_argument
+    add("target", metavar="MODULE:APP", help="an App, or a function that returns one")
+    add("--processes", metavar="N", type=int, help="child processes [default: one for each processor]")
+    add("--slots", metavar="N", type=int, help="jobs at once; above --processes, async jobs share processes [default: --processes]")
+    add("--prefetch", metavar="N", type=int, default=0, help="jobs in reserve, for jobs of milliseconds [default: 0]")
+    add("--queue", metavar="NAME", action="append", default=[], help="serve only this queue; may be repeated [default: all of the app]")
+    add("--name", default=f"{socket.gethostname()}-{os.urandom(3).hex()}", help="unique name [default: the host's, with a random suffix]")
+    add("--label", metavar="K=V", action="append", default=[], help="label for the policies require and prefer; may be repeated")
+    add("--grace", metavar="SECONDS", type=float, default=20, help="time for running jobs after SIGTERM [default: 20]")
+    flags = verbs.parse_args()
+    for name, least, most in (("processes", 1, SLOTS_MAX), ("slots", 1, SLOTS_MAX), ("prefetch", 0, SLOTS_MAX), ("grace", 0, 86400)):
+        if (value := getattr(flags, name)) is not None and not least <= value <= most:
+            parser.error(f"--{name}: {value}; expected {least} to {most}")
+    if not all("=" in label for label in flags.label):
+        parser.error("--label: expected K=V")
+    processes = flags.processes or min(getattr(os, "process_cpu_count", os.cpu_count)() or 1, flags.slots or SLOTS_MAX)
+    labels = dict(label.split("=", 1) for label in flags.label)
+    return Settings(flags.target, flags.name, processes, flags.slots or processes, flags.prefetch, flags.queue, labels, flags.grace)
+
+
+async def work(settings: Settings) -> int:
+    return await Worker(settings).run()
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    sys.exit(asyncio.run(work(parse_settings())))
