@@ -1,0 +1,130 @@
+"""The driver for the suite in clients/conformance."""
+
+import ctypes
+import json
+import os
+import sys
+import time
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from sched_client import App, GiveUp, Handle, JobCancelled, JobFailed, Snooze, Stopped, WrongArguments, current
+
+SETTINGS = json.loads(os.environ["CONFORMANCE"])
+FOLDER = Path(SETTINGS["folder"])
+ERRORS = {WrongArguments: "arguments", JobFailed: "failed", JobCancelled: "cancelled", TimeoutError: "timeout"}
+
+app = App(SETTINGS["app"])
+handles: dict[int, Handle[Any]] = {}
+
+
+def record(event: str, tag: str) -> None:
+    with open(FOLDER / "events", "a") as file:
+        file.write(f"{event} {tag}\n")
+
+
+@app.job()
+def echo(value: Any) -> Any:
+    return value
+
+
+@app.job()
+async def add(a: int, b: int) -> int:
+    return a + b
+
+
+@app.job()
+def mark(tag: str) -> str:
+    record("start", tag)
+    return tag
+
+
+@app.job(rate="2/s")
+def limited(tag: str) -> str:
+    return mark(tag)
+
+
+@app.job()
+def hold(tag: str) -> str:
+    print("holding", tag)
+    current().progress(50, "half way")
+    try:
+        record("start", tag)
+        while not (FOLDER / tag).exists():
+            time.sleep(0.02)
+    except Stopped:
+        record("stop", tag)
+        raise
+    return tag
+
+
+@app.job()
+def block(tag: str, seconds: float) -> str:
+    record("start", tag)
+    # One call that holds the interpreter lock, and that no signal interrupts.
+    ctypes.PyDLL(None).system(f"sleep {seconds}".encode())
+    record("end", tag)
+    return tag
+
+
+@app.job(tries=3, retry_delay="200ms")
+def flaky(tag: str, failures: int) -> int:
+    record("start", tag)
+    if (number := current().try_number) <= failures:
+        raise RuntimeError(f"try {number} failed")
+    return number
+
+
+@app.job(tries=3)
+def give_up() -> None:
+    raise GiveUp("no such customer")
+
+
+@app.job(tries=1)
+def snooze() -> list[int]:
+    if current().attempt_number == 1:
+        raise Snooze("300ms")
+    return [current().attempt_number, current().try_number]
+
+
+@app.job(tries=3)
+def unencodable() -> Any:
+    return print
+
+
+for name, schedule in SETTINGS.get("periodic", {}).items():
+    app.job(name=name, **schedule)(lambda: None)
+
+
+def remember(handle: Handle[Any]) -> int:
+    handles[handle.id] = handle
+    return handle.id
+
+
+def answer(request: dict[str, Any]) -> Any:
+    if request["call"] == "result":
+        return handles[request["id"]].result(request["timeout"])
+    if request["call"] == "cancel":
+        return handles[request["id"]].cancel()
+    options = request.get("options", {})
+    if "at" in options:
+        options["at"] = datetime.fromisoformat(options["at"])
+    job = app.jobs[request["job"]].options(**options)
+    if request["call"] == "enqueue":
+        return remember(job.enqueue(**request["args"]))
+    return list(map(remember, app.enqueue_many(job.prepare(**args) for args in request["args"])))
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "worker":
+        os.chdir(Path(__file__).parent)
+        flags = [f"--{name}={SETTINGS[name]}" for name in ("name", "prefetch", "grace") if name in SETTINGS]
+        command = ["-m", "sched_client", "worker", "conformance_driver:app", f"--processes={SETTINGS['slots']}", *flags]
+        os.execv(sys.executable, [sys.executable, *command])
+    for line in sys.stdin:
+        try:
+            reply = {"value": answer(json.loads(line))}
+        except Exception as error:
+            reply = {"error": ERRORS.get(type(error), "other"), "message": str(error)}
+        print(json.dumps(reply), flush=True)
