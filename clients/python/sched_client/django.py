@@ -1,0 +1,303 @@
+"""A backend for Django's Tasks framework. Its worker is ``python -m sched_client worker sched_client.django:app``.
+
+Each task is a job, named after its module and function. Django's ``TaskResult`` has more fields than a run. Those of the call are in the
+job's arguments, and those of its tries in the job's result, which each failed try passes to the next. So no table is needed.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import traceback
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from datetime import datetime
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, cast
+
+import django
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import close_old_connections, reset_queries
+from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus, base, signals, task_backends
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.exceptions import TaskResultDoesNotExist
+from django.utils import timezone
+from django.utils.json import normalize_json
+from django.utils.module_loading import autodiscover_modules
+
+from .app import App
+from .client import Client
+from .context import FailureWithResult, GiveUp, Snooze, Stopped, current
+from .encoding import RESULT_BYTES_MAX, Duration, check_json, to_json
+from .errors import JobCancelled, JobFailed, NotFound
+from .job import Job, JobOptions, offload
+
+if TYPE_CHECKING:
+    DjangoTask = base.Task[Any, Any]
+    Result = TaskResult[Any, Any]
+else:
+    DjangoTask = base.Task
+
+#: The end of a traceback that is kept, so that several fit into a result.
+TRACEBACK_BYTES_MAX = 3000
+_STATUSES = {
+    "PENDING": TaskResultStatus.READY,
+    "ASSIGNED": TaskResultStatus.RUNNING,
+    "RUNNING": TaskResultStatus.RUNNING,
+    "FINISHED": TaskResultStatus.SUCCESSFUL,
+}
+#: Periodic tasks as they were declared, by backend and path.
+_periodic: dict[tuple[str, str], Task] = {}
+#: Django creates a backend for each thread. They share their connections.
+_shared_client = functools.cache(Client)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Task(DjangoTask):
+    """Django's task, with the options of :meth:`App.job`."""
+
+    tries: int = 1
+    retry_delay: Duration | None = None
+    time_limit: Duration | None = None
+    progress_timeout: Duration | None = None
+    rate: str | None = None
+    concurrency: int | None = None
+    cron: str | None = None
+    tz: str | None = None
+    every: Duration | None = None
+    policy: Mapping[str, Any] | None = None
+
+
+class Backend(BaseTaskBackend):
+    """``OPTIONS`` has ``APP``, the application's name, and optionally ``ENDPOINTS``, ``TOKEN`` and ``NAMESPACE``."""
+
+    task_class = Task
+    supports_defer = supports_priority = supports_async_task = supports_get_result = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        options = {key.lower(): tuple(value) if isinstance(value, list) else value for key, value in self.options.items()}
+        if "app" not in options or not options.keys() <= {"app", "endpoints", "token", "namespace"}:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN and NAMESPACE")
+        self.app = _TaskApp(self, str(options.pop("app")), _shared_client(**options) if options else None)
+
+    def validate_task(self, task: DjangoTask) -> None:
+        super().validate_task(task)
+        # Django has no list of tasks, but calls this for each new one.
+        if isinstance(task, Task) and (task.cron or task.every):
+            _periodic.setdefault((self.alias, task.module_path), task)
+
+    def enqueue(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
+        result = self._submit(task, args, kwargs)
+        signals.task_enqueued.send_robust(type(self), task_result=result)
+        return result
+
+    async def aenqueue(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
+        # Django's own version would hold the one thread of all synchronous code while the cluster is down.
+        result = await offload(lambda: self._submit(task, args, kwargs))
+        await signals.task_enqueued.asend_robust(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Result:
+        found = re.fullmatch(r"([1-9][0-9]{0,17}):([1-9][0-9]{0,8})", str(result_id))
+        if not found:
+            raise TaskResultDoesNotExist(result_id)
+        try:
+            stored = self.app.client.get_task(found[1])
+            is_deferred = found[2] == "1" and not stored.runs_created
+            run = None if is_deferred else self.app.client.request("GET", f"/v1/runs/{result_id}")
+        except NotFound:
+            raise TaskResultDoesNotExist(result_id) from None
+        match stored.document:
+            case {"action": {"payload": {"job": str(path), "args": dict(call)}}} if task := _import_task(path):
+                result = self._build_result(task, result_id, call)
+            case _:
+                raise TaskResultDoesNotExist(result_id)
+        _copy_run(result, run or {"state": stored.state if stored.ended_at else "PENDING", "ended_at": stored.ended_at})
+        return result
+
+    async def aget_result(self, result_id: str) -> Result:
+        return await offload(lambda: self.get_result(result_id))
+
+    def _submit(self, task: DjangoTask, args: Any, kwargs: dict[str, Any]) -> Result:
+        self.validate_task(task)
+        job = self.app.build_job(task)
+        call = {
+            "args": normalize_json(args),
+            "kwargs": normalize_json(kwargs),
+            "using": {"priority": task.priority, "queue_name": task.queue_name},
+            "enqueued_at": _to_aware(timezone.now()).isoformat(),
+        }
+        if task.run_after:
+            job = job.options(at=_to_aware(task.run_after))
+            call["run_after"] = _to_aware(task.run_after).isoformat()
+        result = self._build_result(task, "", call)
+        _update(result, id=f"{job.enqueue(**call).id}:1")
+        return result
+
+    def _build_result(self, task: DjangoTask, id: str, call: Mapping[str, Any]) -> Result:
+        return TaskResult(
+            task=replace(task, backend=self.alias, run_after=_parse_time(call.get("run_after")), **call.get("using", {})),
+            id=id,
+            status=TaskResultStatus.READY,
+            enqueued_at=_parse_time(call.get("enqueued_at")),
+            started_at=None,
+            last_attempted_at=None,
+            finished_at=None,
+            args=call.get("args", []),
+            kwargs=call.get("kwargs", {}),
+            backend=self.alias,
+            errors=[],
+            worker_ids=[],
+        )
+
+    def _execute(self, task: DjangoTask, call: Mapping[str, Any]) -> dict[str, Any]:
+        """Runs one try, and returns the job's result."""
+        context, now = current(), timezone.now()
+        result = self._build_result(task, context.run, call)
+        _update(result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
+        _restore(result, context.last_result)
+        result.worker_ids.extend([""] * (context.attempt_number - 1) + [context.worker])
+        signals.task_started.send_robust(type(self), task_result=result)
+        has_returned = False
+        try:
+            value = task.call(*([TaskContext(task_result=result)] if task.takes_context else []), *result.args, **result.kwargs)
+            has_returned = True
+            state = _save(result, normalize_json(value))
+        except (Snooze, Stopped):
+            raise
+        except BaseException as error:
+            result.errors.append(_to_task_error(type(error), traceback.format_exc()))
+            if has_returned or isinstance(error, GiveUp) or context.try_number >= getattr(task, "tries", 1):
+                self._finish(result, TaskResultStatus.FAILED, None)
+            raise FailureWithResult(_save(result, None)) from (GiveUp(f"result: {error}") if has_returned else error)
+        self._finish(result, TaskResultStatus.SUCCESSFUL, state["value"])
+        return state
+
+    def _finish(self, result: Result, status: TaskResultStatus, value: Any) -> None:
+        _update(result, status=status, finished_at=timezone.now(), _return_value=value)
+        signals.task_finished.send_robust(type(self), task_result=result)
+
+
+class _TaskApp(App):
+    """The jobs of a backend. It imports a task when the first call arrives."""
+
+    def __init__(self, backend: Backend, name: str, client: Client | None) -> None:
+        super().__init__(name, client)
+        self._tasks = backend
+
+    def build_job(self, task: DjangoTask) -> Job[..., Any, Any]:
+        def run(**call: Any) -> Any:
+            # As around a request.
+            reset_queries()
+            close_old_connections()
+            try:
+                return self._tasks._execute(task, call)
+            finally:
+                close_old_connections()
+
+        options = {name: value for name in JobOptions.__annotations__ if (value := getattr(task, name, None)) is not None}
+        options.update(name=task.module_path, queue=self._queue(task.queue_name), priority=int(task.priority))
+        options.setdefault("tries", 1)
+        if "cron" in options:
+            options.setdefault("tz", settings.TIME_ZONE)
+        return Job(self, run, cast(JobOptions, options))
+
+    def _find_job(self, name: str) -> Job[..., Any, Any] | None:
+        if name not in self.jobs and (task := _import_task(name)):
+            self.jobs[name] = self.build_job(task)
+        return self.jobs.get(name)
+
+    def _queue(self, name: str) -> str:
+        return self.name if name == DEFAULT_TASK_QUEUE_NAME else f"{self.name}.{name}"
+
+    def _queues(self) -> set[str]:
+        return set(map(self._queue, self._tasks.queues)) | super()._queues()
+
+
+def app(alias: str = "default") -> App:
+    """Sets Django up, imports the module ``tasks`` of each installed application, and returns the jobs of a backend."""
+    django.setup()
+    autodiscover_modules("tasks")
+    backend = task_backends[alias]
+    if not isinstance(backend, Backend):
+        raise ImproperlyConfigured(f"TASKS[{alias!r}]['BACKEND']: expected sched_client.django.Backend")
+    backend.app.jobs.update({path: backend.app.build_job(task) for (owner, path), task in _periodic.items() if owner == alias})
+    return backend.app
+
+
+def _import_task(path: str) -> DjangoTask | None:
+    module, _, name = path.rpartition(".")
+    # The import of a `__main__` would run a program.
+    if not all(part.isidentifier() and part != "__main__" for part in module.split(".")):
+        return None
+    try:
+        found = getattr(import_module(module), name, None)
+    except ModuleNotFoundError as error:
+        # A missing dependency of the module is an error, not an unknown task.
+        if not path.startswith(f"{error.name}."):
+            raise
+        return None
+    return found if isinstance(found, base.Task) else None
+
+
+def _save(result: Result, value: Any) -> dict[str, Any]:
+    """Returns the job's result, without the oldest errors if it is too large."""
+    errors = [asdict(error) for error in result.errors]
+    started_at = _to_aware(result.started_at or timezone.now()).isoformat()
+    state = {"value": value, "errors": errors, "started_at": started_at, "attempts": result.attempts}
+    check_json(state)
+    while len(to_json(state)) > RESULT_BYTES_MAX:
+        if not errors:
+            raise ValueError(f"the return value has more than {RESULT_BYTES_MAX // 1024} KiB")
+        del errors[0]
+    return state
+
+
+def _restore(result: Result, state: Mapping[str, Any] | None) -> None:
+    if state:
+        errors = [base.TaskError(**error) for error in state["errors"]]
+        _update(result, errors=errors, started_at=_parse_time(state["started_at"]), _return_value=state["value"])
+
+
+def _copy_run(result: Result, run: Mapping[str, Any]) -> None:
+    status, state = _STATUSES.get(run["state"], TaskResultStatus.FAILED), run.get("result") or {}
+    workers = [attempt["worker"] for attempt in run.get("attempt_list", [])]
+    # Nodes keep only the newest attempts.
+    result.worker_ids.extend([""] * (run.get("attempts", 0) - len(workers)) + workers)
+    started_at = _parse_time(run.get("started_at") or run.get("assigned_at"))
+    _update(result, status=status, started_at=started_at)
+    _restore(result, state)
+    _update(
+        result,
+        enqueued_at=result.enqueued_at or _parse_time(run.get("scheduled_at")),
+        last_attempted_at=max(filter(None, (started_at, result.started_at)), default=None),
+        finished_at=_parse_time(run.get("ended_at")) if result.is_finished else None,
+    )
+    if run["state"] == "TERMINATED":
+        result.errors.append(_to_task_error(JobCancelled, "the task was cancelled"))
+    elif status == TaskResultStatus.FAILED and state.get("attempts") != result.attempts:
+        result.errors.append(_to_task_error(JobFailed, run.get("reason") or run["state"]))
+
+
+def _to_task_error(kind: type, text: str) -> base.TaskError:
+    text = text.encode(errors="backslashreplace")[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
+    return base.TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text)
+
+
+def _update(result: Result, **fields: Any) -> None:
+    # The class is frozen. Django's own backends do the same.
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def _to_aware(time: datetime) -> datetime:
+    return time if timezone.is_aware(time) else timezone.make_aware(time, timezone.get_default_timezone())
+
+
+def _parse_time(text: str | None) -> datetime | None:
+    if text is None:
+        return None
+    time = datetime.fromisoformat(text)
+    return time if settings.USE_TZ else timezone.make_naive(time, timezone.get_default_timezone())

@@ -1,0 +1,64 @@
+import os
+import sys
+import time
+from datetime import date
+
+from django.tasks import signals, task
+
+from sched_client import GiveUp
+from sched_client.django import Backend
+
+
+@task
+def echo(*args, **kwargs):
+    return args, kwargs
+
+
+@task
+async def double(number):
+    return 2 * number
+
+
+@task
+def wait_for(file):
+    while not os.path.exists(file):
+        time.sleep(0.02)
+
+
+@task(takes_context=True, tries=12, retry_delay="10ms", policy={"retry_factor": 1})
+def flaky(context, failures, padding=0):
+    if context.attempt <= failures:
+        raise KeyError(f"{'x' * padding} try {context.attempt}")
+    return context.attempt, len(context.task_result.errors), context.task_result.id
+
+
+@task(tries=2, retry_delay="1h")
+def fail(how):
+    if how == "give up":
+        raise GiveUp
+    return {"date": date.today(), "large": "x" * 20_000}[how]
+
+
+@task
+def leave(is_crash):
+    (os._exit if is_crash else sys.exit)(3)
+
+
+@task(policy={"delivery": "at-most-once"})
+def kill_worker():
+    os.kill(os.getppid(), 9)
+    time.sleep(600)
+
+
+@task(cron="0 3 * * *")
+def nightly():
+    return "done"
+
+
+def print_and_raise(task_result, **_):
+    print(f"\nsignal {task_result.status} {task_result.attempts}")
+    raise RuntimeError("a faulty receiver")
+
+
+for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+    signal.connect(print_and_raise, sender=Backend)

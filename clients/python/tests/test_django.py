@@ -1,0 +1,181 @@
+"""Django's contract for a backend of tasks, with a real node and worker. examples/django tests transactions."""
+
+import asyncio
+import os
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
+from uuid import uuid4
+
+import django
+import pytest
+from clusters import SOON, Cluster, eventually
+from django.core.exceptions import ImproperlyConfigured
+from django.tasks import TaskResult, default_task_backend, task
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
+from django.test import override_settings
+from django.utils.translation import gettext_lazy
+
+from sched_client import Client, GiveUp, JobCancelled, JobFailed, testing
+from sched_client.django import Backend
+
+SETTINGS = "DJANGO_SETTINGS_MODULE", "django_site.settings"
+with pytest.MonkeyPatch.context() as during_import:
+    during_import.setenv(*SETTINGS)
+    django.setup()
+    from django_site import tasks
+
+
+@pytest.fixture(scope="module", autouse=True)
+def worker(cluster: Cluster, client: Client) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as environment:
+        environment.setenv(*SETTINGS)
+        environment.setenv("SCHED_TOKEN", cluster.create_token(f"site-{os.urandom(4).hex()}", "app"))
+        with testing.worker("sched_client.django:app"):
+            yield
+
+
+def ended(result: TaskResult) -> TaskResult:
+    eventually("its end", lambda: result.refresh() or result.is_finished)
+    return result
+
+
+def test_a_task_is_ready_then_running_then_successful(tmp_path: Path) -> None:
+    result = tasks.wait_for.enqueue(str(tmp_path / "go"))
+    assert (result.status, result.attempts, type(result.id)) == ("READY", 0, str)
+    eventually("its start", lambda: result.refresh() or result.status == "RUNNING")
+    assert result.attempts == 1 and result.started_at and not result.finished_at
+    (tmp_path / "go").touch()
+    assert (ended(result).status, result.return_value, result.errors) == ("SUCCESSFUL", None, [])
+    assert result.enqueued_at <= result.started_at <= result.last_attempted_at <= result.finished_at
+    assert result.worker_ids[0].startswith("test-")
+
+
+def test_arguments_and_return_values_are_normalized() -> None:
+    result = tasks.echo.get_result(ended(tasks.echo.enqueue((1, 2), range(2), using=b"text")).id)
+    assert result.return_value == [result.args, result.kwargs] == [[[1, 2], [0, 1]], {"using": "text"}]
+
+
+def test_arguments_that_are_not_json_store_nothing(client: Client) -> None:
+    def next_id() -> int:
+        return client.enqueue({"action": {"sample": "ok"}}).id
+
+    eventually("the periodic task has its id", lambda: client.get_task("site.django_site.tasks.nightly"))
+    before = next_id()
+    for value in (datetime.now(UTC), uuid4(), Decimal(1), {1}, gettext_lazy("text")):
+        with pytest.raises(TypeError):
+            tasks.echo.enqueue(value)
+    assert next_id() == before + 1
+
+
+def test_coroutines_enqueue_run_and_fetch() -> None:
+    result = ended(asyncio.run(tasks.double.aenqueue(21)))
+    assert asyncio.run(tasks.double.aget_result(result.id)).return_value == 42
+
+
+def test_each_try_adds_a_worker_and_each_failure_an_error() -> None:
+    result = ended(tasks.flaky.enqueue(2))
+    assert result.return_value == [3, 2, result.id] and result.attempts == 3
+    assert [error.traceback.splitlines()[-1] for error in result.errors] == ["KeyError: ' try 1'", "KeyError: ' try 2'"]
+    assert result.started_at < result.last_attempted_at
+
+
+def test_the_newest_of_many_long_errors_are_kept() -> None:
+    result = ended(tasks.flaky.enqueue(12, padding=5000))
+    assert (result.status, result.attempts) == ("FAILED", 12) and result.errors[-1].traceback.endswith("try 12'\n")
+
+
+def test_the_wait_for_a_retry_is_ready() -> None:
+    result = tasks.fail.enqueue("raise")
+    eventually("its failure", lambda: result.refresh() or result.errors)
+    assert (result.status, result.attempts, result.finished_at) == ("READY", 1, None)
+
+
+@pytest.mark.parametrize(
+    ("name", "argument", "error"),
+    [
+        ("fail", "date", TypeError),
+        ("fail", "large", ValueError),
+        ("fail", "give up", GiveUp),
+        ("leave", 0, SystemExit),
+        ("leave", 1, JobFailed),
+    ],
+)
+def test_a_failure_has_a_class_and_a_traceback(name: str, argument: object, error: type) -> None:
+    result = ended(getattr(tasks, name).enqueue(argument))
+    (found,) = result.errors
+    assert (result.status, found.exception_class) == ("FAILED", error)
+    assert ("exited with code 3" if error is JobFailed else "Traceback") in found.traceback
+
+
+def test_higher_priorities_start_first_and_a_deferred_task_does_not_overtake(tmp_path: Path) -> None:
+    blocker = tasks.wait_for.enqueue(str(tmp_path / "go"))
+    eventually("its start", lambda: blocker.refresh() or blocker.status == "RUNNING")
+    low, older = tasks.echo.using(priority=-100).enqueue(), tasks.echo.enqueue()
+    deferred, high = tasks.echo.using(run_after=datetime.now(UTC)).enqueue(), tasks.echo.using(priority=100.0).enqueue()
+    eventually("it is due", lambda: Client().request("GET", f"/v1/runs/{deferred.id}"))
+    (tmp_path / "go").touch()
+    starts = [ended(result).started_at for result in (high, older, deferred, low)]
+    assert starts == sorted(starts)
+
+
+def test_a_deferred_task_keeps_the_options_of_its_call_and_fails_if_cancelled(client: Client) -> None:
+    call = tasks.echo.using(priority=7, queue_name="mail", run_after=datetime.now(UTC) + timedelta(days=1))
+    result = tasks.echo.get_result(call.enqueue().id)
+    assert (result.task, result.status) == (call, "READY")
+    client.dequeue(result.id.partition(":")[0])
+    assert ended(result).status == "FAILED" and result.errors[0].exception_class is JobCancelled
+
+
+@pytest.mark.parametrize("zone", [UTC, None])
+def test_a_past_time_runs_at_once_in_another_queue(zone: object) -> None:
+    with override_settings(USE_TZ=zone is not None):
+        call = tasks.echo.using(queue_name="mail", run_after=datetime(2020, 1, 1, tzinfo=zone))
+        result = call.get_result(ended(call.enqueue()).id)
+        assert (result.status, result.task, result.finished_at.tzinfo) == ("SUCCESSFUL", call, zone)
+
+
+def test_wrong_options_are_refused() -> None:
+    for options in ({"priority": 101}, {"priority": 0.5}, {"queue_name": "other"}, {"run_after": datetime(2030, 1, 1)}):
+        with pytest.raises(InvalidTask):
+            tasks.echo.using(**options)
+    with pytest.raises(AttributeError):
+        tasks.echo.using(run_after=timedelta(1))
+    with pytest.raises(TypeError, match="retries"):
+        task(retries=3)(tasks.echo.func)
+    with pytest.raises(InvalidTask, match="Queue 'default'"):
+        Backend("other", {"QUEUES": ["mail"], "OPTIONS": {"APP": "site"}}).enqueue(tasks.echo, [], {})
+    with pytest.raises(ImproperlyConfigured, match="expected APP"):
+        Backend("other", {})
+
+
+def test_unknown_malformed_and_foreign_ids_do_not_exist(client: Client) -> None:
+    known = tasks.echo.enqueue().id
+    jobs = (None, "add", "os.system", "nowhere.f", "unittest.__main__.main")
+    foreign = [client.enqueue({"action": {"queue": "other", "payload": {"job": job, "args": {}}}}).id for job in jobs]
+    for id in ("", "x", "../status", "9" * 30 + ":1", "999999:1", known + "0", None, *(f"{id}:1" for id in foreign)):
+        with pytest.raises(TaskResultDoesNotExist):
+            default_task_backend.get_result(id)
+    with pytest.raises(TaskResultMismatch):
+        tasks.double.get_result(known)
+
+
+def test_signals_come_from_the_class_and_a_faulty_receiver_changes_nothing(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    for result, status in ((tasks.echo.enqueue(), "SUCCESSFUL"), (asyncio.run(tasks.leave.aenqueue(False)), "FAILED")):
+        assert ended(result).status == status
+        assert re.findall("(?m)^signal (.*)", client.wait(result.id, SOON).output_tail) == ["RUNNING 1", f"{status} 1"]
+    assert capsys.readouterr().out.count("signal READY 0") == 2
+
+
+def test_a_periodic_task_has_the_zone_of_the_settings_and_results(client: Client) -> None:
+    stored = eventually("its task", lambda: client.get_task("site.django_site.tasks.nightly"))
+    assert stored.time_zone == "Europe/Zurich"
+    assert ended(tasks.nightly.get_result(client.run_task(stored.id))).return_value == "done"
+
+
+def test_a_lost_run_is_failed() -> None:
+    with testing.node() as client, testing.worker("sched_client.django:app"):
+        result = ended(tasks.kill_worker.enqueue())
+        assert (result.status, client.request("GET", f"/v1/runs/{result.id}")["state"]) == ("FAILED", "LOST")
