@@ -1,0 +1,1 @@
+pytest_plugins = ["sched_client.pytest_plugin"]
