@@ -1,48 +1,75 @@
-"""What is packed is what is in the repository, and what its README shows works."""
-
-from __future__ import annotations
+"""The package can be published, and its README works as printed."""
 
 import doctest
+import os
+import re
 import subprocess
 import sys
-import zipfile
+import tomllib
 from pathlib import Path
 
 import pytest
-from conftest import Cluster
+from clusters import BINARIES, REPOSITORY
 
-from generate import FILES, HERE, PACKAGE, compile_protos
+from sched_client import Client, tasks, testing
 
-
-def test_the_messages_are_those_of_the_proto_files(tmp_path: Path) -> None:
-    compile_protos(f"--python_out={tmp_path}", f"--pyi_out={tmp_path}")
-    written = sorted((tmp_path / PACKAGE).iterdir())
-    assert len(written) == 2 * len(FILES)
-    for file in written:
-        found = HERE / PACKAGE / file.name
-        assert found.read_bytes() == file.read_bytes(), f"{found} is old: run {HERE / 'generate.py'}"
+PACKAGE = REPOSITORY / "clients/python"
+TOOLS = REPOSITORY / ".tools"
 
 
-def test_a_wheel_holds_everything(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation", "--wheel-dir", str(tmp_path), "."]
-    subprocess.run(command, cwd=HERE, check=True, timeout=300)
-    (wheel,) = tmp_path.glob("*.whl")
-    names = zipfile.ZipFile(wheel).namelist()
-    modules = [f"sched_client/{name}" for name in ("client.py", "worker.py", "access.py", "tasks.py", "errors.py", "py.typed")]
-    messages = [f"sched_client/_proto/{name}_pb2.{kind}" for name in ("task", "scheduler", "worker", "access") for kind in ("py", "pyi")]
-    assert set(modules + messages) <= set(names)
-    assert not [name for name in names if name.startswith("tests")]
+def blocks(language: str, page: Path = PACKAGE / "README.md") -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL)
 
 
-@pytest.mark.parametrize("file", ["README.md"])
-def test_examples_in_docs_run(file: str, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SCHED_ENDPOINT", cluster.endpoints)
-    result = doctest.testfile(str(HERE / file), module_relative=False, optionflags=doctest.ELLIPSIS)
+def run(*command: object, cwd: Path = PACKAGE, env: dict[str, str] | None = None) -> str:
+    done = subprocess.run(list(map(str, command)), cwd=cwd, env=env, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(("version", "form"), [("3.11", "sdist"), ("3.15", "wheel")])
+def test_the_first_job_runs_from_an_empty_folder_without_a_compiler(tmp_path: Path, version: str, form: str) -> None:
+    run(sys.executable, "-m", "build", "--no-isolation", f"--{form}", "--outdir", tmp_path / "dist")
+    run(TOOLS / f"conda/python{version}/bin/python", "-m", "venv", tmp_path / "venv")
+    code, commands = blocks("python")[0], blocks("sh")[0]
+    assert len(code.splitlines()) <= 10 and len(commands.splitlines()) == 2
+    (folder := tmp_path / "empty").mkdir()
+    (folder / "jobs.py").write_text(code)
+    # The oldest Python gets the oldest Pydantic.
+    pip = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": f"{tmp_path}/dist {TOOLS}/python/wheels/{version}", "PIP_NO_CACHE_DIR": "1"}
+    printed = run("/bin/sh", "-ec", commands, cwd=folder, env={"PATH": f"{tmp_path}/venv/bin:{BINARIES}", **pip})
+    assert printed.endswith("\n5\n")
+    for file in ("sched_client/py.typed", "sched_client-*/licenses/LICENSE"):
+        assert list(tmp_path.glob(f"venv/lib/*/site-packages/{file}"))
+
+
+def test_the_version_is_that_of_the_nodes() -> None:
+    ours, theirs = (tomllib.loads(file.read_text()) for file in (PACKAGE / "pyproject.toml", REPOSITORY / "Cargo.toml"))
+    assert ours["project"]["version"] == theirs["workspace"]["package"]["version"]
+
+
+def test_the_jobs_of_the_readme_run(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, jobs, *uses = (block for block in blocks("python") if not block.startswith(">>>"))
+    (tmp_path / "jobs.py").write_text(jobs)
+    monkeypatch.chdir(tmp_path)
+    with testing.worker(*blocks("sh")[1].removeprefix("python -m sched_client worker").split()):
+        run(sys.executable, "-c", "\n".join(["from jobs import *", *uses]), cwd=tmp_path)
+
+
+def test_the_session_of_indico_works_as_printed(client: Client) -> None:
+    result = doctest.testfile(str(PACKAGE / "README.md"), module_relative=False, optionflags=doctest.ELLIPSIS)
     assert result.failed == 0 and result.attempted > 10
+    assert doctest.testmod(tasks).failed == 0
 
 
-def test_the_docstrings_work() -> None:
-    from sched_client import client, tasks
+def test_mypy_accepts_the_package_and_finds_wrong_calls() -> None:
+    run(
+        sys.executable, "-m", "mypy", "--strict", "--python-version=3.12", "--cache-dir", os.devnull, "sched_client", "tests/typed_calls.py"
+    )
 
-    for module in (client, tasks):
-        assert doctest.testmod(module, optionflags=doctest.ELLIPSIS).failed == 0
+
+@pytest.mark.parametrize("name", ["django", "fastapi"])
+def test_the_code_in_the_book_is_that_of_the_examples(name: str) -> None:
+    code = "".join(file.read_text() for file in (REPOSITORY / "examples" / name).rglob("*.py"))
+    shown = blocks("python", REPOSITORY / f"docs/{name}.md")
+    assert shown and [block for block in shown if block not in code] == []
