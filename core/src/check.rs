@@ -15,11 +15,12 @@ use crate::ids::{RunId, TaskId};
 use crate::minute::MinuteTotals;
 use crate::outcomes::OutcomeRecord;
 use crate::problem::{Problem, ProblemKind};
+use crate::rate::StartLog;
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, Session};
 use crate::tables::{
     Change, GroupCapacity, Key, SchedulerMetadata, Table, TaskList, View, decode_absent_of_token, decode_calendar,
-    decode_minute, decode_record, decode_run, decode_session, decode_task, decode_u64, read_record,
+    decode_minute, decode_record, decode_run, decode_session, decode_start_log, decode_task, decode_u64, read_record,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,9 @@ struct State {
     /// By encoded key.
     absent: BTreeMap<Vec<u8>, AbsentWorker>,
     groups: BTreeMap<Vec<u8>, GroupCapacity>,
+    /// Keys of the start logs, with the keys of their expiries.
+    start_logs: BTreeMap<Vec<u8>, Vec<u8>>,
+    unique_tasks: BTreeMap<Vec<u8>, Vec<TaskId>>,
     /// Namespaces and names.
     calendars: BTreeSet<(String, String)>,
     calendar_counts: BTreeMap<Vec<u8>, u64>,
@@ -116,7 +120,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 28] = [
+const INVARIANTS: [Invariant; 30] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
@@ -137,6 +141,8 @@ const INVARIANTS: [Invariant; 28] = [
     revisions_belong_to_a_task,
     names_belong_to_one_task,
     group_counters_match_runs,
+    start_logs_expire,
+    successors_wait_for_their_predecessors,
     parents_list_waiting_tasks,
     needs_are_indexed_and_hold_runs_back,
     tasks_list_the_runs_to_follow,
@@ -249,6 +255,7 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
                         | RunState::Deferred
                         | RunState::Blocked
                         | RunState::Paused
+                        | RunState::Successor
                         | RunState::Absent { .. }
                         | RunState::Needing { .. }
                 )
@@ -568,30 +575,38 @@ fn spool_has_no_gaps(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// A name belongs to exactly one task that is not terminated.
+/// A name belongs to exactly one task that is not terminated. Unique tasks may have passed theirs on.
 fn names_belong_to_one_task(state: &State, findings: &mut Vec<String>) {
-    let mut expected = BTreeSet::new();
+    let (mut expected, mut optional) = (BTreeSet::new(), BTreeSet::new());
     for (id, task) in &state.tasks {
         let terminated = state.statuses.get(id).is_some_and(|s| s.state == TaskState::Terminated);
         if let Some(name) = task.spec.name.as_deref().filter(|_| !terminated) {
             let key = Key::Name(&task.spec.namespace, name);
-            if !expected.insert(key.encode()) {
+            if task.spec.policy.get("if_exists").is_some() {
+                optional.insert(key.encode());
+            } else if !expected.insert(key.encode()) {
                 findings.push(format!("name {name:?} belongs to two tasks, one of them {id}"));
             }
         }
     }
+    expected.extend(optional.intersection(state.index(Table::Names)).cloned());
     if state.index(Table::Names) != &expected {
         findings.push("the table of names differs from the names of the tasks".to_owned());
     }
 }
 
-/// A group's counters match its runs. Runs are blocked only while others use the group's capacity.
+/// A group's counters match its runs. Runs are blocked only while others use the group's capacity, or one of them has a timer.
 fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Vec<u8>, GroupCapacity> = BTreeMap::new();
+    let mut timed = BTreeSet::new();
     for run in state.runs.values() {
         let Some(group) = &run.policy.group else { continue };
         let key = Key::Group(&run.namespace, &group.name).encode();
+        if run.state == RunState::Blocked && run.rate_timer.is_some() {
+            timed.insert(key.clone());
+        }
         let room = expected.entry(key).or_default();
+        room.reserved += u64::from(run.reserves_start());
         room.taken += u64::from(run.uses_capacity());
         room.blocked += u64::from(run.state == RunState::Blocked);
     }
@@ -600,10 +615,42 @@ fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
         findings.push(format!("groups count {:?}, expected {expected:?}", state.groups));
     }
     for (key, room) in &state.groups {
-        if room.taken == 0 && room.blocked > 0 {
+        if room.taken == 0 && room.blocked > 0 && !timed.contains(key) {
             findings.push(format!(
                 "{} runs are blocked by group {key:02x?}, which is empty",
                 room.blocked
+            ));
+        }
+    }
+}
+
+/// Each start log is in the index of expiries, once.
+fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
+    let (from, to) = Key::start_log_expiries_range_until(crate::Timestamp::MAX);
+    let expected: BTreeSet<_> = state.start_logs.values().collect();
+    if !state.index(Table::Groups).range(from..to).eq(expected) {
+        findings.push("the expiries of start logs differ from the logs".to_owned());
+    }
+}
+
+/// A name lists one or two unique tasks that have not ended. The second has not started, and only its runs wait as successors.
+fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<String>) {
+    for tasks in state.unique_tasks.values() {
+        let is_unfinished = |id| state.statuses.get(id).is_some_and(TaskStatus::is_unfinished_unique);
+        if !matches!(tasks.len(), 1 | 2) || !tasks.iter().all(is_unfinished) {
+            findings.push(format!("a name lists the unique tasks {tasks:?}"));
+        }
+    }
+    let successors: BTreeSet<_> = state.unique_tasks.values().filter_map(|tasks| tasks.get(1)).collect();
+    for (id, run) in &state.runs {
+        let fits = match successors.contains(&id.task) {
+            true => !run.has_started() && !matches!(run.state, RunState::Ready | RunState::Blocked),
+            false => run.state != RunState::Successor,
+        };
+        if !fits {
+            findings.push(format!(
+                "run {id} is {:?}, and the successors are {successors:?}",
+                run.state
             ));
         }
     }
@@ -809,6 +856,17 @@ impl State {
                 let room = decode_record(table, key, Kind::GroupCapacity, value)?;
                 self.groups.insert(key.to_vec(), room);
             }
+            Table::Groups if is_in_key_range(key, Key::unique_tasks_range()) => {
+                let tasks = decode_record(table, key, Kind::UniqueTasks, value)?;
+                self.unique_tasks.insert(key.to_vec(), tasks);
+            }
+            Table::Groups => {
+                if let Some((namespace, group)) = decode_start_log(key) {
+                    let log: StartLog = decode_record(table, key, Kind::StartLog, value)?;
+                    let expiry = Key::StartLogExpiry(log.expires_at(), namespace, group);
+                    self.start_logs.insert(key.to_vec(), expiry.encode());
+                }
+            }
             Table::Calendars => {
                 if let Some((namespace, name)) = decode_calendar(key) {
                     let calendar: Calendar = decode_record(table, key, Kind::Calendar, value)?;
@@ -849,7 +907,11 @@ impl State {
             Table::Spool => at.remove(&mut self.spool, decode_u64)?,
             Table::Sessions if decode_session(key).is_some() => at.remove(&mut self.sessions, decode_session)?,
             Table::Sessions => drop(self.absent.remove(key)),
-            Table::Groups => drop(self.groups.remove(key)),
+            Table::Groups => {
+                self.groups.remove(key);
+                self.start_logs.remove(key);
+                self.unique_tasks.remove(key);
+            }
             Table::Calendars => {
                 if let Some((namespace, name)) = decode_calendar(key) {
                     self.calendars.remove(&(namespace.to_owned(), name.to_owned()));

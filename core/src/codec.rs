@@ -104,6 +104,10 @@ pub enum Kind {
     JournalBlock = 48,
     /// [`crate::access::Provider`].
     Provider = 53,
+    /// [`crate::rate::StartLog`].
+    StartLog = 54,
+    /// Ids of the unique tasks with one name that have not ended.
+    UniqueTasks = 55,
 }
 
 /// Decoding error.

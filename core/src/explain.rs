@@ -8,6 +8,7 @@ use crate::error::StorageFault;
 use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
+use crate::rate::StartLog;
 use crate::run::{AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
@@ -442,6 +443,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             lines.push("It waits for its turn in the backfill. Regular runs go first.".to_owned());
         }
         RunState::Deferred => lines.push("It waits for another run of its task.".to_owned()),
+        RunState::Successor => lines.push("It waits for the end of an earlier task with the same name.".to_owned()),
         RunState::Needing { .. } => {}
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
@@ -682,6 +684,19 @@ fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFau
     };
     let key = Key::Group(&run.namespace, &group.name);
     let room: GroupCapacity = read_record(view, &key, Kind::GroupCapacity)?.unwrap_or_default();
+    if let Some((name, rate)) = run.rate().filter(|_| room.taken < u64::from(group.limit)) {
+        let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+        let log: Option<StartLog> = read_record(view, &Key::StartLog(&run.namespace, name), Kind::StartLog)?;
+        return Ok(
+            match log.and_then(|log| log.held_until()).filter(|until| *until > meta.now) {
+                Some(until) => format!("It waits with its group {name:?} until {until}, because of a Retry-After."),
+                None => format!(
+                    "It waits for the rate of group {name:?}: {rate}, ready for a worker {}, waiting {}.",
+                    room.reserved, room.blocked
+                ),
+            },
+        );
+    }
     let (from, to) = Key::blocked_runs_range(&run.namespace, &group.name);
     let first = view.scan(Table::Groups, &from, &to, 1)?.pop();
     let behind = match first.and_then(|(key, _)| crate::tables::decode_run(&key)) {

@@ -4,6 +4,7 @@ use crate::children::{Child, Children};
 use crate::hash::Fnv;
 use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId, TaskId};
 use crate::limits;
+use crate::rate::Rate;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -86,7 +87,7 @@ pub enum RunState {
     Failed,
     /// Cancelled.
     Terminated,
-    /// Due, but waits for group capacity.
+    /// Due, but waits for the capacity or the rate of its group.
     Blocked,
     /// Due, but its task is paused.
     Paused,
@@ -102,6 +103,8 @@ pub enum RunState {
         /// End of the wait.
         until: Timestamp,
     },
+    /// Due, but an earlier unique task with the same name has not ended.
+    Successor,
 }
 
 impl RunState {
@@ -113,6 +116,7 @@ impl RunState {
             | RunState::Deferred
             | RunState::Blocked
             | RunState::Paused
+            | RunState::Successor
             | RunState::Needing { .. }
             | RunState::Absent { .. } => "PENDING",
             RunState::Assigned { .. } => "ASSIGNED",
@@ -409,6 +413,8 @@ pub struct Run {
     pub time_before_jitter: Option<Timestamp>,
     /// Whether the run of a backfill was LOST before its delay, and must wait for its task's turn afterwards.
     pub has_lost_turn: bool,
+    /// When the rate allows the next start, if the run was the first blocked one of its group. It counts only while the run is blocked.
+    pub rate_timer: Option<Timestamp>,
 }
 
 impl Run {
@@ -451,6 +457,7 @@ impl Run {
             needs: Vec::new(),
             time_before_jitter: None,
             has_lost_turn: false,
+            rate_timer: None,
         }
     }
 
@@ -478,10 +485,22 @@ impl Run {
         self.state.uses_capacity() && !self.has_left_group
     }
 
-    /// Whether the run belongs to a group, and needs a worker with certain labels or a queue.
+    /// Returns the name of its group and its rate, if it has one.
+    pub fn rate(&self) -> Option<(&str, Rate)> {
+        Some((&self.policy.group.as_ref()?.name, self.policy.rate?))
+    }
+
+    /// Whether the run has reserved one of the starts that its rate allows.
+    pub fn reserves_start(&self) -> bool {
+        self.state == RunState::Ready && self.policy.rate.is_some()
+    }
+
+    /// Whether the run leaves its group while no worker has its labels or its queue. One with a rate stays: the first worker would
+    /// otherwise find the whole backlog ready.
     pub fn is_selective_in_group(&self) -> bool {
         let is_selective = self.queue.is_some() || !self.policy.placement.require.is_empty();
-        is_selective && self.policy.group.is_some() && self.child.is_none() && !self.is_parent()
+        let has_only_limit = self.policy.group.is_some() && self.policy.rate.is_none();
+        is_selective && has_only_limit && self.child.is_none() && !self.is_parent()
     }
 
     /// Returns the run that it follows.
@@ -508,10 +527,12 @@ impl Run {
         }
     }
 
-    /// Whether the run waits for a delay that began after `now`, because the cluster's time was set back since.
+    /// Whether the run waits for a delay that began after `now`, because the cluster's time was set back since. A timer
+    /// of a rate may be such a delay.
     pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
         let last = self.attempts.last();
         matches!(self.state, RunState::Delayed { .. }) && last.is_some_and(|attempt| attempt.assigned_at > now)
+            || self.state == RunState::Blocked && self.rate_timer.is_some()
     }
 
     /// Whether the run may wait at a worker that has no free slot.

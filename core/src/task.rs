@@ -19,7 +19,8 @@ pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, Run
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
 pub use status::{CurrentRun, Pause, RetentionCursor, RunOutcome};
 
-use crate::ids::TaskId;
+use crate::hash::splitmix64_finalize;
+use crate::ids::{RunId, TaskId};
 use crate::schedule::{Bounds, RequiredOutcome, Schedule};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -32,7 +33,7 @@ use std::ops::Range;
 pub struct TaskSpec {
     /// Scope of names, groups and limits.
     pub namespace: String,
-    /// Unique in the namespace while the task is not terminated.
+    /// Unique in the namespace while the task is not terminated; but see [`IfExists`].
     pub name: Option<String>,
     /// Free `key=value` pairs to select by.
     pub labels: BTreeMap<String, String>,
@@ -152,6 +153,15 @@ pub enum OverlapPolicy {
     Replace,
 }
 
+/// Handling of a new task while another one with its name has not started. A task with this policy is called *unique*.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum IfExists {
+    /// The waiting task stays as it is.
+    Keep,
+    /// The waiting task gets the new definition and time.
+    Replace,
+}
+
 /// How often and how fast a failed run is tried again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RetryPolicy {
@@ -181,12 +191,19 @@ impl Default for RetryPolicy {
 
 impl RetryPolicy {
     /// Returns the delay after the try with this number (from 1) failed, in milliseconds.
-    pub fn delay_after(&self, tries_done: u32) -> u64 {
+    ///
+    /// Jitter adds up to a quarter, so that runs which fail together do not return together. Near the maximum, the range lies below that.
+    pub fn delay_after(&self, run: RunId, tries_done: u32) -> u64 {
         let mut delay = u128::from(self.delay_ms);
         for _ in 1..tries_done.min(64) {
             delay = (delay * u128::from(self.factor_percent) / 100).min(u128::from(self.delay_ms_max));
         }
-        u64::try_from(delay.min(u128::from(self.delay_ms_max))).unwrap_or(self.delay_ms_max)
+        let longest = u64::try_from(delay + delay / 4)
+            .unwrap_or(u64::MAX)
+            .min(self.delay_ms_max);
+        let parts = [run.task.0, run.number, tries_done.into()];
+        let random = parts.into_iter().fold(0, |hash, part| splitmix64_finalize(hash ^ part));
+        longest - random % (longest / 5 + 1)
     }
 }
 

@@ -185,9 +185,14 @@ async fn find_tasks_to_prune_in_namespace(
     let tasks = cluster.client.list_all(request).await?;
     let is_surplus = |task: &v1::Task| {
         let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
-        task.state() != v1::TaskState::Terminated && name.is_some_and(|name| !kept.contains(name))
+        task.state() != v1::TaskState::Terminated && !is_unique(task) && name.is_some_and(|name| !kept.contains(name))
     };
     Ok(tasks.into_iter().filter(is_surplus).map(to_task_handle).collect())
+}
+
+/// Whether a task has the policy `if_exists`, which no file can create.
+pub(super) fn is_unique(task: &v1::Task) -> bool {
+    sched_document::view::decode_task_spec(task).is_some_and(|spec| spec.policy.get("if_exists").is_some())
 }
 
 /// Reads the file, or standard input for `-`.

@@ -21,7 +21,8 @@ const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, Ta
 
 pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<(), CliError> {
     let tasks = if args.all {
-        fetch_active_tasks(cluster).await?
+        let active = fetch_active_tasks(cluster).await?.into_iter();
+        active.filter(|task| !super::apply::is_unique(task)).collect()
     } else {
         fetch_tasks(cluster, &args.tasks).await?
     };

@@ -100,11 +100,12 @@ fn assign_one<V: View>(
     }
     let mut new = old.clone();
     new.has_left_group = false;
-    if old.has_left_group && ctx.state_for_due_run(&status, &old)? == RunState::Blocked {
+    if old.has_left_group && ctx.state_for_due_run(&status, &old)? == RunState::Blocked || ctx.exceeds_rate(&old, 0)? {
         new.state = RunState::Blocked;
         ctx.set_run(item.run, Some(&old), Some(&new))?;
         return Ok(None);
     }
+    ctx.count_start(&old)?;
     let (token, holder) = (ctx.new_attempt_token(), item.session);
     let lease_ms = status.lease_ms();
     new.state = if lease::needs_grant(status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce), lease_ms) {

@@ -77,6 +77,7 @@ fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Ru
         name: parallel_group_name(id.task),
         limit,
     });
+    run.policy.rate = None;
     run.policy.each_worker = false;
     run.policy.finish_within_ms = None;
     run.policy

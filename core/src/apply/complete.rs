@@ -70,6 +70,10 @@ pub(super) fn complete<V: View>(
             }
         }
         Verdict::Snooze { delay_ms, reason } => {
+            // These are statuses of HTTP. `Retry-After` concerns all requests, but other snoozes only their run.
+            if matches!(result.exit_code, Some(429 | 503)) {
+                ctx.hold_group(&old, *delay_ms)?;
+            }
             snooze(ctx, &mut status, &old, new, token, (*delay_ms, truncate_reason(reason)))?;
         }
         Verdict::Cancelled | Verdict::Abandoned { .. } if old.stopping.is_some() => {
@@ -230,7 +234,7 @@ fn handle_failure<V: View>(
     }
     let done = new.tries.saturating_sub(new.tries_before.unwrap_or(0));
     if done < status.policy.tries.max && !is_at_most_once(old, token) {
-        let delay = status.policy.tries.delay_after(done);
+        let delay = status.policy.tries.delay_after(old.id, done);
         let reason = format!("try {done} of {} failed: {reason}", status.policy.tries.max);
         return requeue(ctx, status, old, new, delay, reason);
     }

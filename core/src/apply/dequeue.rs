@@ -5,7 +5,7 @@ use crate::command::{Reply, SpoolAction};
 use crate::error::Rejection;
 use crate::ids::{TaskId, TaskRef};
 use crate::run::RunState;
-use crate::tables::{Key, View};
+use crate::tables::View;
 use crate::task::{NextRun, TaskState, TaskStatus};
 
 pub(super) fn dequeue<V: View>(
@@ -37,9 +37,7 @@ pub(super) fn dequeue_now<V: View>(
     let old = ctx.status(id)?;
     reject_if_task_terminated(id, &old)?;
     let task = ctx.task(id)?;
-    if let Some(name) = &task.spec.name {
-        ctx.delete(&Key::Name(&task.spec.namespace, name));
-    }
+    ctx.free_name(id, &task.spec)?;
     let mut status = old.clone();
     status.state = TaskState::Terminated;
     status.generation += 1;

@@ -1,4 +1,4 @@
-//! `Due`: makes delayed runs ready, stops runs that have not finished in time, and ends children that have waited for their worker.
+//! `Due`: makes runs ready after a delay or a rate, stops runs that have not finished in time, and ends children that have waited for their worker.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -13,6 +13,7 @@ use crate::time::Timestamp;
 pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
     let of_state = match run.state {
         RunState::Delayed { until } | RunState::Absent { until } | RunState::Needing { until } => Some(until),
+        RunState::Blocked => run.rate_timer,
         RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
         _ => None,
     };
@@ -69,6 +70,10 @@ pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[R
             ctx.set_status(id.task, Some(&old_status), Some(&status))?;
             count += 1;
             continue;
+        }
+        if old.state == RunState::Blocked && old.rate_timer.is_some() {
+            ctx.end_rate_timer(&old)?;
+            count += 1;
         }
         if let RunState::Delayed { until } = old.state
             && (until <= ctx.now() || old.is_delayed_before_clock_reset(ctx.now()))

@@ -13,6 +13,7 @@ use crate::run::{Run, RunState};
 use crate::session::Session;
 use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run};
 use crate::task::TaskStatus;
+use crate::time::Timestamp;
 use std::collections::BTreeSet;
 
 impl<V: View> ApplyContext<'_, V> {
@@ -21,6 +22,9 @@ impl<V: View> ApplyContext<'_, V> {
         if run.has_unmet_needs() {
             let until = self.end_of_wait_for_needs(status, run);
             return Ok(RunState::Needing { until });
+        }
+        if self.has_predecessor(run.id.task, status)? {
+            return Ok(RunState::Successor);
         }
         if status.pause.is_some() {
             return Ok(RunState::Paused);
@@ -33,7 +37,8 @@ impl<V: View> ApplyContext<'_, V> {
         };
         let capacity = self.group_capacity(&run.namespace, &group.name)?;
         // Blocked runs come first. `unblock_runs` lets a run without a worker leave the group.
-        if capacity.blocked > 0 || capacity.taken >= u64::from(group.limit) || self.lacks_worker(run)? {
+        let is_full = capacity.blocked > 0 || capacity.taken >= u64::from(group.limit);
+        if is_full || self.exceeds_rate(run, capacity.reserved)? || self.lacks_worker(run)? {
             return Ok(RunState::Blocked);
         }
         Ok(RunState::Ready)
@@ -93,13 +98,14 @@ impl<V: View> ApplyContext<'_, V> {
             self.update_group(Some(old), None)?;
             return self.update_group(None, Some(new));
         }
-        let Some((run, group)) = old.or(new).and_then(|run| Some((run, run.policy.group.as_ref()?))) else {
+        let Some((run, group)) = new.or(old).and_then(|run| Some((run, run.policy.group.as_ref()?))) else {
             return Ok(());
         };
         let takes = |run: Option<&Run>| u64::from(run.is_some_and(Run::uses_capacity));
         let waits = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state == RunState::Blocked));
-        let after = (takes(new), waits(new));
-        let previous = (takes(old), waits(old));
+        let reserves = |run: Option<&Run>| u64::from(run.is_some_and(Run::reserves_start));
+        let after = (takes(new), waits(new), reserves(new));
+        let previous = (takes(old), waits(old), reserves(old));
         if after == previous {
             return Ok(());
         }
@@ -107,6 +113,7 @@ impl<V: View> ApplyContext<'_, V> {
         let capacity = GroupCapacity {
             taken: before.taken + after.0 - previous.0,
             blocked: before.blocked + after.1 - previous.1,
+            reserved: before.reserved + after.2 - previous.2,
         };
         let key = Key::Group(&run.namespace, &group.name);
         if capacity == GroupCapacity::default() {
@@ -116,17 +123,41 @@ impl<V: View> ApplyContext<'_, V> {
         }
         // A blocked run that leaves may have held up one with a higher limit.
         let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| run.state != RunState::Ready);
-        // One that arrives may be the first in the order, and have a higher limit than the others.
-        let may_fit = capacity.blocked > before.blocked && capacity.taken < u64::from(group.limit);
-        if has_shrunk || may_fit || capacity.taken < before.taken {
+        // One that arrives may be the first in the order, and have a higher limit than the others. The first of all needs a timer.
+        let may_fit = capacity.blocked > before.blocked
+            && capacity.taken < u64::from(group.limit)
+            && (before.blocked == 0 || !self.exceeds_rate(run, capacity.reserved)?);
+        let has_freed = capacity.taken < before.taken || capacity.reserved < before.reserved;
+        if capacity.blocked > 0 && (has_shrunk || may_fit || has_freed) {
             self.unblock_runs(&run.namespace, &group.name)?;
         }
         Ok(())
     }
 
-    /// Makes blocked runs ready, in order, while the group has capacity.
+    /// Ends the timer of a blocked run, and looks at its group again.
+    pub(super) fn end_rate_timer(&mut self, old: &Run) -> Result<(), StorageFault> {
+        self.set_rate_timer(old, None)?;
+        let group = old.policy.group.as_ref();
+        group.map_or(Ok(()), |group| self.unblock_runs(&old.namespace, &group.name))
+    }
+
+    fn set_rate_timer(&mut self, old: &Run, rate_timer: Option<Timestamp>) -> Result<(), StorageFault> {
+        if old.rate_timer == rate_timer {
+            return Ok(());
+        }
+        self.set_run(
+            old.id,
+            Some(old),
+            Some(&Run {
+                rate_timer,
+                ..old.clone()
+            }),
+        )
+    }
+
+    /// Makes blocked runs ready, in order, while the capacity and the rate of the group allow it.
     fn unblock_runs(&mut self, namespace: &str, group: &str) -> Result<(), StorageFault> {
-        let (from, to) = Key::blocked_runs_range(namespace, group);
+        let (mut from, to) = Key::blocked_runs_range(namespace, group);
         for left in (0..limits::UNBLOCKED_RUNS_MAX).rev() {
             let Some((key, _)) = self.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
                 break;
@@ -137,10 +168,17 @@ impl<V: View> ApplyContext<'_, V> {
                 return Err(StorageFault::Inconsistent(format!("blocked run {id} has no record")));
             };
             let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
-            if self.group_capacity(namespace, group)?.taken >= limit {
+            let capacity = self.group_capacity(namespace, group)?;
+            if capacity.taken >= limit {
                 break;
             }
+            let next_start = self.next_start(&old, capacity.reserved)?;
+            if next_start.is_none_or(|at| at > self.now()) {
+                return self.set_rate_timer(&old, next_start);
+            }
+            from = key;
             let mut new = old.clone();
+            new.rate_timer = None;
             // The last one keeps its capacity, so that its end continues this work.
             (new.state, new.has_left_group) = (RunState::Ready, left > 0 && self.lacks_worker(&old)?);
             self.set_run(id, Some(&old), Some(&new))?;

@@ -77,7 +77,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
         }
         // The task of a deferred or paused run lists it.
         RunState::Delayed { .. } | RunState::Deferred | RunState::Paused | RunState::Absent { .. } => None,
-        RunState::Needing { .. } => None,
+        RunState::Needing { .. } | RunState::Successor => None,
         RunState::Expanded => Some(Key::Expanded(run.id)),
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
@@ -184,6 +184,9 @@ impl<V: View> ApplyContext<'_, V> {
         if let Some(old) = old.filter(|_| new.is_none_or(|new| new.state == TaskState::Terminated)) {
             self.close_task_problems(id, new.unwrap_or(old))?;
         }
+        if old.is_some_and(TaskStatus::is_unfinished_unique) && !new.is_some_and(TaskStatus::is_unfinished_unique) {
+            self.leave_unique_tasks(id)?;
+        }
         let waits = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::Waiting(..))));
         self.meta.waiting = self.meta.waiting + waits(&after) - waits(&before);
         let is_over = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::EndedTask(..))));
@@ -197,7 +200,7 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(())
     }
 
-    fn move_key(&mut self, before: &Option<Key<'_>>, after: &Option<Key<'_>>) {
+    pub(super) fn move_key(&mut self, before: &Option<Key<'_>>, after: &Option<Key<'_>>) {
         if before == after {
             return;
         }
@@ -341,6 +344,7 @@ impl<V: View> ApplyContext<'_, V> {
             | RunState::Deferred
             | RunState::Blocked
             | RunState::Paused
+            | RunState::Successor
             | RunState::Needing { .. }
             | RunState::Absent { .. } => &mut self.meta.delayed,
             RunState::Assigned { .. } | RunState::Running { .. } => &mut self.meta.running,

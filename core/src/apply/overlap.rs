@@ -132,7 +132,10 @@ impl<V: View> ApplyContext<'_, V> {
         for number in status.live.clone().into_iter().rev() {
             let old = self.listed_run(RunId::new(task, number))?;
             let mut new = old.clone();
-            let is_due = matches!(old.state, RunState::Ready | RunState::Blocked | RunState::Paused);
+            let is_due = matches!(
+                old.state,
+                RunState::Ready | RunState::Blocked | RunState::Paused | RunState::Successor
+            );
             if is_due && self.defer_if_overlapping(status, &mut new)? {
                 self.set_run(old.id, Some(&old), Some(&new))?;
             }

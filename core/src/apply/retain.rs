@@ -43,7 +43,7 @@ pub(super) fn apply_retention<V: View>(
         count += u64::from(prune_task(ctx, *id, too_many)?);
     }
     let is_cut = ctx.is_command_change_limit_reached();
-    count += ctx.prune_expired_tokens()? + ctx.prune_audit_log()?;
+    count += ctx.prune_expired_tokens()? + ctx.prune_audit_log()? + ctx.prune_start_logs()?;
     let (dropped, more) = prune_stored_replies(ctx, requests_until.min(ctx.now()))?;
     Ok(Reply::Count {
         count: count + dropped,

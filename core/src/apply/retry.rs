@@ -91,7 +91,7 @@ pub(super) fn apply_changed_tries<V: View>(
             continue;
         }
         if let RunState::Delayed { until } = &mut new.state {
-            let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(done)).unwrap_or(i64::MAX);
+            let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX);
             *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
         }
         new.reason = format!("try {done} of {} failed: {cause}", tries.max);

@@ -125,13 +125,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn delete_task(&mut self, id: TaskId) -> Result<(), HandlerError> {
         let task = self.task(id)?;
         let status = self.status(id)?;
-        if let Some(name) = &task.spec.name {
-            let key = Key::Name(&task.spec.namespace, name);
-            // Another task may have taken the name of a terminated one.
-            if status.state != TaskState::Terminated || self.get::<TaskId>(&key, Kind::NameEntry)? == Some(id) {
-                self.delete(&key);
-            }
-        }
+        self.free_name(id, &task.spec)?;
         for (label, value) in &task.spec.labels {
             self.delete(&Key::Label(&task.spec.namespace, label, value, id));
         }
@@ -145,8 +139,8 @@ impl<V: View> ApplyContext<'_, V> {
             self.release_dependents(id, &waiting)?;
         }
         self.delete_revisions(id, &task, Timestamp::MAX)?;
-        self.delete(&Key::Task(id));
         self.set_status(id, Some(&status), None)?;
+        self.delete(&Key::Task(id));
         Ok(())
     }
 }

@@ -34,16 +34,13 @@ pub(super) fn submit<V: View>(
     ctx.require_task_channels(policy)?;
     let id = TaskId(ctx.meta.last_task + 1);
     ctx.check_needs(id, (spec, policy), None)?;
-    if let Some(name) = &spec.name {
-        let key = Key::Name(&spec.namespace, name);
-        if let Some(by) = ctx.get(&key, Kind::NameEntry)? {
-            return Err(Rejection::NameTaken { name: name.clone(), by }.into());
-        }
-        ctx.put(&key, Kind::NameEntry, &id);
+    if let Some(reply) = ctx.claim_name(id, (spec, policy), first)? {
+        return Ok(reply);
     }
     // After the name: the tasks of a file that is applied again exist, and need no quota.
     ctx.require_task_quota(&spec.namespace)?;
-    if spec.name.is_some() && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
+    let keeps_name = spec.name.is_some() && policy.if_exists.is_none();
+    if keeps_name && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
         let (kept, most) = (
             ctx.meta.named_ended_tasks,
             Config::read(&*ctx.staged)?.ended_tasks_max(),

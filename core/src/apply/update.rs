@@ -44,6 +44,11 @@ pub(super) fn update<V: View>(
         });
     }
     check_update(ctx, id, &old, &stored, spec, next.is_some())?;
+    let unique_name = |spec: &TaskSpec, policy: &Policy| policy.if_exists.map(|_| spec.name.clone());
+    if unique_name(spec, policy) != unique_name(&stored.spec, &old.policy) {
+        let problem = "cannot be added or removed, and its task cannot be renamed; enqueue a new one";
+        return Err(Rejection::invalid("policy.if_exists", problem).into());
+    }
     ctx.check_needs(id, (spec, policy), Some((&stored.spec, &old.policy)))?;
     ctx.rename_in_needs(&stored.spec, spec)?;
     let waits_for = resolve_new_parents(ctx, id, &old, spec, next.is_some())?;
@@ -180,7 +185,7 @@ fn requeue_waiting_runs<V: View>(
             old.state,
             RunState::Ready | RunState::Blocked | RunState::Paused | RunState::Deferred | RunState::Delayed { .. }
         );
-        if !waits && !old.has_unmet_needs() {
+        if !waits && old.state != RunState::Successor && !old.has_unmet_needs() {
             continue;
         }
         // Leaves the old group first, to free its capacity for other runs or for this one.

@@ -106,6 +106,12 @@ pub enum Key<'a> {
     Label(&'a str, &'a str, &'a str, TaskId),
     /// Capacity in use of a group, by namespace and name.
     Group(&'a str, &'a str),
+    /// Recent starts of a group with a rate, by namespace and name.
+    StartLog(&'a str, &'a str),
+    /// Expiry of that record.
+    StartLogExpiry(Timestamp, &'a str, &'a str),
+    /// The unique tasks that have not ended, by namespace and name.
+    UniqueTasks(&'a str, &'a str),
     /// A blocked run of a group, in the order of the ready list.
     Blocked(&'a str, &'a str, i8, Timestamp, RunId),
     /// A task that waits for the end of another: the parent, then the dependent task.
@@ -266,6 +272,9 @@ const TAG_BLOCKED: u8 = 2;
 const TAG_DEPENDENT: u8 = 3;
 const TAG_NEEDED_BY: u8 = 16;
 const TAG_NEED: u8 = 17;
+const TAG_START_LOG: u8 = 4;
+const TAG_START_LOG_EXPIRY: u8 = 5;
+const TAG_UNIQUE_TASKS: u8 = 6;
 const TAG_FOLLOWED: u8 = 12;
 const TAG_SESSION: u8 = 1;
 const TAG_WORKER: u8 = 2;
@@ -316,7 +325,7 @@ impl Key<'_> {
             Key::Label(..) => Table::Labels,
             Key::Group(..) | Key::Blocked(..) | Key::Dependent(..) => Table::Groups,
             Key::NeededBy(..) | Key::Need(..) => Table::Groups,
-            Key::Followed(..) => Table::Groups,
+            Key::Followed(..) | Key::StartLog(..) | Key::StartLogExpiry(..) | Key::UniqueTasks(..) => Table::Groups,
             Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) => Table::Sessions,
             Key::Absent(_) | Key::AbsentOfToken(..) => Table::Sessions,
             Key::Request(..) | Key::CallerKeyExpiry(..) | Key::KeyCount(_) => Table::Requests,
@@ -432,6 +441,13 @@ impl Key<'_> {
                 out.extend_from_slice(&task.0.to_be_bytes());
             }
             Key::Group(namespace, name) => push_tagged_texts(&mut out, TAG_GROUP, &[namespace, name]),
+            Key::StartLog(namespace, name) => push_tagged_texts(&mut out, TAG_START_LOG, &[namespace, name]),
+            Key::StartLogExpiry(at, namespace, name) => {
+                out.push(TAG_START_LOG_EXPIRY);
+                out.extend_from_slice(&encode_time(at));
+                out.extend(Key::StartLog(namespace, name).encode());
+            }
+            Key::UniqueTasks(namespace, name) => push_tagged_texts(&mut out, TAG_UNIQUE_TASKS, &[namespace, name]),
             Key::Blocked(namespace, name, priority, due, id) => {
                 push_tagged_texts(&mut out, TAG_BLOCKED, &[namespace, name]);
                 push_ready_order(&mut out, priority, due, id);
@@ -787,6 +803,21 @@ impl Key<'_> {
         (vec![TAG_GROUP], vec![TAG_GROUP + 1])
     }
 
+    /// Returns the range of the start logs that expire at or before `until`.
+    pub fn start_log_expiries_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+        tag_range_until(TAG_START_LOG_EXPIRY, until)
+    }
+
+    /// Returns the key of the start log that an expiry entry refers to.
+    pub fn start_log_from_expiry(expiry: &[u8]) -> Vec<u8> {
+        expiry.get(9..).unwrap_or_default().to_vec()
+    }
+
+    /// Returns the range of [`Key::UniqueTasks`].
+    pub fn unique_tasks_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_UNIQUE_TASKS], vec![TAG_UNIQUE_TASKS + 1])
+    }
+
     /// Returns the range of a namespace's calendars.
     pub fn calendars_range(namespace: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
@@ -1051,6 +1082,11 @@ pub fn decode_minute(key: &[u8]) -> Option<Timestamp> {
 /// Decodes the key of a group's capacity into namespace and name.
 pub fn decode_group(key: &[u8]) -> Option<(&str, &str)> {
     decode_two_texts(TAG_GROUP, key)
+}
+
+/// Decodes the key of a start log into namespace and group.
+pub fn decode_start_log(key: &[u8]) -> Option<(&str, &str)> {
+    decode_two_texts(TAG_START_LOG, key)
 }
 
 /// Decodes the key of a label into namespace, label, value and task.

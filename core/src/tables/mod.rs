@@ -16,8 +16,8 @@ pub use key::{
     Key, ReadyPosition, TaskList, WaitingEntry, decode_absent_of_token, decode_access_token, decode_calendar,
     decode_due_time, decode_ended_run_key, decode_group, decode_key_count, decode_label, decode_minute,
     decode_namespace, decode_notice, decode_outcomes_key, decode_provider, decode_ready_list_key, decode_run,
-    decode_secret, decode_session, decode_source_status, decode_task, decode_task_list_entry, decode_trailing_task_id,
-    decode_u64, decode_waiting_queue_key, scan_waiting_queue,
+    decode_secret, decode_session, decode_source_status, decode_start_log, decode_task, decode_task_list_entry,
+    decode_trailing_task_id, decode_u64, decode_waiting_queue_key, scan_waiting_queue,
 };
 pub use memory::MemTables;
 pub use record::{decode_record, read_record};
@@ -81,7 +81,7 @@ tables! {
     Labels = "labels",
     /// Sessions by id, and the current session of each worker.
     Sessions = "sessions",
-    /// Group capacity in use, blocked runs, and tasks that wait for other tasks.
+    /// Group capacity in use, recent starts, blocked runs, unique tasks, and tasks that wait for other tasks.
     Groups = "groups",
     /// Remembered replies, by time or by the caller's key, and the number of such keys per namespace.
     Requests = "requests",
@@ -156,6 +156,8 @@ pub struct GroupCapacity {
     pub taken: u64,
     /// Blocked runs.
     pub blocked: u64,
+    /// Ready runs with a rate.
+    pub reserved: u64,
 }
 
 /// Counters and switches of the whole scheduler: one record, written at most once per batch.

@@ -12,6 +12,11 @@ pub struct ConcurrencyGroup {
     pub limit: u32,
 }
 
+impl ConcurrencyGroup {
+    /// The limit of a group that states none, and only has a rate.
+    pub const UNLIMITED: u32 = u32::MAX;
+}
+
 /// Required and preferred labels of a run's worker.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Placement {

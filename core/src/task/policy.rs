@@ -8,11 +8,13 @@
 
 use super::value::PolicyValue;
 use super::{
-    ConcurrencyGroup, DeliveryGuarantee, ExecutionLocation, MissedRunPolicy, NotifyRule, OverlapPolicy, Placement,
-    Retention, RetryPolicy, ScheduleKind, TaskSpec,
+    ConcurrencyGroup, DeliveryGuarantee, ExecutionLocation, IfExists, MissedRunPolicy, NotifyRule, OverlapPolicy,
+    Placement, Retention, RetryPolicy, ScheduleKind, TaskSpec,
 };
 use crate::error::Rejection;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
+use crate::rate::Rate;
+use crate::schedule::Schedule;
 use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -52,6 +54,8 @@ pub struct Policy {
     pub stop_after: Option<u32>,
     /// Names of the tasks whose runs each run waits for ([`crate::needs`]).
     pub needs: Vec<String>,
+    /// Set for a unique task.
+    pub if_exists: Option<IfExists>,
     /// Policies that each run copies.
     pub run: RunPolicy,
 }
@@ -63,6 +67,8 @@ pub struct RunPolicy {
     pub priority: i8,
     /// Limit that the task shares with others.
     pub group: Option<ConcurrencyGroup>,
+    /// Rate that the task shares with its group.
+    pub rate: Option<Rate>,
     /// Suitable workers.
     pub placement: Placement,
     /// Longest time from when the run is scheduled to its end, in milliseconds.
@@ -90,6 +96,7 @@ impl Default for Policy {
             parallel: None,
             stop_after: None,
             needs: Vec::new(),
+            if_exists: None,
             run: RunPolicy::default(),
         }
     }
@@ -153,7 +160,7 @@ pub static POLICIES: &[PolicyField] = &[
     policy!("tries" "N" "3" |policy| PolicyValue::Number(&mut policy.tries.max, 1..=TRIES_MAX),
         "Maximum number of tries, including the first; more than 1 makes `policy.delivery` at-least-once"),
     policy!("retry_delay" "D" "30s" |policy| PolicyValue::Duration(&mut policy.tries.delay_ms),
-        "Delay before the second try"),
+        "Delay before the second try; jitter adds up to a quarter to each delay"),
     policy!("retry_factor" "F" "1.5" |policy| PolicyValue::Factor(&mut policy.tries.factor_percent),
         "Factor by which each further delay grows"),
     policy!("retry_delay_max" "D" "10m" |policy| PolicyValue::Duration(&mut policy.tries.delay_ms_max),
@@ -173,7 +180,11 @@ pub static POLICIES: &[PolicyField] = &[
     policy!("priority" "N" "-7" |policy| PolicyValue::Priority(&mut policy.run.priority),
         "Among the due runs of its namespace, higher ones start first, then older ones: -100 to 100"),
     policy!("group" "NAME:LIMIT" "reports:2" |policy| PolicyValue::Group(&mut policy.run.group),
-        "At most LIMIT runs of the tasks in this group at once; the others wait"),
+        "At most LIMIT runs of the tasks in this group at once; the others wait. With `policy.rate`, NAME alone is enough"),
+    policy!("rate" "N/D" "10/s" |policy| PolicyValue::Rate(&mut policy.run.rate),
+        "At most N starts of `policy.group` in every window of this length: 10/s, 100/m, 5/10s"),
+    policy!("if_exists" "POLICY" "keep" |policy| PolicyValue::IfExists(&mut policy.if_exists),
+        "For a named task that runs once: what happens while another with its name waits. A started one gets a successor, and an ended one frees the name"),
     policy!("require" "K=V" "gpu=yes" |policy| PolicyValue::Labels(&mut policy.run.placement.require),
         "Only on workers with this label; may be repeated"),
     policy!("prefer" "K=V" "disk=ssd" |policy| PolicyValue::Labels(&mut policy.run.placement.prefer),
@@ -393,6 +404,27 @@ impl TaskSpec {
         {
             return Err(invalid(name, "needs `policy.each_worker`"));
         }
+        match (&policy.run.group, policy.run.rate) {
+            (None, Some(_)) => return Err(invalid("rate", "needs `policy.group`, whose tasks share it")),
+            (_, Some(_)) if policy.run.each_worker => {
+                return Err(invalid("rate", "does not go with `policy.each_worker`"));
+            }
+            (Some(group), None) if group.limit == ConcurrencyGroup::UNLIMITED => {
+                return Err(invalid(
+                    "group",
+                    "limits nothing; expected NAME:LIMIT, for example reports:2, or `policy.rate`",
+                ));
+            }
+            _ => {}
+        }
+        let has_one_time =
+            matches!(self.schedule, Schedule::Now | Schedule::In { .. }) || self.schedule.instant().is_some();
+        if policy.if_exists.is_some() && !(self.name.is_some() && has_one_time) {
+            return Err(invalid(
+                "if_exists",
+                "needs a task with a name that runs once: now, at an instant, or after a delay",
+            ));
+        }
         // Each run of a follower has inputs of its own, so no other run makes up for it.
         if self.is_follower() && !asks_for("overlap") {
             policy.overlap = OverlapPolicy::QueueAll;
@@ -438,7 +470,6 @@ impl TaskSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::Schedule;
     use crate::task::EncodedAction;
 
     fn task(pairs: &[(&str, &str)]) -> TaskSpec {
@@ -580,6 +611,9 @@ mod tests {
             [("each_worker", "true"), ("overlap", "queue-one")],
             [("each_worker", "false"), ("parallel", "2")],
             [("tries", "1"), ("stop_after", "1")],
+            [("tries", "1"), ("rate", "1/s")],
+            [("tries", "1"), ("group", "g")],
+            [("tries", "1"), ("if_exists", "keep")],
         ] {
             assert!(settled(get, &pairs, 1).is_err(), "{pairs:?}");
         }

@@ -146,7 +146,14 @@ impl TaskStatus {
 
     /// Whether the task has ended, and stays until it is dequeued. Its name would otherwise be free, and its file would run it again.
     pub fn is_kept_for_name(&self) -> bool {
-        self.is_named && matches!(self.state, TaskState::Finished | TaskState::Failed)
+        self.is_named
+            && self.policy.if_exists.is_none()
+            && matches!(self.state, TaskState::Finished | TaskState::Failed)
+    }
+
+    /// Whether the task is [unique](super::IfExists), and waits or runs.
+    pub fn is_unfinished_unique(&self) -> bool {
+        self.policy.if_exists.is_some() && (!self.state.is_ended() || self.is_busy())
     }
 
     /// Whether the task counts against the limit of its namespace.

@@ -1,11 +1,14 @@
 //! Values of policies, and how they are read and written as text.
 
-use super::{ConcurrencyGroup, DeliveryGuarantee, MissedRunPolicy, NotifyRule, OverlapPolicy, PolicyValueKind};
+use super::{
+    ConcurrencyGroup, DeliveryGuarantee, IfExists, MissedRunPolicy, NotifyRule, OverlapPolicy, PolicyValueKind,
+};
 use crate::lease;
 use crate::limits::{
     CATCH_UP_MAX, CHILDREN_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NEEDS_MAX, NOTIFY_URL_BYTES_MAX,
     RECEIVERS_MAX,
 };
+use crate::rate::Rate;
 use crate::schedule::{format_duration, parse_duration};
 use crate::text::{is_http_url, is_valid_name, truncate_for_message};
 use std::collections::BTreeMap;
@@ -34,6 +37,8 @@ pub(super) enum PolicyValue<'a> {
     /// A duration in the range of leases.
     Lease(&'a mut Option<u64>),
     Group(&'a mut Option<ConcurrencyGroup>),
+    Rate(&'a mut Option<Rate>),
+    IfExists(&'a mut Option<IfExists>),
     Labels(&'a mut BTreeMap<String, String>),
     Notify(&'a mut Vec<NotifyRule>),
     /// Names of tasks. A text may have several, separated by commas.
@@ -54,6 +59,7 @@ impl PolicyValue<'_> {
             }
             PolicyValue::Overlap(_) => PolicyValueKind::Word(keywords_with_help::<OverlapPolicy>()),
             PolicyValue::Delivery(_) => PolicyValueKind::Word(keywords_with_help::<DeliveryGuarantee>()),
+            PolicyValue::IfExists(_) => PolicyValueKind::Word(keywords_with_help::<IfExists>()),
             PolicyValue::Labels(_) => PolicyValueKind::Map,
             PolicyValue::Notify(_) | PolicyValue::Tasks(_) => PolicyValueKind::List,
             PolicyValue::Duration(_)
@@ -61,6 +67,7 @@ impl PolicyValue<'_> {
             | PolicyValue::Lease(_)
             | PolicyValue::Missed(_)
             | PolicyValue::Group(_)
+            | PolicyValue::Rate(_)
             | PolicyValue::Url(_) => PolicyValueKind::Text,
         }
     }
@@ -83,6 +90,9 @@ impl PolicyValue<'_> {
                 return delivery.iter().map(|value| to_keyword(*value).to_owned()).collect();
             }
             PolicyValue::Lease(lease) => return lease.iter().copied().map(format_duration).collect(),
+            PolicyValue::Rate(rate) => return rate.iter().map(Rate::to_string).collect(),
+            PolicyValue::IfExists(rule) => return rule.iter().map(|rule| to_keyword(*rule).to_owned()).collect(),
+            PolicyValue::Group(Some(group)) if group.limit == ConcurrencyGroup::UNLIMITED => group.name.clone(),
             PolicyValue::Group(group) => {
                 return group
                     .iter()
@@ -136,6 +146,14 @@ impl PolicyValue<'_> {
             PolicyValue::Lease(lease) => {
                 let ms = duration().filter(|ms| (lease::SESSION_LEASE_MS..=lease::MAX_MS).contains(ms));
                 *lease = Some(ms.ok_or_else(|| not("a duration from 10s to 1d"))?);
+            }
+            PolicyValue::Rate(rate) => {
+                *rate = Some(Rate::parse(text).ok_or_else(|| not("a number of starts per duration of at most 31d"))?);
+            }
+            PolicyValue::IfExists(rule) => *rule = Some(parse_keyword(text)?),
+            PolicyValue::Group(group) if is_valid_name(text) && !text.contains([':', ',']) => {
+                let (name, limit) = (text.to_owned(), ConcurrencyGroup::UNLIMITED);
+                *group = Some(ConcurrencyGroup { name, limit });
             }
             PolicyValue::Group(group) => {
                 let read = text.rsplit_once(':').and_then(|(name, limit)| {
@@ -245,6 +263,13 @@ impl Keyword for DeliveryGuarantee {
             "Try again: two starts are better than none",
         ),
         (DeliveryGuarantee::AtMostOnce, "at-most-once", "Never start twice"),
+    ];
+}
+
+impl Keyword for IfExists {
+    const ALL: &'static [(Self, &'static str, &'static str)] = &[
+        (IfExists::Keep, "keep", "The waiting task stays as it is"),
+        (IfExists::Replace, "replace", "It gets the new definition and time"),
     ];
 }
 

@@ -237,6 +237,7 @@ fn run() -> Run {
         has_left_group: true,
         time_before_jitter: Some(t(950)),
         has_lost_turn: true,
+        rate_timer: Some(t(4)),
         tries: 2,
         tries_before: Some(1),
         followed_try: Some(2),
@@ -592,7 +593,19 @@ fn encodings_match_the_golden_files() {
     assert_golden(Kind::CalendarCount, &3u64);
     let status = SourceStatus::after_success(t(1)).after_failure(t(2), "p");
     assert_golden(Kind::SourceStatus, &status);
-    assert_golden(Kind::GroupCapacity, &GroupCapacity { taken: 2, blocked: 3 });
+    assert_golden(
+        Kind::GroupCapacity,
+        &GroupCapacity {
+            taken: 2,
+            blocked: 3,
+            reserved: 1,
+        },
+    );
+    let mut starts = sched_core::rate::StartLog::default();
+    starts.add(sched_core::rate::Rate::parse("5/s").expect("a rate"), t(1));
+    starts.hold(t(2), 3);
+    assert_golden(Kind::StartLog, &starts);
+    assert_golden(Kind::UniqueTasks, &vec![TaskId(7), TaskId(9)]);
     assert_golden(Kind::NameEntry, &TaskId(7));
     assert_golden(Kind::WorkerEntry, &SESSION);
     assert_golden(Kind::JournalEntry, &SESSION);

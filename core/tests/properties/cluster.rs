@@ -95,6 +95,8 @@ impl Definition {
 #[derive(Default)]
 pub(crate) struct Effects {
     pub(crate) is_refused: bool,
+    /// The task in the reply.
+    pub(crate) submitted: Option<u64>,
     /// Runs that have ended, and whether each has finished. Their records may be gone already.
     pub(crate) ended: Vec<(RunKey, bool)>,
     /// Those of them that were cancelled.
@@ -107,6 +109,9 @@ pub(crate) fn take_effects(runner: &mut ScriptRunner) -> Effects {
     let mut effects = Effects::default();
     for outcome in runner.take_outcomes() {
         effects.is_refused |= outcome.reply.is_err();
+        if let Ok(sched_core::Reply::Task { id, .. }) = outcome.reply {
+            effects.submitted = Some(id.0);
+        }
         for effect in outcome.effects {
             match effect {
                 LeaderHint::RunClosed { run, state } => {
@@ -491,6 +496,8 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
         is_stopping: run.stopping.is_some(),
         needs_grant: matches!(run.state, RunState::Assigned { .. }),
         group: run.policy.group.clone().map(|group| (group.name, group.limit)),
+        rate: run.policy.rate.map(|rate| (rate.starts, rate.window_ms)),
+        rate_timer: run.rate_timer.map(Timestamp::as_millis),
         parent: run.parent().map(|parent| parent.number),
         is_parent: run.is_parent(),
         has_children: run.children.is_some(),

@@ -50,6 +50,9 @@ pub(crate) const PROPERTIES: &[Property] = properties![
     same_definition_changes_nothing,
     newest_run_is_kept,
     group_keeps_its_limit,
+    rate_holds_in_every_window,
+    unique_tasks_never_run_together,
+    unique_call_has_a_start_ahead,
     group_with_capacity_blocks_nothing,
     group_serves_regular_runs_first,
     retry_starts_a_waiting_run,
@@ -547,7 +550,7 @@ fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)
     let (id, task) = state
         .tasks
         .iter()
-        .find(|(_, task)| is_named(task) && task.state != "TERMINATED")?;
+        .rfind(|(_, task)| is_named(task) && task.state != "TERMINATED")?;
     let last = (at + task.definition.jitter_ms()).min(task.counted_out_at.unwrap_or(i64::MAX));
     let newest_within = |ms: i64| {
         let times = state
@@ -764,7 +767,7 @@ fn revisions_are_the_earlier_definitions(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let changed = event
             .tasks()
-            .filter(|(id, ..)| event.task == Some(*id) && matches!(event.command(), "update" | "move"));
+            .filter(|(id, ..)| event.task == Some(*id) && matches!(event.command(), "update" | "move" | "submit"));
         for (id, old, new) in changed {
             let is_changed = old.definition != new.definition;
             ensure!(
@@ -844,7 +847,9 @@ fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
         let exported = || state.tasks.iter().filter(|(_, task)| task.state != "TERMINATED");
         // An id means nothing in another cluster.
         let has_id = |word: String| word.split(',').any(|parent| !parent.contains('/'));
-        if exported().any(|(_, task)| task.name.is_none() || task.definition.parents_word().is_some_and(has_id)) {
+        if exported().any(|(_, task)| {
+            task.name.is_none() || task.is_unique() || task.definition.parents_word().is_some_and(has_id)
+        }) {
             return Ok(());
         }
         let copy = state
@@ -905,7 +910,8 @@ fn same_definition_changes_nothing(trace: &Trace) -> Verdict {
 /// Retention deletes neither the newest run of a task that can still run or stays for its name, nor a run at the end of its `retry`.
 fn newest_run_is_kept(trace: &Trace) -> Verdict {
     let mut retried: BTreeSet<RunKey> = BTreeSet::new();
-    let stays = |task: &Task| !task.has_ended() || task.name.is_some() && task.state != "TERMINATED";
+    let stays =
+        |task: &Task| !task.has_ended() || task.name.is_some() && task.state != "TERMINATED" && !task.is_unique();
     for_each_event(trace, |event| {
         retried.extend(event.run().filter(|_| event.is_accepted("retry")));
         for (id, _, task) in event
@@ -965,7 +971,64 @@ fn group_keeps_its_limit(trace: &Trace) -> Verdict {
     })
 }
 
-/// A run that has a worker is not blocked while fewer runs of its group execute than all the blocked ones allow.
+/// No attempt starts while its group has had all starts of its rate within the window.
+fn rate_holds_in_every_window(trace: &Trace) -> Verdict {
+    let mut starts: BTreeMap<_, Vec<i64>> = BTreeMap::new();
+    for_each_event(trace, |event| {
+        for (key, run) in event.started_runs() {
+            let (Some((group, _)), Some((most, window_ms))) = (&run.group, run.rate) else {
+                continue;
+            };
+            let times = starts.entry((&event.after.tasks[&key.0].namespace, group)).or_default();
+            times.push(event.after.now);
+            times.retain(|at| event.after.now - at < window_ms);
+            ensure!(times.len() <= most as usize, "group {group} has starts at {times:?}");
+        }
+        Ok(())
+    })
+}
+
+/// Two unique tasks with one name execute together only if an operator has revived one of them, or one had a LOST run.
+fn unique_tasks_never_run_together(trace: &Trace) -> Verdict {
+    let mut ended = BTreeSet::new();
+    for_each_event(trace, |event| {
+        let mut names = BTreeSet::new();
+        for (id, task) in event.after.tasks.iter().filter(|(_, task)| task.is_unique()) {
+            if event.after.runs_of(*id).all(|(_, run)| run.phase != Phase::Executing) {
+                ended.extend(task.has_ended().then_some(id));
+            } else if !ended.contains(id) {
+                ensure!(
+                    names.insert((&task.namespace, &task.name)),
+                    "task {id} executes beside its predecessor"
+                );
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The answer to a call with `--if-exists` is a task that has yet to start.
+fn unique_call_has_a_start_ahead(trace: &Trace) -> Verdict {
+    for_each_event(trace, |event| {
+        if let Some(id) = event
+            .task
+            .filter(|_| event.is_accepted("submit") && event.line.contains("if_exists"))
+        {
+            let task = &event.after.tasks[&id];
+            let waits = event
+                .after
+                .runs_of(id)
+                .any(|(_, run)| !has_started(run) && !run.has_ended());
+            ensure!(
+                waits || task.next.is_some() || task.state == "SPOOLED",
+                "task {id} will not start"
+            );
+        }
+        Ok(())
+    })
+}
+
+/// A run that has a worker is not blocked while fewer runs of its group execute than all the blocked ones allow, except by a rate.
 fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let state = &event.after;
@@ -974,6 +1037,11 @@ fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
             .iter()
             .filter(|(_, run)| run.phase == Phase::Blocked && !run.workers.is_empty());
         for (key, _) in blocked.filter(|_| event.line == DISPATCHED) {
+            let has_timer = group_members(state, *key, Phase::Blocked)
+                .any(|(key, _)| state.runs[&key].rate_timer > Some(state.now));
+            if has_timer || group_members(state, *key, Phase::Ready).any(|(key, _)| state.runs[&key].rate.is_some()) {
+                continue;
+            }
             let executing = group_members(state, *key, Phase::Executing).count();
             let limit = group_members(state, *key, Phase::Blocked)
                 .map(|(_, limit)| limit)

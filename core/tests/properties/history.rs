@@ -33,6 +33,8 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
     ("finish_within", &["2u", "9u"]),
     ("priority", &["-5", "7"]),
     ("group", &["g:1", "g:1", "g:2", "g:3", "h:1"]),
+    ("rate", &["1/2s", "2/2s"]),
+    ("if_exists", &["keep", "replace"]),
     ("require", &["gpu=yes"]),
     ("prefer", &["gpu=yes"]),
     ("each_worker", &["true"]),
@@ -182,6 +184,8 @@ pub(crate) fn generate(seed: u64) -> History {
         &["group", "require"],
         &["each_worker", "parallel", "stop_after"],
         &["keep_for"],
+        &["group", "rate"],
+        &["if_exists"],
         &["needs"],
         &["needs", "keep_for", "keep_finished"],
     ]);
@@ -190,6 +194,7 @@ pub(crate) fn generate(seed: u64) -> History {
         together.contains(name) || rng.one_in(if is_central { 2 } else { share })
     });
     let mut generator = Generator {
+        is_about_names: together.contains(&"if_exists"),
         is_about_needs: together.contains(&"needs"),
         policies: policies.copied().collect(),
         scale: rng.one_of(SCALES),
@@ -227,6 +232,8 @@ struct Generator {
     slots: u64,
     /// Whether most tasks recur, so that they can need each other.
     is_about_needs: bool,
+    /// Whether tasks run once and share few names, so that unique ones meet.
+    is_about_names: bool,
     policies: Vec<(&'static str, &'static [&'static str])>,
 }
 
@@ -241,7 +248,10 @@ impl Generator {
             choice: self.rng.below(60) as usize,
             flag: self.rng.one_in(3),
             duration_ms: self.duration_ms(),
-            name: self.rng.one_of(["a", "b", "c", "d", "e", "f", "g", "-"]),
+            name: match self.is_about_names {
+                true => self.rng.one_of(["a", "a", "a", "b"]),
+                false => self.rng.one_of(["a", "b", "c", "d", "e", "f", "g", "-"]),
+            },
             schedule: match verb {
                 "submit" | "update-schedule" => self.schedule(slot),
                 _ => Words::new(),
@@ -286,6 +296,7 @@ impl Generator {
             .filter(|s| *s != slot && namespace_of(*s) == namespace_of(slot))
             .collect();
         let kind = match self.rng.below(8) {
+            _ if self.is_about_names => self.rng.one_of(["now", "now", "at", "before"]),
             0 => "every",
             2.. if self.is_about_needs && !self.rng.one_in(6) => self.rng.one_of(["every", "every", "cron", "rrule"]),
             1 => "after_each",
@@ -333,7 +344,10 @@ impl Generator {
     fn all_policies(&mut self) -> Words {
         let mut words = Words::new();
         for (name, values) in self.policies.clone() {
-            if name == "needs" && self.is_about_needs || !self.rng.one_in(4) {
+            if name == "needs" && self.is_about_needs
+                || name == "if_exists" && self.is_about_names
+                || !self.rng.one_in(4)
+            {
                 words.insert(name, self.value(values));
             }
         }
@@ -342,6 +356,9 @@ impl Generator {
             words.retain(|name, _| !["parallel", "stop_after"].contains(name));
         } else if has(&words, "overlap", "queue") {
             words.remove("overlap");
+        }
+        if words.contains_key("each_worker") || !words.contains_key("group") {
+            words.remove("rate");
         }
         if has(&words, "delivery", "at-most") && !has(&words, "tries", "1") {
             words.remove(self.rng.one_of(["tries", "delivery"]));

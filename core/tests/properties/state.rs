@@ -77,6 +77,10 @@ impl Task {
         matches!(self.state, "FINISHED" | "FAILED" | "TERMINATED")
     }
 
+    pub(crate) fn is_unique(&self) -> bool {
+        self.definition.states("if_exists")
+    }
+
     /// Whether it has left the spool and has not ended.
     pub(crate) fn is_active(&self) -> bool {
         matches!(self.state, "QUEUED" | "RUNNING")
@@ -159,6 +163,9 @@ pub(crate) struct Run {
     pub(crate) is_stopping: bool,
     pub(crate) needs_grant: bool,
     pub(crate) group: Option<(String, u32)>,
+    /// Starts, and the window in milliseconds.
+    pub(crate) rate: Option<(u32, i64)>,
+    pub(crate) rate_timer: Option<i64>,
     /// Number of its parent, if it is a child.
     pub(crate) parent: Option<u64>,
     /// Whether children do its work.

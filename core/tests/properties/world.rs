@@ -222,7 +222,7 @@ impl World {
             verb,
             timing: self.timing,
             line,
-            task: task.or(created.copied()),
+            task: task.or(created.copied()).or(effects.submitted),
             is_repetition: false,
             effects,
             before,
@@ -323,7 +323,11 @@ impl World {
         if self.send(step.verb, task, line)
             && let (Some(file), Some(id)) = (file, self.events[first].task)
         {
-            self.files.insert(step.slot, File { id, ..file });
+            let has_joined = step.verb == "submit" && self.events[first].before.tasks.contains_key(&id);
+            if !has_joined || file.policies["if_exists"] == "replace" {
+                self.files.retain(|_, other| other.id != id);
+                self.files.insert(step.slot, File { id, ..file });
+            }
         }
     }
 
@@ -338,7 +342,7 @@ impl World {
                     .files
                     .get(&step.slot)
                     .and_then(|file| self.state.tasks.get(&file.id));
-                if old.is_some_and(|task| !task.has_ended()) {
+                if old.is_some_and(|task| !task.has_ended() && !task.is_unique()) {
                     return None;
                 }
                 let mut policies = self.resolve_needs(step);
@@ -346,6 +350,9 @@ impl World {
                     .iter()
                     .any(|key| step.schedule.contains_key(key));
                 policies.retain(|name, value| !value.is_empty() && (recurs || *name != "needs"));
+                if step.name == "-" || !["now", "at"].iter().any(|key| step.schedule.contains_key(key)) {
+                    policies.remove("if_exists");
+                }
                 return self.plan_submit(File {
                     id: 0,
                     namespace,
@@ -376,7 +383,9 @@ impl World {
         let (records, now) = (&self.state.records, self.now);
         let mut file = self.read_file(step.slot)?;
         let id = file.id;
-        if step.verb == "submit-again" && (file.name == "-" || file.is_dequeued) {
+        if step.verb == "submit-again"
+            && (file.name == "-" || file.is_dequeued || file.policies.contains_key("if_exists"))
+        {
             return None;
         }
         let Some(task) = self.state.tasks.get(&id) else {
@@ -400,7 +409,7 @@ impl World {
                 let (number, _) = kept.get(step.choice % kept.len().max(1))?;
                 file = File {
                     is_dequeued: file.is_dequeued,
-                    ..self.revisions[&(id, *number)].clone()
+                    ..self.revisions.get(&(id, *number))?.clone()
                 };
                 let planned = records.plan_update(id, &format!("{} {}", file.name, file.words()), now)?;
                 format!(
@@ -717,6 +726,7 @@ impl World {
             }
             let delays = self.state.runs.values().filter_map(|run| match run.phase {
                 Phase::Delayed(until) | Phase::Needing(until) | Phase::Absent(until) => Some(until),
+                Phase::Blocked => run.rate_timer,
                 _ => None,
             });
             let end = delays.max().unwrap_or(self.now).max(self.now);

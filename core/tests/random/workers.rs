@@ -51,7 +51,7 @@ impl World {
         let now = Timestamp::from_millis(self.now);
         RunResult {
             verdict,
-            exit_code: None,
+            exit_code: self.rng.one_in(2).then_some(429),
             started_at: now,
             ended_at: now,
             output_tail: vec![b'x'; 3],

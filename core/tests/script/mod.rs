@@ -95,6 +95,8 @@ impl ScriptRunner {
             let line = Line::parse(text);
             match line.verb {
                 "at" => self.now = parse_timestamp(line.plain[0]),
+                "unconfirmed-time" => self.now = Timestamp::MIN,
+                "payload" => self.show_payload(&mut out, line.plain[0]),
                 "term" => self.term = line.plain[0].parse().expect("term"),
                 "old-leader" => stale_term = true,
                 "show" => self.show(&mut out),
@@ -143,6 +145,13 @@ impl ScriptRunner {
             let out = self.run(&numbers.clone().map(command).collect::<Vec<_>>().join(" &\n"));
             assert!(!out.contains("refused"), "{out}");
         }
+    }
+
+    fn show_payload(&self, out: &mut String, id: &str) {
+        let task: Task = self
+            .read(&Key::Task(TaskId(id.parse().expect("task id"))), Kind::Task)
+            .expect("task");
+        let _ = writeln!(out, "  payload {}", String::from_utf8_lossy(&task.spec.action.bytes));
     }
 
     /// Shows what the executor of a run gets.

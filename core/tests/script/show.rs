@@ -17,6 +17,7 @@ pub(super) fn show_state(state: RunState) -> String {
     match state {
         RunState::Ready => format!("{word} ready"),
         RunState::Deferred => format!("{word} deferred"),
+        RunState::Successor => format!("{word} successor"),
         RunState::Paused => format!("{word} paused"),
         RunState::Blocked => format!("{word} blocked"),
         RunState::Absent { until } => format!("{word} absent until={}", until.as_millis()),

@@ -251,6 +251,7 @@ pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
             Some(&"remote") => sched_core::task::ExecutionLocation::Remote,
             _ => sched_core::task::ExecutionLocation::Worker,
         },
+        bytes: line.options.get("payload").copied().unwrap_or_default().into(),
         ..EncodedAction::default()
     };
     TaskSpec {

@@ -87,6 +87,8 @@ fn plan_retention_batch(
     ] {
         has_work |= with_replies && !view.scan(Table::Requests, &from, &to, 1)?.is_empty();
     }
+    let (from, to) = Key::start_log_expiries_range_until(now);
+    has_work |= !view.scan(Table::Groups, &from, &to, 1)?.is_empty();
     Ok(has_work.then_some([expired, oldest]))
 }
 

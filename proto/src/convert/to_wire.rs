@@ -325,6 +325,7 @@ pub fn run_state(state: RunState) -> v1::RunState {
         | RunState::Deferred
         | RunState::Blocked
         | RunState::Paused
+        | RunState::Successor
         | RunState::Needing { .. }
         | RunState::Absent { .. } => v1::RunState::Pending,
         RunState::Assigned { .. } => v1::RunState::Assigned,
@@ -368,7 +369,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     let (pending, delayed_until) = match run.state {
         RunState::Ready => (v1::Pending::Ready, None),
         RunState::Delayed { until } => (v1::Pending::Delayed, Some(until)),
-        RunState::Deferred => (v1::Pending::Deferred, None),
+        RunState::Deferred | RunState::Successor => (v1::Pending::Deferred, None),
         RunState::Blocked => (v1::Pending::Blocked, None),
         RunState::Paused => (v1::Pending::Paused, None),
         RunState::Absent { until } => (v1::Pending::Absent, Some(until)),
@@ -382,6 +383,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         | RunState::Deferred
         | RunState::Blocked
         | RunState::Paused
+        | RunState::Successor
         | RunState::Needing { .. }
         | RunState::Absent { .. } => (None, None, None),
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => (attempt_began, None, None),
@@ -477,9 +479,13 @@ fn run_state_reason(run: &Run) -> String {
     if matches!(run.state, RunState::Needing { .. }) {
         return "waiting for the runs that it needs".to_owned();
     }
+    if run.state == RunState::Successor {
+        return "waiting for an earlier task with the same name".to_owned();
+    }
     match &run.policy.group {
         Some(group) if run.state == RunState::Blocked && run.reason.is_empty() => {
-            format!("waiting for capacity in group {}", group.name)
+            let rate = run.policy.rate.map(|rate| format!(" at {rate}")).unwrap_or_default();
+            format!("waiting for capacity in group {}{rate}", group.name)
         }
         _ => run.reason.clone(),
     }

@@ -10,7 +10,7 @@ use crate::problem::Problem;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use sched_core::ids::TaskRef;
-use sched_core::task::TaskSpec;
+use sched_core::task::{PolicySpec, TaskSpec};
 use sched_core::{Rejection, TaskId, Timestamp};
 use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListOutcomes, ListTasks, MoveTask, Pause, Time};
 use sched_document::view::{
@@ -38,11 +38,11 @@ pub(super) fn routes() -> Vec<Route> {
             "Lists tasks by ascending id")
         .with_namespace_parameter(NamespaceParameterUse::Filter)
         .with_paged_response("tasks"),
-        route!(POST "/tasks" [Submit] submit => ChangedTaskView, "Accepts a task")
+        route!(POST "/tasks" [Submit] submit(query: SubmitQuery) => ChangedTaskView, "Accepts a task")
             .with_namespace_parameter(NamespaceParameterUse::OfNames)
             .with_body_kind(BodyKind::Task),
         // Not below `/tasks`, where any word can be the name of a task.
-        route!(POST "/batch" [SubmitMany] submit_batch => ChangedTaskView,
+        route!(POST "/batch" [SubmitMany] submit_batch(query: SubmitQuery) => ChangedTaskView,
             "Accepts a list of up to 1000 tasks, each on its own")
         .with_namespace_parameter(NamespaceParameterUse::OfNames)
         .with_body_kind(BodyKind::Tasks),
@@ -151,15 +151,35 @@ fn created_response<T: Serialize>(location: String, value: &T) -> Response {
     response
 }
 
-async fn submit(input: &ParsedRequest) -> HandlerResult {
-    let task = read_task(input).await?;
+#[derive(Deserialize, JsonSchema)]
+struct SubmitQuery {
+    /// keep or replace: `policy.if_exists` for the tasks that have a name and do not state it
+    if_exists: Option<String>,
+}
+
+impl SubmitQuery {
+    fn apply_to(&self, tasks: &mut [Task]) -> Result<(), Rejection> {
+        let policy = PolicySpec::parse(self.if_exists.iter().map(|rule| ("if_exists", rule)))?;
+        for Task { spec, .. } in tasks {
+            if spec.name.is_some() && spec.policy.get("if_exists").is_none() {
+                spec.policy.merge(&policy);
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn submit(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
+    let mut task = read_task(input).await?;
+    query.apply_to(std::slice::from_mut(&mut task))?;
     let reply = input.call_grpc(build_submit_request(&task, &input.key)).await?;
     let handle = ChangedTaskView::from(reply);
     Ok(created_response(format!("tasks/{}", handle.id), &handle))
 }
 
-async fn submit_batch(input: &ParsedRequest) -> HandlerResult {
-    let tasks = read_tasks(input).await?;
+async fn submit_batch(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
+    let mut tasks = read_tasks(input).await?;
+    query.apply_to(&mut tasks)?;
     let numbered = tasks.iter().enumerate();
     let items = numbered
         .map(|(index, task)| build_submit_request(task, &input.key.for_step(index)))

@@ -1,0 +1,155 @@
+//! Unique tasks: those with the policy [`IfExists`].
+//!
+//! A name has at most two that have not ended: one that has started, and its *successor*, which waits for it. A further call joins the one
+//! that has not started. The name refers to the newest. An ended task that an operator retries stays outside of this order.
+//!
+//! A unique task never takes the name of another kind of task, which would let a file run its migration again.
+
+use super::ctx::{ApplyContext, HandlerError};
+use super::move_task::reschedule;
+use super::submit::task_reply;
+use super::update::update;
+use crate::codec::Kind;
+use crate::command::Reply;
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::run::{Run, RunState};
+use crate::session::NODE_QUEUE;
+use crate::tables::{Key, View};
+use crate::task::{IfExists, NextRun, Policy, Task, TaskSpec, TaskState, TaskStatus};
+
+fn unique_tasks_key(spec: &TaskSpec) -> Key<'_> {
+    Key::UniqueTasks(&spec.namespace, spec.name.as_deref().unwrap_or_default())
+}
+
+impl<V: View> ApplyContext<'_, V> {
+    /// Gives a new task its name. Returns a reply instead if a waiting task stands for the new one.
+    pub(super) fn claim_name(
+        &mut self,
+        id: TaskId,
+        (spec, policy): (&TaskSpec, &Policy),
+        first: NextRun,
+    ) -> Result<Option<Reply>, HandlerError> {
+        let Some(name) = &spec.name else { return Ok(None) };
+        let (key, taken) = (Key::Name(&spec.namespace, name), |by| Rejection::NameTaken {
+            name: name.clone(),
+            by,
+        });
+        if let Some(by) = self.get(&key, Kind::NameEntry)? {
+            let holder = self.status(by)?;
+            if holder.policy.if_exists.is_none() || policy.if_exists.is_none() && holder.is_unfinished_unique() {
+                return Err(taken(by).into());
+            }
+        }
+        if let Some(rule) = policy.if_exists {
+            let mut tasks = self.unique_tasks(spec)?;
+            if let Some(&last) = tasks.last() {
+                let status = self.status(last)?;
+                if status.state != TaskState::Terminated && !self.live_runs(last, &status)?.iter().any(Run::has_started)
+                {
+                    return match rule {
+                        IfExists::Keep => Ok(Some(task_reply(last, spec.name.clone(), &status))),
+                        // Only admins may change these tasks.
+                        IfExists::Replace if status.queue.as_deref() == Some(NODE_QUEUE) => Err(taken(last).into()),
+                        IfExists::Replace => self.replace_waiting_task(last, (spec, policy), first).map(Some),
+                    };
+                }
+            }
+            tasks.push(id);
+            self.put(&unique_tasks_key(spec), Kind::UniqueTasks, &tasks);
+        }
+        self.put(&key, Kind::NameEntry, &id);
+        Ok(None)
+    }
+
+    /// Frees the name of a task, unless a later task has taken it.
+    pub(super) fn free_name(&mut self, id: TaskId, spec: &TaskSpec) -> Result<(), StorageFault> {
+        if let Some(key) = spec.name.as_ref().map(|name| Key::Name(&spec.namespace, name))
+            && self.get(&key, Kind::NameEntry)? == Some(id)
+        {
+            self.delete(&key);
+        }
+        Ok(())
+    }
+
+    /// Gives a task another definition and time. Task and run keep their ids, which earlier callers wait for.
+    fn replace_waiting_task(
+        &mut self,
+        id: TaskId,
+        (spec, policy): (&TaskSpec, &Policy),
+        first: NextRun,
+    ) -> Result<Reply, HandlerError> {
+        update(
+            self,
+            &TaskRef::Id(id),
+            self.status(id)?.generation,
+            (spec, policy),
+            (None, None),
+        )?;
+        let old = self.status(id)?;
+        let mut status = old.clone();
+        if old.next != NextRun::Never || !old.is_busy() {
+            reschedule(self, id, &mut status, &spec.schedule, Default::default(), first)?;
+        } else {
+            let until = spec.schedule.instant().filter(|at| *at > self.now());
+            for number in &old.live {
+                let run = self.listed_run(RunId::new(id, *number))?;
+                let mut new = run.clone();
+                (new.scheduled_at, new.state) = match (until, run.state) {
+                    (Some(until), _) => (until, RunState::Delayed { until }),
+                    (None, RunState::Delayed { .. }) => (self.now(), self.state_for_due_run(&status, &run)?),
+                    // It keeps its place, so that frequent calls do not starve it.
+                    (None, _) => continue,
+                };
+                self.set_run(run.id, Some(&run), Some(&new))?;
+            }
+        }
+        self.set_status(id, Some(&old), Some(&status))?;
+        Ok(task_reply(id, spec.name.clone(), &status))
+    }
+
+    /// Whether a task is a successor.
+    pub(super) fn has_predecessor(&self, id: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
+        Ok(status.policy.if_exists.is_some() && self.unique_tasks(&self.unique_spec(id)?)?.get(1) == Some(&id))
+    }
+
+    /// Notes the end of a unique task, and releases its successor.
+    pub(super) fn leave_unique_tasks(&mut self, id: TaskId) -> Result<(), StorageFault> {
+        let spec = self.unique_spec(id)?;
+        let other = match self.unique_tasks(&spec)?[..] {
+            [own, other] | [other, own] if own == id => other,
+            [own] if own == id => {
+                self.delete(&unique_tasks_key(&spec));
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        self.put(&unique_tasks_key(&spec), Kind::UniqueTasks, &vec![other]);
+        let Some(status) = self.find_status(other)? else {
+            return Ok(());
+        };
+        for run in self.live_runs(other, &status)? {
+            if run.state == RunState::Successor {
+                let state = self.state_for_due_run(&status, &run)?;
+                self.set_run(run.id, Some(&run), Some(&Run { state, ..run.clone() }))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn unique_tasks(&self, spec: &TaskSpec) -> Result<Vec<TaskId>, StorageFault> {
+        Ok(self
+            .get(&unique_tasks_key(spec), Kind::UniqueTasks)?
+            .unwrap_or_default())
+    }
+
+    fn unique_spec(&self, id: TaskId) -> Result<TaskSpec, StorageFault> {
+        let spec = self.get(&Key::Task(id), Kind::Task)?.map(|task: Task| task.spec);
+        spec.ok_or_else(|| StorageFault::Inconsistent(format!("task {id} has no definition")))
+    }
+
+    fn live_runs(&self, id: TaskId, status: &TaskStatus) -> Result<Vec<Run>, StorageFault> {
+        let run = |number: &u64| self.listed_run(RunId::new(id, *number));
+        status.live.iter().map(run).collect()
+    }
+}

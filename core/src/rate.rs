@@ -1,0 +1,175 @@
+//! Rates: at most so many starts of a group in every window of time.
+//!
+//! Fixed windows and token buckets admit twice the rate around a boundary, so a group keeps a log of its starts. Starts that are close
+//! together share an entry, which has the time of the last one. That bounds the log, and can only delay a run: by 1/32 of the window.
+
+use crate::schedule::{format_duration, parse_duration};
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Entries of the log for one window.
+const SLICES_PER_WINDOW: i64 = 32;
+/// Entries of the log. Only a group whose tasks state many different windows reaches it.
+const ENTRIES_MAX: usize = 256;
+/// Longest window: a monthly quota.
+const WINDOW_MS_MAX: i64 = 31 * 86_400_000;
+
+/// A number of starts per time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Rate {
+    /// Most starts in a window; at least 1.
+    pub starts: u32,
+    /// Length of the window; at least 1.
+    pub window_ms: i64,
+}
+
+impl Rate {
+    /// Reads `10/s` or `5/10s`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (starts, window) = text.split_once('/')?;
+        let one = if window.starts_with(char::is_lowercase) {
+            "1"
+        } else {
+            ""
+        };
+        let window_ms = i64::try_from(parse_duration(&format!("{one}{window}")).ok()?).ok()?;
+        let starts = starts.parse().ok()?;
+        (starts > 0 && (1..=WINDOW_MS_MAX).contains(&window_ms)).then_some(Self { starts, window_ms })
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let window = format_duration(self.window_ms.unsigned_abs());
+        let unit = window
+            .strip_prefix('1')
+            .filter(|unit| unit.chars().all(char::is_lowercase));
+        write!(f, "{}/{}", self.starts, unit.unwrap_or(&window))
+    }
+}
+
+/// The recent starts of a group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StartLog {
+    entries: Vec<Starts>,
+    /// Beginning and end of a time without starts, which a server has asked for.
+    hold: Option<(Timestamp, Timestamp)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Starts {
+    last: Timestamp,
+    count: u64,
+    /// Window of their own rate, after which they are forgotten.
+    window_ms: i64,
+}
+
+impl StartLog {
+    /// Forgets what no longer counts. Times in the future are from before the clock was set back.
+    pub fn advance_to(&mut self, now: Timestamp) {
+        self.entries
+            .retain(|starts| (0..starts.window_ms).contains(&now.millis_since(starts.last)));
+        self.hold = self.hold.filter(|(since, until)| (*since..*until).contains(&now));
+    }
+
+    /// Returns the earliest time of a start, if `reserved` others come first. `None` if those alone use up the rate.
+    pub fn next_start(&self, rate: Rate, reserved: u64) -> Option<Timestamp> {
+        let mut left = u64::from(rate.starts).checked_sub(reserved + 1)?;
+        let end = |starts: &Starts| {
+            (
+                starts.last.plus_millis(starts.window_ms.min(rate.window_ms)),
+                starts.count,
+            )
+        };
+        let mut ends: Vec<_> = self.entries.iter().map(end).collect();
+        ends.sort_unstable();
+        let held_until = self.held_until().unwrap_or(Timestamp::MIN);
+        for (end, count) in ends.into_iter().rev() {
+            if count > left {
+                return Some(end.max(held_until));
+            }
+            left -= count;
+        }
+        Some(held_until)
+    }
+
+    /// Adds a start.
+    pub fn add(&mut self, Rate { window_ms, .. }: Rate, now: Timestamp) {
+        let slice = |at: Timestamp| at.as_millis() / (window_ms / SLICES_PER_WINDOW).max(1);
+        let is_full = self.entries.len() >= ENTRIES_MAX;
+        let fits = |starts: &&mut Starts| is_full || (starts.window_ms, slice(starts.last)) == (window_ms, slice(now));
+        match self.entries.iter_mut().rfind(fits) {
+            Some(starts) => {
+                starts.count += 1;
+                (starts.last, starts.window_ms) = (now, starts.window_ms.max(window_ms));
+            }
+            None => self.entries.push(Starts {
+                last: now,
+                count: 1,
+                window_ms,
+            }),
+        }
+    }
+
+    /// Allows no start for a time. A longer hold stays.
+    pub fn hold(&mut self, now: Timestamp, delay_ms: u64) {
+        let until = now.plus_millis(i64::try_from(delay_ms).unwrap_or(i64::MAX).min(WINDOW_MS_MAX));
+        self.hold = Some((now, until.max(self.held_until().unwrap_or(now))));
+    }
+
+    /// Returns the end of the hold.
+    pub fn held_until(&self) -> Option<Timestamp> {
+        self.hold.map(|(_, until)| until)
+    }
+
+    /// Returns when the log can be deleted.
+    pub fn expires_at(&self) -> Timestamp {
+        let ends = self
+            .entries
+            .iter()
+            .map(|starts| starts.last.plus_millis(starts.window_ms));
+        ends.chain(self.held_until()).max().unwrap_or(Timestamp::MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hash::splitmix64_finalize;
+
+    #[test]
+    fn rates_are_read_and_written() {
+        let canonical = |text| Rate::parse(text).map(|rate| rate.to_string());
+        for text in ["10/s", "100/m", "5/10s", "1/1h30m", "3/100ms", "9/31d"] {
+            assert_eq!(canonical(text).as_deref(), Some(text));
+        }
+        assert_eq!(canonical("2/60s").as_deref(), Some("2/m"));
+        for text in ["", "10", "0/s", "-1/s", "1.5/s", "1/0s", "1/", "1/32d", "1/x"] {
+            assert_eq!(canonical(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn backlog_keeps_the_rate_in_every_window_and_nearly_reaches_it() {
+        for text in ["1/s", "2/10ms", "10/s", "500/m"] {
+            let (rate, mut log, mut now) = (Rate::parse(text).unwrap(), StartLog::default(), Timestamp::EPOCH);
+            let (count, mut times) = (rate.starts as usize, Vec::new());
+            for step in 0..5000 {
+                let pause_ms = splitmix64_finalize(step) % (rate.window_ms as u64 / count as u64);
+                now = now.plus_millis(pause_ms as i64).max(log.next_start(rate, 0).unwrap());
+                log.advance_to(now);
+                log.add(rate, now);
+                times.push(now.as_millis());
+                assert!(log.entries.len() <= 35, "{text}");
+            }
+            assert!(
+                times
+                    .windows(count + 1)
+                    .all(|run| run[count] - run[0] >= rate.window_ms),
+                "{text}"
+            );
+            assert!(now.as_millis() < 5200 * rate.window_ms / count as i64, "{text}");
+        }
+    }
+}
