@@ -7,6 +7,7 @@ mod definitions;
 mod import;
 mod lists;
 mod members;
+pub(crate) mod queues;
 mod runs;
 pub(crate) mod sso;
 
@@ -207,6 +208,8 @@ pub(crate) enum Verb {
     Cluster(ClusterVerb),
     /// Set, import, show and delete calendars: times in which tasks do not run
     Calendar(calendar::CalendarArgs),
+    /// List the queues; retry or dismiss their failed jobs
+    Queues(queues::QueuesArgs),
     /// List the workers; drain, undrain and forget them
     Workers(WorkersArgs),
     /// Log in to a cluster

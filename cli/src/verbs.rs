@@ -18,6 +18,7 @@ mod members;
 mod namespaces;
 mod next;
 mod order;
+mod queues;
 mod revisions;
 mod runs;
 mod secrets;
@@ -282,6 +283,7 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Nodes(_) => cluster::nodes(cluster).await,
         Verb::Cluster(verb) => members::run_membership_command(cluster, &verb, deadline).await,
         Verb::Calendar(args) => calendar::run_calendar_command(cluster, &args.verb).await,
+        Verb::Queues(args) => queues::run_queues_command(cluster, args).await,
         Verb::Workers(workers) => workers::run_workers_command(cluster, &workers).await,
         Verb::Next(next) => next::next_with_cluster_calendars(cluster, &next).await,
         Verb::Export(export) => export::export(cluster, &export).await,

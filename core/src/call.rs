@@ -183,6 +183,8 @@ calls! {
     DismissProblem  => Submitter, Namespace, Changes, Leader,  Short,  "dismiss problems";
     Poll            => Worker,    Namespace, Changes, Leader,  Long,   "work as a worker";
     ApplyApp        => Submitter, Namespace, Changes, Leader,  Slow,   "submit or change tasks";
+    ListQueues      => Viewer,    Namespace, Reads,   AnyNode, Short,  "list queues";
+    SettleQueue     => Submitter, Namespace, Changes, Leader,  Slow,   "retry or dismiss the failures of queues";
 }
 
 impl Call {

@@ -5,7 +5,9 @@ mod access;
 pub use access::check_audit;
 
 use crate::access::Principal;
-use crate::apply::{need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
+use crate::apply::{
+    failed_job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,
+};
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::children::Children;
 use crate::codec::Kind;
@@ -15,6 +17,7 @@ use crate::ids::{RunId, TaskId};
 use crate::minute::MinuteTotals;
 use crate::outcomes::OutcomeRecord;
 use crate::problem::{Problem, ProblemKind};
+use crate::queue::QueueCounts;
 use crate::rate::StartLog;
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, Session};
@@ -40,6 +43,7 @@ struct State {
     /// Keys of the start logs, with the keys of their expiries.
     start_logs: BTreeMap<Vec<u8>, Vec<u8>>,
     unique_tasks: BTreeMap<Vec<u8>, Vec<TaskId>>,
+    queues: BTreeMap<Vec<u8>, QueueCounts>,
     /// Namespaces and names.
     calendars: BTreeSet<(String, String)>,
     calendar_counts: BTreeMap<Vec<u8>, u64>,
@@ -120,7 +124,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 30] = [
+const INVARIANTS: [Invariant; 31] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_match_records,
@@ -142,6 +146,7 @@ const INVARIANTS: [Invariant; 30] = [
     names_belong_to_one_task,
     group_counters_match_runs,
     start_logs_expire,
+    queues_count_their_jobs,
     successors_wait_for_their_predecessors,
     parents_list_waiting_tasks,
     needs_are_indexed_and_hold_runs_back,
@@ -164,6 +169,7 @@ fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
         for key in task_index_key(*id, status)
             .into_iter()
             .chain(task_expiry_key(*id, status))
+            .chain(failed_job_key(*id, status))
         {
             expect(key, format!("task {id}"));
         }
@@ -190,6 +196,7 @@ fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
         task_index_key(*id, status)
             .into_iter()
             .chain(task_expiry_key(*id, status))
+            .chain(failed_job_key(*id, status))
     });
     let runs = state
         .runs
@@ -624,6 +631,18 @@ fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
     }
 }
 
+/// The counters of queues equal the numbers of their jobs and runs.
+fn queues_count_their_jobs(state: &State, findings: &mut Vec<String>) {
+    let mut expected: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
+    let jobs = state.statuses.values().filter_map(TaskStatus::queue_counter);
+    for (key, column) in jobs.chain(state.runs.values().filter_map(Run::queue_counter)) {
+        expected.entry(key.encode()).or_default()[column as usize] += 1;
+    }
+    if expected != state.queues {
+        findings.push(format!("queues count {:?}, expected {expected:?}", state.queues));
+    }
+}
+
 /// Each start log is in the index of expiries, once.
 fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
     let (from, to) = Key::start_log_expiries_range_until(crate::Timestamp::MAX);
@@ -856,6 +875,10 @@ impl State {
                 let room = decode_record(table, key, Kind::GroupCapacity, value)?;
                 self.groups.insert(key.to_vec(), room);
             }
+            Table::Groups if is_in_key_range(key, Key::queues_range(None)) => {
+                let counts = decode_record(table, key, Kind::QueueCounts, value)?;
+                self.queues.insert(key.to_vec(), counts);
+            }
             Table::Groups if is_in_key_range(key, Key::unique_tasks_range()) => {
                 let tasks = decode_record(table, key, Kind::UniqueTasks, value)?;
                 self.unique_tasks.insert(key.to_vec(), tasks);
@@ -910,6 +933,7 @@ impl State {
             Table::Groups => {
                 self.groups.remove(key);
                 self.start_logs.remove(key);
+                self.queues.remove(key);
                 self.unique_tasks.remove(key);
             }
             Table::Calendars => {

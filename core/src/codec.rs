@@ -108,6 +108,8 @@ pub enum Kind {
     StartLog = 54,
     /// Ids of the unique tasks with one name that have not ended.
     UniqueTasks = 55,
+    /// [`crate::queue::QueueCounts`].
+    QueueCounts = 56,
 }
 
 /// Decoding error.

@@ -470,6 +470,17 @@ pub enum Command {
     },
     /// Closes a problem by hand. It opens again with its next cause.
     DismissProblem(ProblemId),
+    /// Retries or dismisses the failed jobs of a queue, oldest first, in bounded steps.
+    SettleQueue {
+        /// Namespace.
+        namespace: String,
+        /// Queue.
+        queue: String,
+        /// Whether the jobs are retried.
+        retry: bool,
+        /// Jobs that fail later stay, among them those that an earlier step has retried.
+        until: Timestamp,
+    },
 }
 
 impl Command {
@@ -506,6 +517,7 @@ impl Command {
             | Command::Nack { .. }
             | Command::NotStarted { .. } => Call::Connect,
             Command::DismissProblem(_) => Call::DismissProblem,
+            Command::SettleQueue { .. } => Call::SettleQueue,
             Command::Upgrade { .. } => Call::Upgrade,
             Command::Access(change) => change.call(),
             Command::Drain { .. }
@@ -574,7 +586,7 @@ pub enum Reply {
         /// Task of the run.
         task: TaskId,
     },
-    /// Progress of `ClearSpool`, `Due`, `Drain`, `SessionExpire`, `SessionClose`, `Retain`.
+    /// Progress of `ClearSpool`, `Due`, `Drain`, `SessionExpire`, `SessionClose`, `Retain`, `SettleQueue`.
     Count {
         /// Number of processed records.
         count: u64,

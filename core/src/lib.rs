@@ -30,6 +30,7 @@ mod origin;
 pub mod outcomes;
 pub mod plan;
 pub mod problem;
+pub mod queue;
 pub mod rate;
 pub mod revisions;
 pub mod run;

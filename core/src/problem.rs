@@ -8,6 +8,7 @@ use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::ids::{RunId, TaskId};
+use crate::queue::display_name;
 use crate::session::ACTION_KIND_QUEUE_PREFIX;
 use crate::tables::{Key, Table, View, decode_record, read_record};
 use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, Task, TaskStatus};
@@ -183,9 +184,10 @@ impl Report {
     /// The tables cannot be read.
     pub fn for_task(view: &impl View, id: TaskId, text: String) -> Result<Self, StorageFault> {
         let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
-        let name = task
-            .and_then(|task| task.spec.name)
-            .unwrap_or_else(|| format!("task {id}"));
+        let (title, name) = task
+            .map(|task| (task.spec.job_title(), task.spec.name))
+            .unwrap_or_default();
+        let name = display_name(name.as_deref(), title.as_deref(), id);
         Ok(Self {
             name,
             text,
@@ -289,6 +291,24 @@ impl Problem {
             .iter()
             .map(|(key, value)| decode_record(Table::Notices, key, Kind::Problem, value))
             .collect()
+    }
+
+    /// Reads the first problems that the failures of a queue have opened ([`ProblemId::for_task`]).
+    pub(crate) fn of_queue(view: &impl View, namespace: &str, queue: &str) -> Result<Vec<Self>, StorageFault> {
+        let key = |end| {
+            ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-{end}"))
+                .key()
+                .encode()
+        };
+        let mut found = Self::scan(view, (key("0"), key("g")), crate::limits::ITEMS_PER_COMMAND_MAX)?;
+        found.retain(|problem| {
+            problem
+                .id
+                .subject
+                .rsplit_once('-')
+                .is_some_and(|(name, _)| name == queue)
+        });
+        Ok(found)
     }
 
     /// Whether a review would close the problem, or send a message about it.

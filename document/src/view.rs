@@ -13,6 +13,7 @@ mod cluster;
 mod event;
 mod ledger;
 mod provider;
+mod queue;
 mod revision;
 mod run;
 mod task;
@@ -33,6 +34,7 @@ pub use cluster::{ClusterCheckView, FindingView, LatenessView, NodeView, Setting
 pub use event::{DeletedTaskOrRunView, EventView, MissedOccurrencesView};
 pub use ledger::{LedgerView, OccurrenceView, list_occurrences_newest_first};
 pub use provider::{ProviderView, SignOnRuleView};
+pub use queue::{QueueView, SettledQueueView};
 pub use revision::{FieldDifference, RevisionView, decode_revision_spec};
 pub use run::{
     AttemptView, BackfillView, BackfilledRunView, ChangedRunView, ProgressView, RunDetails, RunView, decode_result,

@@ -89,6 +89,7 @@ paged! {
     ListTasksRequest => tasks: Task,
     ListRunsRequest => runs: Run,
     ListGroupsRequest => groups: Group,
+    ListQueuesRequest => queues: Queue,
     ShowSpoolRequest => ops: SpoolOp,
     WorkersRequest => workers: Worker,
 }

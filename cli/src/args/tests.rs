@@ -222,6 +222,7 @@ const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
     ("token list", "cursor", "the cluster's own"),
     ("next", "name", "any text is hashed"),
     ("calendar set", "description", "any text"),
+    ("queues", "cursor", "the cluster says which it has given"),
     ("workers", "cursor", "the cluster says which it has given"),
     ("workers drain", "note", "any text"),
     ("calendar import", "description", "any text"),

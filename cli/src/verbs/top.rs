@@ -167,7 +167,12 @@ fn running_run_row(ran: u64, run: v1::Run) -> AttentionRow {
         kind: "RUNNING".to_owned(),
         task: id.task,
         run: Some(id),
-        name: strip_controls(run.task_name.as_deref().unwrap_or("a task without a name")),
+        name: strip_controls(
+            run.task_name
+                .as_deref()
+                .or(run.job_title.as_deref())
+                .unwrap_or("a task without a name"),
+        ),
         text: strip_controls(&format!(
             "{id} for {}{usual}{progress}, on {}",
             format_duration(ran),

@@ -260,6 +260,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("next", "count", "--cron @daily", "0", NUMBER),
     invalid_case("next", "count", "--cron @daily", "10001", NUMBER),
     invalid_case("show spool", "limit", "", "x", NUMBER),
+    invalid_case("queues", "limit", "", "x", NUMBER),
     invalid_case("workers", "limit", "", "x", NUMBER),
     invalid_case("calendar set", "day", "c", "tomorrow", "2027-12-24..2027-12-26"),
     invalid_case(

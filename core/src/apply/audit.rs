@@ -106,6 +106,7 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
             format!("worker {worker}")
         }
         (Command::DismissProblem(id), _) => format!("problem {}/{id}", id.namespace),
+        (Command::SettleQueue { namespace, queue, .. }, _) => format!("queue {namespace}/{queue}"),
         (Command::Configure { .. }, _) => "settings".to_owned(),
         (Command::ClearSpool { .. }, _) => "spool".to_owned(),
         (Command::Shutdown { .. } | Command::Start, _) => "scheduler".to_owned(),

@@ -56,7 +56,9 @@ pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWi
                 access.check_calendar_source(source)?;
             }
         }
-        Command::DeleteCalendar { namespace, .. } => access.check_namespace(namespace)?,
+        Command::DeleteCalendar { namespace, .. } | Command::SettleQueue { namespace, .. } => {
+            access.check_namespace(namespace)?
+        }
         Command::Access(change) => match &**change {
             AccessChange::SetSecret { namespace, .. } | AccessChange::DeleteSecret { namespace, .. } => {
                 access.check_namespace(namespace)?;

@@ -9,6 +9,7 @@ use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
 use crate::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use crate::limits;
 use crate::minute::{self, start_of_minute};
+use crate::queue::QueueColumn;
 use crate::run::{LedgerLine, LedgerLineContent, Run};
 use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record};
 use crate::task::{OccurrenceOutcome, Task, TaskStatus};
@@ -69,12 +70,15 @@ pub(super) struct ApplyContext<'a, V> {
     pub(super) submitted: Option<TaskId>,
     /// Lines for the audit log.
     pub(super) lines: PendingAuditLines,
+    /// Changes of the counters of queues in this entry, by encoded key.
+    pub(super) queue_changes: Vec<(Vec<u8>, QueueColumn, i64)>,
 }
 
 /// State that [`ApplyContext::rollback`] restores, besides the staged changes.
 pub(super) struct Savepoint {
     meta: SchedulerMetadata,
     next_position: u32,
+    queue_changes: usize,
 }
 
 impl<'a, V: View> ApplyContext<'a, V> {
@@ -104,6 +108,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
             callers: BTreeMap::new(),
             submitted: None,
             lines: PendingAuditLines::default(),
+            queue_changes: Vec::new(),
         };
         ctx.flush_minute_totals()?;
         Ok(ctx)
@@ -150,6 +155,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
         Savepoint {
             meta: self.meta.clone(),
             next_position: self.next_position,
+            queue_changes: self.queue_changes.len(),
         }
     }
 
@@ -157,6 +163,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
         self.staged.rollback();
         self.meta = mark.meta;
         self.next_position = mark.next_position;
+        self.queue_changes.truncate(mark.queue_changes);
         self.effects.clear();
     }
 

@@ -7,6 +7,7 @@ use crate::codec::Kind;
 use crate::command::LeaderHint;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
+use crate::queue::QueueColumn;
 use crate::run::{Run, RunState};
 use crate::tables::{Key, ReadyPosition, TaskList, View, WaitingEntry};
 use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
@@ -36,6 +37,19 @@ pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'sta
 /// Returns the entry of a task in the index of expiries.
 pub(crate) fn task_expiry_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
     Some(Key::Expiry(status.next_expiry()?, id))
+}
+
+/// Returns the entry of a task among the failed jobs of its queue.
+pub(crate) fn failed_job_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
+    status
+        .queue_counter()
+        .filter(|(_, column)| *column == QueueColumn::Failed)?;
+    Some(Key::FailedJob(
+        &status.namespace,
+        status.job_queue()?,
+        status.ended_at?,
+        id,
+    ))
 }
 
 /// Returns the times by which a task is sorted in the lists of [`TaskList::ALL`]; `None` for those that it is not in.
@@ -160,6 +174,12 @@ impl<V: View> ApplyContext<'_, V> {
         }
         let expiry = |status: Option<&TaskStatus>| task_expiry_key(id, status?);
         self.move_key(&expiry(old), &expiry(new));
+        let [failed_before, failed] = [old, new].map(|status| failed_job_key(id, status?));
+        self.move_key(&failed_before, &failed);
+        self.move_queue_count(
+            old.and_then(TaskStatus::queue_counter),
+            new.and_then(TaskStatus::queue_counter),
+        );
         let over = new.filter(|status| status.has_final_outcome() && status.dependents > 0);
         match (new, over) {
             (_, Some(status)) => {
@@ -330,6 +350,7 @@ impl<V: View> ApplyContext<'_, V> {
         if old.map(|run| run.state) != new.map(|run| run.state) {
             self.emit_effect(LeaderHint::RunChanged { run: id });
         }
+        self.move_queue_count(old.and_then(Run::queue_counter), new.and_then(Run::queue_counter));
         self.update_child_counts(old, new)?;
         self.update_group(old, new)
     }

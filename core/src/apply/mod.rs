@@ -30,6 +30,7 @@ mod outcomes;
 mod overlap;
 mod pause;
 mod problems;
+mod queue;
 mod rate;
 mod requests;
 mod resolve;
@@ -59,7 +60,7 @@ use ctx::{ApplyContext, HandlerError};
 pub use session::decide_held_attempt_action;
 
 pub(crate) use index::{
-    need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,
+    failed_job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,
 };
 
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
@@ -89,6 +90,7 @@ pub fn apply_entry<V: View>(
         outcomes.push(apply_item(&mut ctx, item)?);
         ctx.submitted = (ctx.meta.last_task > last_task).then_some(TaskId(ctx.meta.last_task));
     }
+    ctx.write_queue_counts()?;
     ctx.finish();
     Ok(outcomes)
 }
@@ -300,6 +302,12 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
         Command::Problems { open, close, review } => problems::update(ctx, open, close, review),
         Command::DismissProblem(id) => problems::dismiss(ctx, id),
+        Command::SettleQueue {
+            namespace,
+            queue,
+            retry,
+            until,
+        } => queue::settle(ctx, (namespace, queue), *retry, *until),
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
         Command::Restored { message, skipped_ids } => upgrade::mark_restored(ctx, message, *skipped_ids),
         Command::SourceRead {

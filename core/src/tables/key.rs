@@ -112,6 +112,10 @@ pub enum Key<'a> {
     StartLogExpiry(Timestamp, &'a str, &'a str),
     /// The unique tasks that have not ended, by namespace and name.
     UniqueTasks(&'a str, &'a str),
+    /// Counters of a queue, by namespace and name.
+    Queue(&'a str, &'a str),
+    /// A failed job, by namespace, queue and end time.
+    FailedJob(&'a str, &'a str, Timestamp, TaskId),
     /// A blocked run of a group, in the order of the ready list.
     Blocked(&'a str, &'a str, i8, Timestamp, RunId),
     /// A task that waits for the end of another: the parent, then the dependent task.
@@ -265,6 +269,7 @@ const TAG_ENDED_OF_TASK: u8 = 2;
 const TAG_ENDED_TASK: u8 = 3;
 const TAG_EXPIRY: u8 = 4;
 const TAG_NAMED_ENDED_TASK: u8 = 5;
+const TAG_FAILED_JOB: u8 = 6;
 const TAG_WAITING_TASK: u8 = 1;
 const TAG_WAITING_RUN: u8 = 2;
 const TAG_GROUP: u8 = 1;
@@ -275,6 +280,7 @@ const TAG_NEED: u8 = 17;
 const TAG_START_LOG: u8 = 4;
 const TAG_START_LOG_EXPIRY: u8 = 5;
 const TAG_UNIQUE_TASKS: u8 = 6;
+const TAG_QUEUE: u8 = 7;
 const TAG_FOLLOWED: u8 = 12;
 const TAG_SESSION: u8 = 1;
 const TAG_WORKER: u8 = 2;
@@ -318,13 +324,13 @@ impl Key<'_> {
             Key::Running(..) | Key::Lost(_) | Key::Unfinished(..) | Key::Selective(_) => Table::Running,
             Key::Expanded(_) | Key::UnfinishedChild(_) | Key::WorkerChild(..) => Table::Running,
             Key::Ended(..) | Key::EndedOfTask(..) | Key::EndedTask(..) | Key::Expiry(..) => Table::Ended,
-            Key::NamedEndedTask(..) => Table::Ended,
+            Key::NamedEndedTask(..) | Key::FailedJob(..) => Table::Ended,
             Key::Ledger(..) => Table::Ledger,
             Key::Outcomes(..) => Table::Outcomes,
             Key::Name(..) => Table::Names,
             Key::Label(..) => Table::Labels,
             Key::Group(..) | Key::Blocked(..) | Key::Dependent(..) => Table::Groups,
-            Key::NeededBy(..) | Key::Need(..) => Table::Groups,
+            Key::NeededBy(..) | Key::Need(..) | Key::Queue(..) => Table::Groups,
             Key::Followed(..) | Key::StartLog(..) | Key::StartLogExpiry(..) | Key::UniqueTasks(..) => Table::Groups,
             Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) => Table::Sessions,
             Key::Absent(_) | Key::AbsentOfToken(..) => Table::Sessions,
@@ -448,6 +454,12 @@ impl Key<'_> {
                 out.extend(Key::StartLog(namespace, name).encode());
             }
             Key::UniqueTasks(namespace, name) => push_tagged_texts(&mut out, TAG_UNIQUE_TASKS, &[namespace, name]),
+            Key::Queue(namespace, name) => push_tagged_texts(&mut out, TAG_QUEUE, &[namespace, name]),
+            Key::FailedJob(namespace, queue, at, task) => {
+                push_tagged_texts(&mut out, TAG_FAILED_JOB, &[namespace, queue]);
+                out.extend_from_slice(&encode_time(at));
+                out.extend_from_slice(&task.0.to_be_bytes());
+            }
             Key::Blocked(namespace, name, priority, due, id) => {
                 push_tagged_texts(&mut out, TAG_BLOCKED, &[namespace, name]);
                 push_ready_order(&mut out, priority, due, id);
@@ -751,6 +763,30 @@ impl Key<'_> {
     pub fn blocked_runs_range(namespace: &str, name: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
         push_tagged_texts(&mut from, TAG_BLOCKED, &[namespace, name]);
+        prefix_range(from)
+    }
+
+    /// Returns the range of the blocked runs of all groups.
+    pub fn all_blocked_runs_range() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_BLOCKED], vec![TAG_BLOCKED + 1])
+    }
+
+    /// Returns a key after the ready or blocked runs that differ from this one only in due time and id.
+    pub fn end_of_similar_runs(key: &[u8]) -> Vec<u8> {
+        [&key[..key.len().saturating_sub(24)], &[0xff; 25]].concat()
+    }
+
+    /// Returns the range of the counters of queues: those of a namespace, or all.
+    pub fn queues_range(namespace: Option<&str>) -> (Vec<u8>, Vec<u8>) {
+        let mut from = Vec::new();
+        push_tagged_texts(&mut from, TAG_QUEUE, namespace.as_slice());
+        (from.clone(), [from, vec![0xff]].concat())
+    }
+
+    /// Returns the range of a queue's failed jobs.
+    pub fn failed_jobs_range(namespace: &str, queue: &str) -> (Vec<u8>, Vec<u8>) {
+        let mut from = Vec::new();
+        push_tagged_texts(&mut from, TAG_FAILED_JOB, &[namespace, queue]);
         prefix_range(from)
     }
 
@@ -1087,6 +1123,11 @@ pub fn decode_group(key: &[u8]) -> Option<(&str, &str)> {
 /// Decodes the key of a start log into namespace and group.
 pub fn decode_start_log(key: &[u8]) -> Option<(&str, &str)> {
     decode_two_texts(TAG_START_LOG, key)
+}
+
+/// Decodes the key of a queue's counters into namespace and name.
+pub fn decode_queue(key: &[u8]) -> Option<(&str, &str)> {
+    decode_two_texts(TAG_QUEUE, key)
 }
 
 /// Decodes the key of a label into namespace, label, value and task.

@@ -15,9 +15,9 @@ pub use inline_key::InlineKey;
 pub use key::{
     Key, ReadyPosition, TaskList, WaitingEntry, decode_absent_of_token, decode_access_token, decode_calendar,
     decode_due_time, decode_ended_run_key, decode_group, decode_key_count, decode_label, decode_minute,
-    decode_namespace, decode_notice, decode_outcomes_key, decode_provider, decode_ready_list_key, decode_run,
-    decode_secret, decode_session, decode_source_status, decode_start_log, decode_task, decode_task_list_entry,
-    decode_trailing_task_id, decode_u64, decode_waiting_queue_key, scan_waiting_queue,
+    decode_namespace, decode_notice, decode_outcomes_key, decode_provider, decode_queue, decode_ready_list_key,
+    decode_run, decode_secret, decode_session, decode_source_status, decode_start_log, decode_task,
+    decode_task_list_entry, decode_trailing_task_id, decode_u64, decode_waiting_queue_key, scan_waiting_queue,
 };
 pub use memory::MemTables;
 pub use record::{decode_record, read_record};
@@ -69,7 +69,7 @@ tables! {
     Ready = "ready",
     /// Assigned and running runs, by session; lost runs; all runs that have not ended, by due time.
     Running = "running",
-    /// Ended runs, by outcome and due time, and by task; ended tasks, by end time; tasks by their next expiry.
+    /// Ended runs, by outcome and due time, and by task; ended tasks, by end time; tasks by their next expiry; failed jobs.
     Ended = "ended",
     /// Ledger lines, by task.
     Ledger = "ledger",
@@ -81,7 +81,7 @@ tables! {
     Labels = "labels",
     /// Sessions by id, and the current session of each worker.
     Sessions = "sessions",
-    /// Group capacity in use, recent starts, blocked runs, unique tasks, and tasks that wait for other tasks.
+    /// Group capacity in use, recent starts, blocked runs, unique tasks, counters of queues, and tasks that wait for other tasks.
     Groups = "groups",
     /// Remembered replies, by time or by the caller's key, and the number of such keys per namespace.
     Requests = "requests",

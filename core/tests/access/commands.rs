@@ -128,6 +128,12 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         }),
         Call::DeleteChannel => access(AccessChange::DeleteChannel { name }),
         Call::DismissProblem => Command::DismissProblem(ProblemId::new(ProblemKind::Failing, &namespace, 1)),
+        Call::SettleQueue => Command::SettleQueue {
+            namespace,
+            queue: name,
+            retry: true,
+            until: sched_core::Timestamp::MAX,
+        },
         Call::ClearSpool => Command::ClearSpool { upto: 0 },
         Call::Shutdown => Command::Shutdown { message: String::new() },
         Call::Start => Command::Start,
@@ -202,6 +208,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         | Call::GetCalendar
         | Call::ListCalendars
         | Call::ListGroups
+        | Call::ListQueues
         | Call::ListRevisions
         | Call::ListOutcomes
         | Call::ListChannels

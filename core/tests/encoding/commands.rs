@@ -257,6 +257,12 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Beat,
         Command::NoticesDone { numbers: vec![1, 2] },
         Command::DismissProblem(problem().id),
+        Command::SettleQueue {
+            namespace: "n".into(),
+            queue: "q".into(),
+            retry: true,
+            until: t(1),
+        },
         Command::Problems {
             open: vec![(problem().id, problem().report)],
             close: vec![problem().id],

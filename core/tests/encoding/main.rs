@@ -604,6 +604,7 @@ fn encodings_match_the_golden_files() {
     let mut starts = sched_core::rate::StartLog::default();
     starts.add(sched_core::rate::Rate::parse("5/s").expect("a rate"), t(1));
     starts.hold(t(2), 3);
+    assert_golden::<sched_core::queue::QueueCounts>(Kind::QueueCounts, &[1, 2, 3, 4]);
     assert_golden(Kind::StartLog, &starts);
     assert_golden(Kind::UniqueTasks, &vec![TaskId(7), TaskId(9)]);
     assert_golden(Kind::NameEntry, &TaskId(7));

@@ -374,6 +374,12 @@ impl World {
                 task: self.task_ref(),
                 params: vec![],
             },
+            10 if self.rng.one_in(2) => Command::SettleQueue {
+                namespace: "default".into(),
+                queue: format!("q{}", self.rng.below(2)),
+                retry: self.rng.one_in(2),
+                until: self.future_time(),
+            },
             10 => Command::Retry { run: self.run_id() },
             11 if self.rng.one_in(20) => Command::ResetClock {
                 to: Timestamp::from_millis(self.now - self.rng.below(20) as i64),

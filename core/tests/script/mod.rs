@@ -100,6 +100,7 @@ impl ScriptRunner {
                 "term" => self.term = line.plain[0].parse().expect("term"),
                 "old-leader" => stale_term = true,
                 "show" => self.show(&mut out),
+                "queues" => self.show_queues(&mut out),
                 "ready" => self.show_ready_list(&mut out),
                 "inputs" => self.show_inputs(&mut out, line.plain[0]),
                 "settings" => self.show_settings(&mut out),
@@ -314,6 +315,12 @@ impl ScriptRunner {
             "dismiss" => {
                 Command::DismissProblem(sched_core::problem::ProblemId::parse("default", word(0)).expect("an id"))
             }
+            "retry-queue" | "dismiss-queue" => Command::SettleQueue {
+                namespace: "default".into(),
+                queue: word(0).into(),
+                retry: line.verb == "retry-queue",
+                until: line.timestamp("until").unwrap_or(self.now),
+            },
             "configure" => configure(line),
             "delete-history" => Command::DeleteHistory {
                 task: nth_task(),
@@ -654,6 +661,18 @@ impl ScriptRunner {
             meta.skipped,
             meta.stale_reports,
         );
+    }
+
+    fn show_queues(&self, out: &mut String) {
+        let (from, to) = Key::queues_range(None);
+        for (key, value) in self.tables.scan(Table::Groups, &from, &to, 1000).expect("readable") {
+            let (_, name) = sched_core::tables::decode_queue(&key).expect("a queue");
+            let [scheduled, waiting, running, failed]: [u64; 4] = decode(Kind::QueueCounts, &value).expect("counts");
+            let _ = writeln!(
+                out,
+                "  {name} scheduled={scheduled} waiting={waiting} running={running} failed={failed}"
+            );
+        }
     }
 
     /// Shows the ready list in its order.

@@ -166,6 +166,7 @@ impl RunView {
         let v1::Run {
             id,
             task_name,
+            job_title: _,
             state: _,
             pending: _,
             delayed_until_unix_ms,

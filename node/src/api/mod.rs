@@ -19,6 +19,7 @@ mod members;
 mod minutes;
 mod overview;
 mod problems;
+mod queues;
 mod reads;
 mod redact;
 mod service;

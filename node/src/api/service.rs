@@ -2,7 +2,7 @@
 
 use super::{
     ApiContext, apply, apps, calendars, changes, channels, check, definitions, groups, lists, logs, members, minutes,
-    overview, problems, reads, submit, task_lists, timeline, watch, workers,
+    overview, problems, queues, reads, submit, task_lists, timeline, watch, workers,
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
 use crate::shares::{Holder, Place, Pool};
@@ -104,6 +104,8 @@ serve! {
         get_calendar(GetCalendarRequest) -> GetCalendarReply = calendars::get;
         list_calendars(ListCalendarsRequest) -> ListCalendarsReply = calendars::list;
         list_groups(ListGroupsRequest) -> ListGroupsReply = groups::list;
+        list_queues(ListQueuesRequest) -> ListQueuesReply = queues::list;
+        settle_queue(SettleQueueRequest) -> SettleQueueReply = queues::settle;
         set_channel(SetChannelRequest) -> Channel = channels::set;
         delete_channel(DeleteChannelRequest) -> DeleteChannelReply = channels::delete;
         test_channel(TestChannelRequest) -> TestChannelReply = channels::test;

@@ -47,7 +47,7 @@ fn has_labels(task: &Task, labels: &BTreeMap<String, String>) -> bool {
 pub(super) struct Filter {
     namespace: Option<String>,
     labels: BTreeMap<String, String>,
-    /// Part of the name, in lower case; empty for every task.
+    /// Part of the name or of the title of a job, in lower case; empty for every task.
     text: String,
 }
 
@@ -78,7 +78,7 @@ impl Filter {
         let (spec, name) = (&task.spec, task.spec.name.as_deref().unwrap_or_default());
         let namespace = self.namespace.as_ref();
         namespace.is_none_or(|namespace| *namespace == spec.namespace)
-            && self.matches_name(name)
+            && (self.matches_name(name) || spec.job_title().is_some_and(|title| self.matches_name(&title)))
             && has_labels(task, &self.labels)
     }
 
@@ -100,7 +100,7 @@ impl Filter {
     }
 
     /// Returns the namespaces to read one after the other; `None` stands for all at once.
-    fn namespaces_to_read(&self, access: &Access) -> Vec<Option<String>> {
+    pub(super) fn namespaces_to_read(&self, access: &Access) -> Vec<Option<String>> {
         match (&self.namespace, access.rights.all_namespaces().names()) {
             (Some(namespace), _) => vec![Some(namespace.clone())],
             (None, None) => vec![None],

@@ -97,6 +97,8 @@ struct TimelineRows {
     more: bool,
     /// The last key of the waiting queue that was read, if there are more.
     last: Option<Vec<u8>>,
+    /// Whether the jobs of one function share a row.
+    merges_jobs: bool,
 }
 
 #[derive(Default)]
@@ -115,6 +117,7 @@ impl TimelineRows {
         row.ended += u32::from(ended_at.is_some());
         row.failed += u32::from(state == RunState::Failed);
         row.runs.push(TimelineRun {
+            task: run.task.0,
             number: run.number,
             scheduled_at_unix_ms: due.as_millis(),
             ended_at_unix_ms: ended_at.map(Timestamp::as_millis),
@@ -193,6 +196,12 @@ impl TimelineRows {
                 }
             }
         }
+        if past.order.len() > INDEX_PAGE_SIZE {
+            // Not all may be read. Jobs have only a first run, and must not displace the tasks that recur.
+            past.order
+                .sort_by_key(|(id, _)| past.rows[id].runs.iter().all(|run| run.number == 1));
+        }
+        past.merges_jobs = true;
         Ok(past)
     }
 
@@ -240,6 +249,7 @@ fn build_reply(
 ) -> Result<TimelineReply, StorageFault> {
     let mut calendars = CalendarCache::default();
     let mut tasks: Vec<TimelineTask> = Vec::new();
+    let mut rows_of_jobs = HashMap::new();
     let (mut last, mut read_last) = (past.last, None);
     for (read, (id, key)) in past.order.into_iter().enumerate() {
         if tasks.len() == limit || read == TASKS_READ_MAX || search.is_exceeded(read - tasks.len()) {
@@ -262,25 +272,44 @@ fn build_reply(
             range,
             RUNS_AND_OCCURRENCES_PER_TASK_MAX,
         );
-        let mut row = past.rows.remove(&id).unwrap_or_default();
+        let row = past.rows.remove(&id).unwrap_or_default();
         if row.runs.is_empty() && ahead.is_empty() {
             continue;
         }
-        row.runs
+        let queue = status.job_queue().filter(|_| past.merges_jobs);
+        let title = queue.and_then(|_| task.spec.job_title());
+        let place = match title.clone() {
+            Some(title) => *rows_of_jobs
+                .entry((status.namespace.clone(), title))
+                .or_insert(tasks.len()),
+            None => tasks.len(),
+        };
+        if place == tasks.len() {
+            tasks.push(TimelineTask {
+                id: id.0,
+                zone: task.spec.time_zone().unwrap_or_default().to_owned(),
+                name: title.or(task.spec.name),
+                namespace: task.spec.namespace,
+                queue: queue.map(str::to_owned),
+                more_ahead,
+                usual_ms: status.recent.usual_ms,
+                ..TimelineTask::default()
+            });
+        }
+        let shown = &mut tasks[place];
+        shown.runs.extend(row.runs);
+        shown.ended += row.ended;
+        shown.failed += row.failed;
+        shown.ahead_unix_ms.extend(ahead.into_iter().map(Timestamp::as_millis));
+    }
+    for shown in &mut tasks {
+        shown
+            .runs
             .sort_unstable_by_key(|run| std::cmp::Reverse(run.scheduled_at_unix_ms));
-        row.runs.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
-        tasks.push(TimelineTask {
-            id: id.0,
-            zone: task.spec.time_zone().unwrap_or_default().to_owned(),
-            name: task.spec.name,
-            namespace: task.spec.namespace,
-            runs: row.runs,
-            ended: row.ended,
-            failed: row.failed,
-            ahead_unix_ms: ahead.into_iter().map(Timestamp::as_millis).collect(),
-            more_ahead,
-            usual_ms: status.recent.usual_ms,
-        });
+        shown.runs.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
+        shown.ahead_unix_ms.sort_unstable();
+        shown.more_ahead |= shown.ahead_unix_ms.len() > RUNS_AND_OCCURRENCES_PER_TASK_MAX;
+        shown.ahead_unix_ms.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
     }
     tasks.sort_by(|a, b| (a.name.is_none(), &a.name, a.id).cmp(&(b.name.is_none(), &b.name, b.id)));
     Ok(TimelineReply {

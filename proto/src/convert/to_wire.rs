@@ -340,6 +340,7 @@ pub fn run_state(state: RunState) -> v1::RunState {
 /// Data of a task that its runs show.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunTaskInfo {
+    job_title: Option<String>,
     name: Option<String>,
     zone: Option<String>,
     usual_ms: Option<u64>,
@@ -351,6 +352,7 @@ impl From<&TaskSpec> for RunTaskInfo {
             name: spec.name.clone(),
             zone: spec.time_zone().map(str::to_owned),
             usual_ms: None,
+            job_title: spec.job_title(),
         }
     }
 }
@@ -404,6 +406,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     v1::Run {
         id: Some(run_id(run.id)),
         task_name: task.name.clone(),
+        job_title: task.job_title.clone(),
         zone: task.zone.clone().unwrap_or_default(),
         state: run_state(run.state).into(),
         pending: pending.into(),

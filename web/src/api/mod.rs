@@ -11,6 +11,7 @@ mod key;
 mod openapi;
 mod output;
 mod poll;
+mod queues;
 mod route;
 mod runs;
 mod schema;

@@ -1,7 +1,7 @@
 //! The table of routes: each gRPC call has one beside its handler, or a reason below.
 
 use super::route::Route;
-use super::{access, alerts, cluster, openapi, output, poll, runs, tasks, upcoming, watch};
+use super::{access, alerts, cluster, openapi, output, poll, queues, runs, tasks, upcoming, watch};
 use std::sync::LazyLock;
 
 /// Returns all routes.
@@ -12,6 +12,7 @@ pub(super) fn routes() -> &'static [Route] {
             runs::routes,
             output::routes,
             upcoming::routes,
+            queues::routes,
             watch::routes,
             cluster::routes,
             access::routes,

@@ -14,7 +14,7 @@ use super::task::fetch_task;
 use super::visit::{PageContent, PageRequest, ZONE_COOKIE, read_form};
 use super::{error_page_response, redirect, tasks};
 use crate::problem::Problem;
-use ActionTargetKind::{Run, Scheduler, Task, Worker};
+use ActionTargetKind::{Queue, Run, Scheduler, Task, Worker};
 use askama::Template;
 use axum::body::Body;
 use axum::extract::Request;
@@ -60,6 +60,8 @@ enum ActionKind {
     Shutdown,
     ClearSpool,
     Dismiss,
+    RetryQueue,
+    DismissQueue,
 }
 
 /// The subject of an action.
@@ -70,6 +72,7 @@ enum ActionTargetKind {
     Worker,
     Scheduler,
     Problem,
+    Queue,
 }
 
 /// A verb with its name in forms, its subject, its result message, and its confirmation question if it cannot be undone.
@@ -81,7 +84,7 @@ type ActionSpec = (
     Option<(&'static str, &'static str)>,
 );
 
-const ACTION_SPECS: [ActionSpec; 18] = [
+const ACTION_SPECS: [ActionSpec; 20] = [
     (ActionKind::Run, "run", Task, "started", None),
     (ActionKind::Pause, "pause", Task, "paused", None),
     (ActionKind::Resume, "resume", Task, "resumed", None),
@@ -131,6 +134,17 @@ const ACTION_SPECS: [ActionSpec; 18] = [
         "dismissed",
         None,
     ),
+    (ActionKind::RetryQueue, "retry-queue", Queue, "retried", None),
+    (
+        ActionKind::DismissQueue,
+        "dismiss-queue",
+        Queue,
+        "dismissed",
+        Some((
+            "Dismiss the failed jobs of",
+            "They no longer count as failures. Their runs stay on the page Runs.",
+        )),
+    ),
     (ActionKind::Drain, "drain", Worker, "drained", None),
     (ActionKind::Undrain, "undrain", Worker, "given runs again", None),
     (ActionKind::Start, "start", Scheduler, "started", None),
@@ -162,6 +176,7 @@ impl ActionTargetKind {
             Task => "task",
             Run => "run",
             Worker => "worker",
+            Queue => "queue",
             Scheduler => "scheduler",
             Self::Problem => "problem",
         }
@@ -225,7 +240,7 @@ async fn process_action_form(visit: &PageRequest, body: Body) -> Result<Response
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_page = ["now", "tasks", "runs", "timeline", "workers", "cluster"].contains(&page);
+    let is_page = ["now", "tasks", "runs", "queues", "timeline", "workers", "cluster"].contains(&page);
     if is_page { back.to_owned() } else { "now".to_owned() }
 }
 
@@ -427,14 +442,22 @@ impl Action {
                 None
             }
             ActionKind::Dismiss => {
-                let (namespace, id) = form_urlencoded::parse(item.as_bytes())
-                    .into_owned()
-                    .next()
-                    .unwrap_or_default();
+                let (namespace, id) = split_namespace(item);
                 scheduler
                     .dismiss_problem(v1::DismissProblemRequest { request, namespace, id })
                     .await?;
                 return Ok("The problem is dismissed.".to_owned());
+            }
+            ActionKind::RetryQueue | ActionKind::DismissQueue => {
+                let ((namespace, queue), retry) = (split_namespace(item), verb == ActionKind::RetryQueue);
+                let call = v1::SettleQueueRequest {
+                    request,
+                    namespace,
+                    queue,
+                    retry,
+                };
+                let jobs = scheduler.settle_queue(call).await?.into_inner().jobs;
+                return Ok(format!("{} {done}.", format_count(jobs, "job")));
             }
             ActionKind::Drain => {
                 let call = v1::DrainWorkerRequest {
@@ -485,6 +508,14 @@ impl Action {
         }
         fields
     }
+}
+
+/// Reads an item of the form `NAMESPACE=NAME`.
+fn split_namespace(item: &str) -> (String, String) {
+    form_urlencoded::parse(item.as_bytes())
+        .into_owned()
+        .next()
+        .unwrap_or_default()
 }
 
 /// Finds the tasks of a page's filter, as it was when the page was rendered.
@@ -573,6 +604,7 @@ async fn show_confirmation(
     let what = match (action.items.as_slice(), subject) {
         ([item], Task) => fetch_task_name(visit, item).await,
         ([item], Run) => format!("run {item}"),
+        ([item], Queue) => split_namespace(item).1,
         ([item], _) => item.clone(),
         _ => format_count(all as u64, subject.as_str()),
     };

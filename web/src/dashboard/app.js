@@ -320,9 +320,9 @@ function page() {
 
   // ---- keys ----
 
-  const pages = { n: 'now', t: 'tasks', r: 'runs', l: 'timeline', w: 'workers', c: 'cluster' };
+  const pages = { n: 'now', t: 'tasks', r: 'runs', q: 'queues', l: 'timeline', w: 'workers', c: 'cluster' };
   const help = [
-    ['/', 'find'], ['g then n t r l w c', 'Now, Tasks, Runs, Timeline, Workers, Cluster'], ['j k', 'next and previous row'],
+    ['/', 'find'], ['g then n t r q l w c', 'Now, Tasks, Runs, Queues, Timeline, Workers, Cluster'], ['j k', 'next and previous row'],
     ['x', 'select the row'], ['Enter', 'open it'], ['o', 'its output'], ['r', 'retry'], ['.', 'pause updates'], ['?', 'this help'],
   ];
   let isGoing = false;

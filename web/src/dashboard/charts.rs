@@ -300,7 +300,7 @@ pub(super) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64,
                 let _ = write!(
                     failed,
                     "<a href=\"{up}runs/{}:{}\" tabindex=\"-1\">{}</a>",
-                    task.id,
+                    run.task,
                     run.number,
                     path.to_svg("no")
                 );
@@ -472,12 +472,14 @@ mod tests {
             id: 42,
             runs: vec![
                 v1::TimelineRun {
+                    task: 42,
                     number: 2,
                     scheduled_at_unix_ms: HOUR,
                     ended_at_unix_ms: Some(HOUR + HOUR / 2),
                     state: v1::RunState::Failed.into(),
                 },
                 v1::TimelineRun {
+                    task: 42,
                     number: 1,
                     scheduled_at_unix_ms: 0,
                     ended_at_unix_ms: Some(1),

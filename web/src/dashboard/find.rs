@@ -1,4 +1,4 @@
-//! The find box: leads to a run, a task, or the tasks that match.
+//! The find box: leads to a run, a task, the runs of a queue, or the tasks that match.
 
 use super::fields::Fields;
 use super::redirect;
@@ -6,14 +6,24 @@ use super::task::fetch_task;
 use super::visit::PageRequest;
 use axum::response::Response;
 use sched_core::ids::RunId;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1;
 
 pub(super) async fn redirect_to_search_result(visit: PageRequest) -> Response {
     let text = visit.query.get("q");
     if let Ok(run) = text.parse::<RunId>() {
         return redirect(&format!("runs/{run}"));
     }
-    match fetch_task(&visit, text).await.ok().and_then(|reply| reply.task) {
-        Some(task) => redirect(&format!("tasks/{}", task.id)),
-        None => redirect(&Fields::default().with("q", text).to_url("tasks")),
+    if let Some(task) = fetch_task(&visit, text).await.ok().and_then(|reply| reply.task) {
+        return redirect(&format!("tasks/{}", task.id));
     }
+    let request = v1::ListQueuesRequest {
+        limit: PAGE_ITEMS_MAX,
+        ..Default::default()
+    };
+    let queues = visit.read_local(request).await.unwrap_or_default().queues;
+    redirect(&match queues.iter().any(|queue| queue.name == text) {
+        true => Fields::default().with("queue", text).to_url("runs"),
+        false => Fields::default().with("q", text).to_url("tasks"),
+    })
 }

@@ -6,7 +6,9 @@ use super::format::{escape, format_duration};
 use super::schedule_words::format_interval;
 use super::text::strip_escape_sequences;
 use super::visit::PageRequest;
+use sched_core::TaskId;
 use sched_core::call::Call;
+use sched_core::queue::display_name;
 use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
 use sched_document::view::{State, decode_task_spec, format_run_id};
@@ -23,9 +25,13 @@ pub(super) fn task_ref_by_id(id: u64) -> Option<v1::TaskRef> {
     Some(v1::TaskRef { by })
 }
 
-/// Returns the name of a task, or its number if it has none.
-pub(super) fn display_name(name: Option<&str>, id: u64) -> String {
-    name.map_or_else(|| format!("task {id}"), str::to_owned)
+/// Returns the name of a run's task.
+pub(super) fn task_name_of_run(run: &v1::Run) -> String {
+    display_name(
+        run.task_name.as_deref(),
+        run.job_title.as_deref(),
+        TaskId(run.id.unwrap_or_default().task),
+    )
 }
 
 /// Returns the namespace of a task, unless it is the default one.
@@ -39,7 +45,9 @@ pub(super) fn non_default_namespace(task: &v1::Task) -> String {
 
 /// Returns the name of a task.
 pub(super) fn task_name(task: &v1::Task) -> String {
-    display_name(task.spec.as_ref().and_then(|spec| spec.name.as_deref()), task.id)
+    let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
+    let title = name.is_none().then(|| decode_task_spec(task)?.job_title()).flatten();
+    display_name(name, title.as_deref(), TaskId(task.id))
 }
 
 /// The state of a task as people see it. Those that need attention come first.
@@ -246,7 +254,7 @@ impl RunRow {
         };
         Self {
             task: id.task,
-            name: display_name(run.task_name.as_deref(), id.task),
+            name: task_name_of_run(run),
             state: run_state_label(state),
             kind: run_state_class(state),
             at: visit.clock.short_html(run.scheduled_at_unix_ms),

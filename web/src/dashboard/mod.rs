@@ -26,6 +26,7 @@ mod missed;
 mod now;
 mod output;
 mod param_rows;
+mod queues;
 mod renders;
 mod run;
 mod runs;
@@ -206,6 +207,7 @@ async fn render(visit: &PageRequest) -> Result<Arc<PageContent>, Problem> {
         ["tasks", task] => task::show(visit, task).await,
         ["runs"] => runs::show(visit).await,
         ["runs", run] => run::show(visit, run).await,
+        ["queues"] => queues::show(visit).await,
         ["workers"] => workers::show(visit).await,
         ["timeline"] => timeline::show(visit).await,
         ["cluster"] => cluster::show(visit).await,

@@ -25,7 +25,7 @@ const SECTIONS: [(ProblemKind, &str, &str); 6] = [
     (ProblemKind::Waiting, "Waiting for a worker", "workers"),
     (ProblemKind::Missed, "Missed starts", "tasks?show=missed"),
     (ProblemKind::Slow, "Running too long", "runs?state=running"),
-    (ProblemKind::Queue, "Failures in queues", "runs?state=failed"),
+    (ProblemKind::Queue, "Failures in queues", "queues"),
 ];
 const DAY_MS: i64 = 86_400_000;
 const MINUTE_MS: i64 = 60_000;

@@ -3,7 +3,8 @@
 use super::fields::Fields;
 use super::format::{escape, format_count, format_duration, link};
 use super::items::{
-    describe_reason, display_name, format_lateness, run_duration_ms, run_state_class, run_state_label, task_ref_by_id,
+    describe_reason, format_lateness, run_duration_ms, run_state_class, run_state_label, task_name_of_run,
+    task_ref_by_id,
 };
 use super::now::format_progress;
 use super::output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id};
@@ -119,7 +120,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
     let page = Page {
         up: visit.up.clone(),
         task: id.task,
-        name: display_name(run.task_name.as_deref(), id.task),
+        name: task_name_of_run(&run),
         state: run_state_label(state),
         kind: run_state_class(state),
         is_bad: matches!(state, RunState::Failed | RunState::Lost),

@@ -4,7 +4,8 @@
 use super::fields::Fields;
 use super::format::{ViewerClock, format_count, format_number, link};
 use super::items::{
-    RunRow, describe_reason, display_name, last_line_beside_reason, run_duration_ms, run_state_class, run_state_label,
+    RunRow, describe_reason, last_line_beside_reason, run_duration_ms, run_state_class, run_state_label,
+    task_name_of_run,
 };
 use super::search::Search;
 use super::sorting::{ROWS_PER_PAGE, Sorting};
@@ -126,14 +127,16 @@ pub(super) fn build_list_request(fields: &Fields, clock: &ViewerClock) -> Result
         cursor: fields.get("cursor").to_owned(),
         labels: search.labels,
         worker: search.worker,
+        queue: Some(fields.get("queue").to_owned()).filter(|queue| !queue.is_empty()),
         namespace: search.namespace,
         ..Default::default()
     })
 }
 
 fn effective_since<'a>(fields: &'a Fields, state: &str) -> &'a str {
+    let is_of_all = fields.get("task").is_empty() && fields.get("queue").is_empty();
     match fields.get("since") {
-        "" if fields.get("task").is_empty() && ["failed", "terminated"].contains(&state) => DEFAULT_SINCE,
+        "" if is_of_all && ["failed", "terminated"].contains(&state) => DEFAULT_SINCE,
         since => since,
     }
 }
@@ -257,19 +260,18 @@ fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
         .map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
-fn distinct_tasks<'a>(runs: &[&'a v1::Run]) -> BTreeSet<(u64, Option<&'a str>)> {
-    runs.iter()
-        .filter_map(|run| Some((run.id?.task, run.task_name.as_deref())))
-        .collect()
+fn distinct_tasks(runs: &[&v1::Run]) -> BTreeSet<u64> {
+    runs.iter().filter_map(|run| Some(run.id?.task)).collect()
 }
 
+/// Names the first tasks. Jobs without a name count once for each function.
 fn name_tasks(runs: &[&v1::Run]) -> String {
-    let tasks = distinct_tasks(runs);
-    let names: Vec<String> = tasks
+    let title = |run: &v1::Run| run.job_title.clone().filter(|_| run.task_name.is_none());
+    let tasks: BTreeSet<_> = runs
         .iter()
-        .take(NAMED_TASKS_MAX)
-        .map(|(id, name)| display_name(*name, *id))
+        .map(|run| title(run).unwrap_or_else(|| task_name_of_run(run)))
         .collect();
+    let names: Vec<_> = tasks.iter().take(NAMED_TASKS_MAX).map(String::as_str).collect();
     match tasks.len() - names.len() {
         0 => names.join(", "),
         others => format!("{} and {others} more", names.join(", ")),

@@ -2,13 +2,15 @@
 
 use super::charts::{Range, draw_starts_chart, draw_time_axis, draw_timeline_row};
 use super::format::{ViewerClock, format_count, format_duration, link};
-use super::items::display_name;
+use super::queues::runs_filter;
 use super::runs::parse_instant;
 use super::search::Search;
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
+use sched_core::TaskId;
 use sched_core::call::Call;
+use sched_core::queue::display_name;
 use sched_proto::v1;
 use std::collections::BTreeMap;
 
@@ -155,8 +157,11 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
     }
     Row {
         id: task.id,
-        name: display_name(task.name.as_deref(), task.id),
-        link: format!("tasks/{}", task.id),
+        name: display_name(task.name.as_deref(), None, TaskId(task.id)),
+        link: match &task.queue {
+            Some(queue) => runs_filter(&task.namespace, queue).to_url("runs"),
+            None => format!("tasks/{}", task.id),
+        },
         text: parts.join(", "),
         chart: draw_timeline_row(task, range, now, ""),
     }

@@ -1,0 +1,64 @@
+//! Verbs on queues.
+
+use super::{CommandContext, fetch_list};
+use crate::args::Paging;
+use crate::args::queues::{QueuesArgs, QueuesVerb};
+use crate::error::CliError;
+use crate::table::Table;
+use crate::view::or_dash;
+use crate::view::time::{format_duration, now};
+use sched_client::v1;
+use sched_document::view::{Instant, QueueView, SettledQueueView};
+
+pub(super) async fn run_queues_command(cluster: &CommandContext, args: QueuesArgs) -> Result<(), CliError> {
+    let (queue, retry, done) = match args.what {
+        None => return list(cluster, &args.paging).await,
+        Some(QueuesVerb::Retry { queue }) => (queue, true, "retried"),
+        Some(QueuesVerb::Dismiss { queue }) => (queue, false, "dismissed"),
+    };
+    let request = v1::SettleQueueRequest {
+        request: None,
+        namespace: cluster.global.namespace().to_owned(),
+        queue,
+        retry,
+    };
+    let jobs = cluster.client.call(request).await?.jobs;
+    cluster.print(&SettledQueueView { jobs }, |_| format!("{jobs} {done}\n"))
+}
+
+async fn list(cluster: &CommandContext, paging: &Paging) -> Result<(), CliError> {
+    let request = v1::ListQueuesRequest {
+        namespace: cluster.global.namespace.clone(),
+        ..Default::default()
+    };
+    let queues = fetch_list(cluster, request, paging, |_| true).await?;
+    let queues: Vec<_> = queues.into_iter().map(QueueView::from).collect();
+    cluster.print(&queues, |queues| format_queues(queues))
+}
+
+fn format_queues(queues: &[QueueView]) -> String {
+    let mut table = Table::new(&[
+        "QUEUE",
+        "NAMESPACE",
+        "SCHEDULED",
+        "WAITING",
+        "RUNNING",
+        "FAILED",
+        "OLDEST",
+        "WORKERS",
+    ]);
+    let age = |Instant(due)| format_duration(u64::try_from(now().millis_since(due)).unwrap_or(0));
+    for queue in queues {
+        table.add_row([
+            queue.name.clone(),
+            queue.namespace.clone(),
+            queue.scheduled.to_string(),
+            queue.waiting.to_string(),
+            queue.running.to_string(),
+            queue.failed.to_string(),
+            or_dash(queue.oldest.map(age)),
+            queue.workers.to_string(),
+        ]);
+    }
+    table.render()
+}

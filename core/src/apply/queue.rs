@@ -1,0 +1,86 @@
+//! The counters of [queues](crate::queue), and `SettleQueue`, which retries or dismisses their failed jobs.
+
+use super::ctx::{ApplyContext, HandlerError};
+use super::retry::retry;
+use crate::codec::{Kind, encode};
+use crate::command::Reply;
+use crate::error::StorageFault;
+use crate::ids::{RunId, TaskId};
+use crate::limits::ITEMS_PER_COMMAND_MAX;
+use crate::problem::Problem;
+use crate::queue::{QueueCounter, QueueCounts};
+use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id};
+use crate::time::Timestamp;
+
+/// Settles the oldest failures. With the last one, it closes the problems of the queue.
+pub(super) fn settle<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    (namespace, queue): (&str, &str),
+    retries: bool,
+    until: Timestamp,
+) -> Result<Reply, HandlerError> {
+    let (from, to) = Key::failed_jobs_range(namespace, queue);
+    let end = Key::FailedJob(namespace, queue, until, TaskId(u64::MAX)).encode();
+    let failed = ctx.staged.scan(Table::Ended, &from, &end, ITEMS_PER_COMMAND_MAX)?;
+    for (key, _) in &failed {
+        let id = decode_trailing_task_id(key);
+        let id = id.ok_or_else(|| StorageFault::Inconsistent("invalid key of a failed job".into()))?;
+        settle_job(ctx, id, retries)?;
+    }
+    let (count, more) = (failed.len() as u64, failed.len() == ITEMS_PER_COMMAND_MAX);
+    if !more && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
+        let verb = if retries { "retried" } else { "dismissed" };
+        for problem in Problem::of_queue(&*ctx.staged, namespace, queue)? {
+            let text = format!("had failures, which {} has {verb}.", ctx.by);
+            ctx.close_problem(&problem.id, |_| text)?;
+        }
+    }
+    Ok(Reply::Count { count, more })
+}
+
+fn settle_job<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, retries: bool) -> Result<(), HandlerError> {
+    let old = ctx.status(id)?;
+    match retries.then(|| retry(ctx, RunId::new(id, old.recent.health_run))) {
+        // The run was deleted, so the job can only be dismissed. A refusal has changed nothing.
+        None | Some(Err(HandlerError::Reject(_))) => {}
+        Some(retried) => return retried.map(drop),
+    }
+    let mut status = old.clone();
+    status.recent.failing_since = None;
+    ctx.close_task_problems(id, &status)?;
+    Ok(ctx.set_status(id, Some(&old), Some(&status))?)
+}
+
+impl<V: View> ApplyContext<'_, V> {
+    /// Moves a job or run from one counter to another.
+    pub(super) fn move_queue_count(&mut self, old: Option<QueueCounter<'_>>, new: Option<QueueCounter<'_>>) {
+        if old != new {
+            for (counter, change) in [(old, -1), (new, 1)] {
+                self.queue_changes
+                    .extend(counter.map(|(key, column)| (key.encode(), column, change)));
+            }
+        }
+    }
+
+    /// Writes the counters. All jobs of an entry share one read and one write for each queue.
+    pub(super) fn write_queue_counts(&mut self) -> Result<(), StorageFault> {
+        let mut changes = std::mem::take(&mut self.queue_changes);
+        changes.sort_by(|a, b| a.0.cmp(&b.0));
+        for of_queue in changes.chunk_by(|a, b| a.0 == b.0) {
+            let key = of_queue[0].0.clone();
+            let mut counts = match self.staged.get(Table::Groups, &key)? {
+                Some(value) => decode_record(Table::Groups, &key, Kind::QueueCounts, &value)?,
+                None => QueueCounts::default(),
+            };
+            for (_, column, change) in of_queue {
+                counts[*column as usize] = counts[*column as usize].saturating_add_signed(*change);
+            }
+            if counts == QueueCounts::default() {
+                self.staged.delete(Table::Groups, key);
+            } else {
+                self.staged.put(Table::Groups, key, encode(Kind::QueueCounts, &counts));
+            }
+        }
+        Ok(())
+    }
+}

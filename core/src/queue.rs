@@ -1,0 +1,84 @@
+//! The queues of applications, and their counters. A *job* is a task of such a queue that runs once.
+
+use crate::ids::TaskId;
+use crate::run::{Run, RunState};
+use crate::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
+use crate::tables::Key;
+use crate::task::{ScheduleKind, TaskSpec, TaskState, TaskStatus};
+
+/// The label with the name of a job's function.
+pub const JOB_LABEL: &str = "job";
+
+/// What a queue counts. The order is part of the disk format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QueueColumn {
+    /// Jobs that are not due yet, and delayed runs.
+    Scheduled,
+    /// Runs that are due.
+    Waiting,
+    /// Runs that a worker has.
+    Running,
+    /// Jobs whose run has failed, until they are retried, dismissed or deleted.
+    Failed,
+}
+
+/// A number for each [`QueueColumn`]. A queue has this record while one of them is not 0.
+pub type QueueCounts = [u64; 4];
+
+/// The key of a queue's counters, and one of them.
+pub(crate) type QueueCounter<'a> = (Key<'a>, QueueColumn);
+
+/// Whether a queue is one of an application, and not of the cluster or of a kind of action.
+pub fn is_application_queue(name: &str) -> bool {
+    !name.starts_with(ACTION_KIND_QUEUE_PREFIX) && name != NODE_QUEUE
+}
+
+impl Run {
+    /// Returns the counter that includes the run.
+    pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
+        let queue = self.queue.as_deref().filter(|name| is_application_queue(name))?;
+        let column = match self.state {
+            RunState::Finished | RunState::Failed | RunState::Terminated => return None,
+            RunState::Expanded | RunState::Lost { .. } => return None,
+            RunState::Assigned { .. } | RunState::Running { .. } => QueueColumn::Running,
+            RunState::Delayed { .. } => QueueColumn::Scheduled,
+            _ => QueueColumn::Waiting,
+        };
+        Some((Key::Queue(&self.namespace, queue), column))
+    }
+}
+
+impl TaskStatus {
+    /// Returns the queue of a job.
+    pub fn job_queue(&self) -> Option<&str> {
+        self.queue
+            .as_deref()
+            .filter(|name| self.kind == ScheduleKind::OneShot && is_application_queue(name))
+    }
+
+    /// Returns the counter that includes a job while it has no live run.
+    pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
+        let column = match self.state {
+            TaskState::Spooled | TaskState::Queued => QueueColumn::Scheduled,
+            TaskState::Failed if self.recent.failing_since.is_some() && self.lost.is_empty() => QueueColumn::Failed,
+            _ => return None,
+        };
+        Some((Key::Queue(&self.namespace, self.job_queue()?), column))
+    }
+}
+
+impl TaskSpec {
+    /// Returns what stands for the name of a job: its queue and its function, as in `shop/send_invoice`.
+    pub fn job_title(&self) -> Option<String> {
+        let queue = self.action.queue.as_deref().filter(|name| is_application_queue(name))?;
+        Some(match self.labels.get(JOB_LABEL) {
+            Some(job) => format!("{queue}/{job}"),
+            None => queue.to_owned(),
+        })
+    }
+}
+
+/// Returns what people call a task: its name, or else its [title](TaskSpec::job_title) and id.
+pub fn display_name(name: Option<&str>, job_title: Option<&str>, id: TaskId) -> String {
+    name.map_or_else(|| format!("{} {id}", job_title.unwrap_or("task")), str::to_owned)
+}

@@ -1,0 +1,211 @@
+//! The list of [queues](sched_core::queue), and the retry or dismissal of their failed jobs.
+
+use super::ApiContext;
+use super::access::secrets::namespace_or_default;
+use super::changes::{key_reused_error, propose};
+use super::idempotency::RequestContext;
+use super::lists::page_size;
+use super::reads::read_barrier;
+use super::task_lists::{Filter, decode_cursor, encode_cursor};
+use crate::auth::Caller;
+use crate::shared::{StopOnFault, offload};
+use crate::state::{self, END_KEY};
+use crate::status::ApiError;
+use sched_core::call::Call;
+use sched_core::codec::Kind;
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::queue::{QueueCounts, is_application_queue};
+use sched_core::session::Session;
+use sched_core::tables::{Key, Table, View, decode_queue, decode_record};
+use sched_core::{Command, Reply, StorageFault, validate};
+use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue, SettleQueueReply, SettleQueueRequest};
+use std::collections::{BTreeMap, BTreeSet};
+use tonic::Status;
+
+/// Parts of the ready list, and of the blocked runs, whose first run is read. There is one for each kind of demands or group, and priority.
+const FIRST_RUNS_MAX: usize = 2000;
+
+/// Answers `ListQueues`.
+pub(super) async fn list(
+    api: &ApiContext,
+    caller: &Caller,
+    call: ListQueuesRequest,
+) -> Result<ListQueuesReply, Status> {
+    let (limit, (_, after)) = (page_size(call.limit)?, decode_cursor(&call.cursor)?);
+    let filter = Filter::new(call.namespace, BTreeMap::new(), "")?;
+    read_barrier(api).await?;
+    let view = api.replica.view();
+    let access = caller.authorize(&view, Call::ListQueues)?;
+    filter.check_access(&access, Call::ListQueues)?;
+    let mut namespaces = filter.namespaces_to_read(&access);
+    // A token for some tasks learns nothing about the others.
+    namespaces.retain(|name| access.can_access_namespace(name.as_deref().unwrap_or_default()));
+    offload(move || read_page(&view, &namespaces, &after, limit).or_stop()).await
+}
+
+/// Returns the queues after a key. The namespace `None` stands for all.
+fn read_page(
+    view: &impl View,
+    namespaces: &[Option<String>],
+    after: &[u8],
+    limit: usize,
+) -> Result<ListQueuesReply, StorageFault> {
+    let (workers, oldest) = (available_workers(view)?, oldest_due_times(view)?);
+    let mut found: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
+    for namespace in namespaces {
+        let (first, to) = Key::queues_range(namespace.as_deref());
+        let range = first.max([after, &[0]].concat())..to;
+        if !range.is_empty() {
+            let idle = workers.iter().flat_map(served_queues).filter(|key| range.contains(key));
+            found.extend(idle.map(|key| (key, QueueCounts::default())));
+            for (key, value) in view.scan(Table::Groups, &range.start, &range.end, limit + 1)? {
+                let counts = decode_record(Table::Groups, &key, Kind::QueueCounts, &value)?;
+                found.insert(key, counts);
+            }
+        }
+    }
+    let last = found.keys().nth(limit - 1).filter(|_| found.len() > limit);
+    let cursor = last.map(|key| encode_cursor(&(0, key.clone()))).unwrap_or_default();
+    let queues = found
+        .into_iter()
+        .take(limit)
+        .map(|(key, [scheduled, waiting, running, failed])| {
+            let (namespace, name) = decode_queue(&key).unwrap_or_default();
+            let serves = |worker: &&Session| worker.queues.contains(name) && worker.namespaces.allows(namespace);
+            Queue {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                scheduled,
+                waiting,
+                running,
+                failed,
+                oldest_unix_ms: oldest.get(&key).copied(),
+                workers: workers.iter().filter(serves).count() as u32,
+            }
+        });
+    Ok(ListQueuesReply {
+        queues: queues.collect(),
+        cursor,
+    })
+}
+
+fn available_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
+    let drained: BTreeSet<_> = state::drained_workers(view)?
+        .into_iter()
+        .map(|drained| drained.worker)
+        .collect();
+    let is_available =
+        |session: &Session| !session.closing && session.silence.is_none() && !drained.contains(&session.worker);
+    Ok(state::sessions(view)?
+        .into_iter()
+        .map(|(_, session)| session)
+        .filter(is_available)
+        .collect())
+}
+
+/// Returns the keys of a worker's queues in its first namespace, where they are listed even without jobs.
+fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
+    let first = worker.namespaces.names().and_then(|names| names.first());
+    let namespace = first.map_or(DEFAULT_NAMESPACE, String::as_str);
+    let queues = worker.queues.iter().filter(|name| is_application_queue(name));
+    queues.map(move |name| Key::Queue(namespace, name).encode())
+}
+
+/// Returns the due time of the oldest ready or blocked run, by the key of its queue. An index by queue would cost each job two writes.
+fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageFault> {
+    let mut oldest = BTreeMap::new();
+    for (table, (mut from, to)) in [
+        (Table::Ready, (Vec::new(), END_KEY.to_vec())),
+        (Table::Groups, Key::all_blocked_runs_range()),
+    ] {
+        for _ in 0..FIRST_RUNS_MAX {
+            let Some((key, _)) = view.scan(table, &from, &to, 1)?.pop() else {
+                break;
+            };
+            if let Some(run) = state::read_run(view, state::decode_run_id(&key)?)?
+                && let Some(queue) = &run.queue
+            {
+                let due = oldest
+                    .entry(Key::Queue(&run.namespace, queue).encode())
+                    .or_insert(i64::MAX);
+                *due = run.scheduled_at.as_millis().min(*due);
+            }
+            from = Key::end_of_similar_runs(&key);
+        }
+    }
+    Ok(oldest)
+}
+
+/// Answers `SettleQueue`. Only the first step has the request key.
+pub(super) async fn settle(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: SettleQueueRequest,
+) -> Result<SettleQueueReply, ApiError> {
+    let mut asked = RequestContext::from_request(caller, &mut call)?;
+    let namespace = namespace_or_default(call.namespace);
+    validate::validate_name("namespace", &namespace)?;
+    validate::validate_name("queue", &call.queue)?;
+    let until = api.leader_time().await?;
+    let mut jobs = 0;
+    loop {
+        let command = Command::SettleQueue {
+            namespace: namespace.clone(),
+            queue: call.queue.clone(),
+            retry: call.retry,
+            until,
+        };
+        let Reply::Count { count, more } = propose(api, &asked, command).await? else {
+            return Err(key_reused_error());
+        };
+        (asked.key, jobs) = (None, jobs + count);
+        if !more {
+            return Ok(SettleQueueReply { jobs });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::lists::tests::{apply, submit};
+    use sched_core::schedule::Schedule;
+    use sched_core::tables::MemTables;
+    use sched_core::task::{EncodedAction, TaskSpec};
+
+    #[test]
+    fn queues_are_listed_page_by_page_with_their_oldest_run() {
+        let mut tables = MemTables::new();
+        let jobs = [
+            ("shop", "a", "0"),
+            ("shop", "a", "9"),
+            ("shop", "@container", "0"),
+            ("shop", "b", "0"),
+            ("shops", "a", "0"),
+        ];
+        for (second, (namespace, queue, priority)) in (1..).zip(jobs) {
+            let mut spec = TaskSpec::new(Schedule::Now, EncodedAction::default());
+            (spec.namespace, spec.action.queue) = (namespace.to_owned(), Some(queue.to_owned()));
+            spec.policy.set("priority", priority).unwrap();
+            apply(&mut tables, second as u64, second, submit(spec));
+        }
+        let page = |cursor: &str| {
+            let page = read_page(
+                &tables,
+                &[Some("shop".to_owned())],
+                &decode_cursor(cursor).unwrap().1,
+                1,
+            )
+            .unwrap();
+            let [queue] = &page.queues[..] else { panic!("{page:?}") };
+            (
+                format!("{} {} {}", queue.name, queue.waiting, queue.oldest_unix_ms()),
+                page.cursor,
+            )
+        };
+        let (first, cursor) = page("");
+        assert_eq!(first, "a 2 1000");
+        assert_eq!(page(&cursor), ("b 1 4000".to_owned(), String::new()));
+        assert_eq!(read_page(&tables, &[None], &[], 9).unwrap().queues.len(), 3);
+    }
+}

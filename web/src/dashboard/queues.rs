@@ -1,0 +1,74 @@
+//! The queues of applications.
+
+use super::fields::Fields;
+use super::format::{format_duration, format_number, link};
+use super::sorting::ROWS_PER_PAGE;
+use super::visit::{PageContent, PageRequest};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::v1;
+
+#[derive(Template)]
+#[template(path = "queues.html")]
+struct Page {
+    may_settle: bool,
+    rows: Vec<Row>,
+    more: String,
+}
+
+struct Row {
+    queue: v1::Queue,
+    /// Namespace and name as one word, for forms.
+    item: String,
+    link: String,
+    /// The counters, each with its column and its HTML.
+    counts: [(&'static str, String); 4],
+    oldest: String,
+}
+
+/// Returns the filter for the runs of a queue.
+pub(super) fn runs_filter(namespace: &str, queue: &str) -> Fields {
+    Fields::default()
+        .with("queue", queue)
+        .with("q", &format!("namespace:{namespace}"))
+}
+
+pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+    let request = v1::ListQueuesRequest {
+        limit: ROWS_PER_PAGE,
+        cursor: visit.query.get("cursor").to_owned(),
+        namespace: None,
+    };
+    let reply = visit.read_local(request).await?;
+    let page = Page {
+        may_settle: visit.is_allowed(Call::SettleQueue),
+        rows: reply.queues.into_iter().map(|queue| build_row(visit, queue)).collect(),
+        more: match reply.cursor.as_str() {
+            "" => String::new(),
+            cursor => link(&visit.query.with("cursor", cursor).to_url("queues"), "Next page"),
+        },
+    };
+    PageContent::new("Queues", &page)
+}
+
+fn build_row(visit: &PageRequest, queue: v1::Queue) -> Row {
+    let runs = runs_filter(&queue.namespace, &queue.name);
+    let count = |count: u64, state: &str| match count {
+        0 => count.to_string(),
+        _ => link(&runs.with("state", state).to_url("runs"), &format_number(count)),
+    };
+    let age = |due: i64| format_duration(visit.clock.now.abs_diff(due));
+    Row {
+        item: Fields::default().with(&queue.namespace, &queue.name).to_query(),
+        link: runs.to_url("runs"),
+        counts: [
+            ("scheduled", format_number(queue.scheduled)),
+            ("waiting", count(queue.waiting, "pending")),
+            ("running", count(queue.running, "running")),
+            ("failed", count(queue.failed, "failed")),
+        ],
+        oldest: queue.oldest_unix_ms.map(age).unwrap_or_default(),
+        queue,
+    }
+}
