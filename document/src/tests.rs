@@ -159,12 +159,15 @@ fn each_policy_round_trips_through_a_document() {
         let mut document = document_with("action.sample", &["ok"]);
         document.set(field, vec![policy.example.to_owned()]);
         let mut expected = vec![(policy.name, policy.example)];
-        if ["parallel", "stop_after"].contains(&policy.name) {
-            document.set(
-                crate::field("policy.each_worker").expect("a field"),
-                vec!["true".to_owned()],
-            );
-            expected.insert(0, ("each_worker", "true"));
+        let needed = match policy.name {
+            "parallel" | "stop_after" => Some(("policy.each_worker", "true")),
+            "rate" => Some(("policy.group", "g")),
+            "if_exists" => Some(("name", "a")),
+            _ => None,
+        };
+        if let Some((name, value)) = needed {
+            document.set(crate::field(name).expect("a field"), vec![value.to_owned()]);
+            expected.splice(..0, name.strip_prefix("policy.").map(|name| (name, value)));
         }
         let json = serde_json::to_string(&document).expect("writes");
         let documents = read("x.json", &json).unwrap_or_else(|error| panic!("{error}"));

@@ -96,10 +96,12 @@ async fn every_policy_has_a_flag_that_reaches_the_cluster() {
         PolicyValueKind::Flag => format!("--{} ", policy.name.replace('_', "-")),
         _ => format!("--{} '{}' ", policy.name.replace('_', "-"), policy.example),
     };
-    // The example of `overlap` queues, which `each_worker` excludes.
-    let (overlap, others): (Vec<_>, Vec<_>) = POLICIES.iter().partition(|policy| policy.name == "overlap");
-    for policies in [overlap, others] {
-        let flags = policies.iter().copied().map(flag).collect::<String>() + "--sample ok";
+    // The example of `overlap` queues, which `each_worker` excludes, as it does a rate.
+    let (overlap, others): (Vec<_>, Vec<_>) = POLICIES
+        .iter()
+        .partition(|policy| ["overlap", "group", "rate"].contains(&policy.name));
+    for (policies, name) in [(overlap, "a"), (others, "b")] {
+        let flags = policies.iter().copied().map(flag).collect::<String>() + "--sample ok --name " + name;
         let spec = enqueue_and_read_spec(&cluster, &flags).await;
         for policy in policies {
             assert_eq!(spec.policy.get(policy.name), Some(policy.example), "{}", policy.name);

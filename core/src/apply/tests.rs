@@ -708,3 +708,35 @@ fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
     assert_eq!(state.tables.scan(Table::Ended, &from, &to, 1).unwrap(), []);
     state.check();
 }
+
+#[test]
+fn backlog_behind_a_rate_costs_nothing_while_it_waits() {
+    let mut state = State::new();
+    let (session, ..) = state.open_session(&[]);
+    let mut spec = Box::new(TaskSpec::new(Schedule::Now, EncodedAction::default()));
+    spec.policy = crate::task::PolicySpec::parse([("group", "g"), ("rate", "10/s")]).unwrap();
+    let (policy, first) = (
+        Box::new(spec.resolve_policy(&Policy::default()).unwrap()),
+        NextRun::Never,
+    );
+    let submit = CommandWithOrigin::from_leader(Command::Submit { spec, policy, first });
+    for _ in 0..100 {
+        state.apply(vec![submit.clone(); 1000]);
+    }
+    assert!(state.reads.take().1 < 10, "an arrival does not scan the backlog");
+    let run = |task| RunId::new(TaskId(task), 1);
+    for first in [1, 11, 21] {
+        assert_eq!((state.meta().ready, state.meta().delayed), (10, 100_000 - 9 - first));
+        let items = (first..first + 10)
+            .map(|task| AssignItem::new(run(task), session))
+            .collect();
+        state.apply_one(Command::Assign { items });
+        assert_eq!((state.meta().ready, state.tables.dump(Table::Waiting).len()), (0, 1));
+        state.now += 1000;
+        let (_, changes) = state.apply_one(Command::Due {
+            runs: vec![run(first + 10)],
+        });
+        let (gets, scans) = state.reads.take();
+        assert!(changes < 50 && gets + scans < 100, "{changes} {gets} {scans}");
+    }
+}

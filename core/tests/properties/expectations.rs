@@ -990,7 +990,7 @@ fn rate_holds_in_every_window(trace: &Trace) -> Verdict {
 
 /// Two unique tasks with one name execute together only if an operator has revived one of them, or one had a LOST run.
 fn unique_tasks_never_run_together(trace: &Trace) -> Verdict {
-    let mut ended = BTreeSet::new();
+    let mut ended: BTreeSet<u64> = BTreeSet::new();
     for_each_event(trace, |event| {
         let mut names = BTreeSet::new();
         for (id, task) in event.after.tasks.iter().filter(|(_, task)| task.is_unique()) {
