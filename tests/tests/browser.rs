@@ -131,6 +131,11 @@ fn runner_starts_a_task_with_parameters_and_is_offered_nothing_else() {
 }
 
 #[test]
+fn jobs_are_shown_and_settled_by_queue() {
+    run_browser_test(1, SHORT_TIMEOUT, "queues.mjs");
+}
+
+#[test]
 fn live_updates_do_not_disturb_user_interaction() {
     run_browser_test(1, SHORT_TIMEOUT, "live.mjs");
 }

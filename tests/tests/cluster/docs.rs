@@ -44,6 +44,7 @@ pages! {
     needs: "docs/needs.md", 1;
     observability: "docs/observability.md", 1;
     operations: "docs/operations.md", 3;
+    queues: "docs/queues.md", 1;
     remote_workers: "docs/remote-workers.md", 1;
     runbook: "docs/runbook.md", 3;
     schedules: "docs/schedules.md", 1;

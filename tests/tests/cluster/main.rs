@@ -20,6 +20,7 @@ mod misplaced;
 mod needs;
 mod policies;
 mod polls;
+mod queues;
 mod runs;
 mod scheduler;
 mod schedules;
