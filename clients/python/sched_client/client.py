@@ -134,8 +134,9 @@ class Client:
             if found.state in ENDED_STATES:
                 if is_run or not found.runs_created:
                     return found
-                return Record(self.request("GET", f"/v1/runs/{found.id}:{found.runs_created}"))
-            if time.monotonic() >= until:
+                # A dequeued task ends before its run does.
+                is_run, path = True, f"/v1/runs/{found.id}:{found.runs_created}"
+            elif time.monotonic() >= until:
                 name = found.run if is_run else found.id
                 raise TimeoutError(f"{name} has not ended within {timeout} s; `schedcli explain {name}` says why")
 
