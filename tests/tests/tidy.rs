@@ -63,6 +63,10 @@ fn sources() -> Vec<Source> {
 }
 
 fn read(top: &Path, path: &Path, found: &mut Vec<Source>) -> Result<()> {
+    // npm keeps packages and build output beside the sources.
+    if path.ends_with("node_modules") || path.ends_with("dist") {
+        return Ok(());
+    }
     if path.is_dir() {
         for entry in std::fs::read_dir(path)? {
             read(top, &entry?.path(), found)?;
