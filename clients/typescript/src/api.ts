@@ -1,0 +1,20 @@
+// Documents of the HTTP API. The build generates openapi.ts from the description of the API.
+
+import type { components, paths } from "./openapi.js";
+
+type Schemas = components["schemas"];
+type Poll = paths["/poll"]["post"];
+type Json<Body> = Body extends { content: { "application/json": infer Document } } ? Document : never;
+
+export type Problem = Schemas["Problem"];
+export type TaskDocument = Schemas["TaskDocument"];
+export type ChangedTask = Schemas["ChangedTaskView"];
+export type TaskDetails = Schemas["TaskDetails"];
+export type RunDetails = Schemas["RunDetails"];
+export type BatchAnswer = Json<paths["/batch"]["post"]["responses"][200]>;
+export type AppAnswer = Json<paths["/apps/{app}/tasks"]["put"]["responses"][200]>;
+export type PollRequest = Json<Poll["requestBody"]>;
+export type PollAnswer = Json<Poll["responses"][200]>;
+export type Assignment = PollAnswer["start"][number];
+export type RunningReport = NonNullable<PollRequest["running"]>[number];
+export type EndedReport = NonNullable<PollRequest["ended"]>[number];

@@ -1,0 +1,120 @@
+// Connections to one node. Only a server that has proved to belong to the token's cluster receives the token.
+//
+// The cluster's certificate comes from the node, over a connection that is not verified, and is recognized by the fingerprint in the token.
+// OpenSSL then accepts only servers that this certificate vouches for.
+
+import type { IncomingHttpHeaders } from "node:http";
+import { Agent, request, type RequestOptions } from "node:https";
+import { createSecureContext } from "node:tls";
+import { FILE_BYTES_MAX, fingerprintOf, parseCertificates, type Token } from "./credentials.js";
+import { Untrusted } from "./errors.js";
+
+/** The name in the certificate of every node, whatever its address is. */
+const CLUSTER_NAME = "sched.internal";
+/** Above 2,000 attempts with the largest payloads and inputs. */
+const ANSWER_BYTES_MAX = 400 * 1024 * 1024;
+/** OpenSSL's mark "trusted for servers". Without it, a chain must end at a self-signed certificate. */
+const TRUSTED_FOR_SERVERS = Buffer.from("300c300a06082b06010505070301", "hex");
+const VALIDITY = /(?<=\x30[\x1e\x20\x22])(\x17\x0d\d{12}Z|\x18\x0f\d{14}Z)(\x17\x0d\d{12}Z|\x18\x0f\d{14}Z)/;
+
+export interface Request {
+  method: string;
+  /** Below `/v1`. */
+  path: string;
+  body?: string;
+  idempotencyKey?: string;
+}
+
+export interface Answer {
+  status: number;
+  headers: IncomingHttpHeaders;
+  text: string;
+}
+
+export class Connection {
+  readonly #options: RequestOptions;
+  readonly #token: Token;
+  readonly #agent: Promise<Agent>;
+
+  constructor(address: string, token: Token, timeoutMs: number) {
+    const colon = address.lastIndexOf(":");
+    this.#options = { host: address.slice(0, colon).replace(/[[\]]/g, ""), port: address.slice(colon + 1), servername: CLUSTER_NAME };
+    this.#token = token;
+    this.#agent = this.#createAgent(address, timeoutMs);
+  }
+
+  async #createAgent(address: string, timeoutMs: number): Promise<Agent> {
+    const unverified = { ...this.#options, path: "/trust", agent: new Agent({ rejectUnauthorized: false }) };
+    const { text } = await exchange(unverified, undefined, timeoutMs, FILE_BYTES_MAX);
+    // After a change of the cluster key a node sends several.
+    const certificate = parseCertificates(text).find((certificate) => fingerprintOf(certificate) === this.#token.cluster);
+    if (!certificate) {
+      throw new Untrusted(
+        `${address} does not belong to cluster ${this.#token.cluster}; check the address and the token, make a proxy pass TCP through, ` +
+          "or if the cluster has a new key, set SCHED_TRUST to its fingerprint",
+      );
+    }
+    // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED could turn the check off.
+    const secureContext = createSecureContext({ ca: toTrustAnchor(certificate) });
+    return new Agent({ secureContext, rejectUnauthorized: true, keepAlive: true, noDelay: true });
+  }
+
+  hasToken(token: Token): boolean {
+    return this.#token.text === token.text;
+  }
+
+  async send({ method, path, body, idempotencyKey }: Request, timeoutMs: number): Promise<Answer> {
+    const headers: Record<string, string> = { authorization: `Bearer ${this.#token.text}` };
+    if (body !== undefined) headers["content-type"] = "application/json";
+    if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
+    return exchange({ ...this.#options, method, path: `/v1${path}`, headers, agent: await this.#agent }, body, timeoutMs, ANSWER_BYTES_MAX);
+  }
+
+  /** Closes the idle sockets now, and the others after their answers. */
+  async close(): Promise<void> {
+    const agent = await this.#agent.catch(() => undefined);
+    if (!agent) return;
+    agent.maxFreeSockets = 0;
+    for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
+  }
+}
+
+/**
+ * Returns the certificate in PEM, with the widest dates that fit into its bytes. The fingerprint alone decides whether it is trusted, but
+ * one from a company's authority expires. OpenSSL checks the dates of a trust anchor, and not its signature.
+ */
+function toTrustAnchor(certificate: Buffer): string {
+  const replaceDate = (date: string, short: string, long: string) => date.slice(0, 2) + (date[0] === "\x17" ? short : long);
+  const widen = (_: string, start: string, end: string) =>
+    replaceDate(start, "700101000000Z", "19700101000000Z") + replaceDate(end, "491231235959Z", "99991231235959Z");
+  const undated = Buffer.from(certificate.toString("latin1").replace(VALIDITY, widen), "latin1");
+  const base64 = Buffer.concat([undated, TRUSTED_FOR_SERVERS]).toString("base64");
+  return `-----BEGIN TRUSTED CERTIFICATE-----\n${base64.replace(/.{1,64}/g, "$&\n")}-----END TRUSTED CERTIFICATE-----\n`;
+}
+
+function exchange(options: RequestOptions, body: string | undefined, timeoutMs: number, bytesMax: number): Promise<Answer> {
+  return new Promise((resolve, reject) => {
+    const outgoing = request(options, (incoming) => {
+      const chunks: Buffer[] = [];
+      let bytes = 0;
+      incoming.on("error", fail).on("data", (chunk: Buffer) => {
+        bytes += chunk.length;
+        if (bytes > bytesMax) fail(new Error(`the answer has more than ${bytesMax} bytes`));
+        else chunks.push(chunk);
+      });
+      incoming.on("end", () => {
+        clearTimeout(timer);
+        resolve({ status: incoming.statusCode ?? 0, headers: incoming.headers, text: Buffer.concat(chunks).toString() });
+      });
+    });
+    const timer = setTimeout(() => fail(new Error(`no answer within ${timeoutMs} ms`)), timeoutMs);
+    function fail(error: NodeJS.ErrnoException): void {
+      clearTimeout(timer);
+      outgoing.destroy();
+      // The error for a host with several addresses has no message.
+      error.message ||= String(error.code);
+      reject(error);
+    }
+    outgoing.on("error", fail).end(body);
+  });
+}

@@ -1,0 +1,26 @@
+/** Milliseconds, or a text such as `"500ms"`, `"30s"` or `"1h30m"`. */
+export type Duration = number | string;
+
+const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
+const PART = /(\d+(?:\.\d+)?)(ms|[smhdw])/g;
+
+/** Reads a duration that the library itself needs. `name` is for the error. */
+export function toMilliseconds(name: string, duration: Duration): number {
+  let ms = typeof duration === "number" ? duration : NaN;
+  if (typeof duration === "string" && duration !== "" && duration.replace(PART, "") === "") {
+    ms = [...duration.matchAll(PART)].reduce((sum, [, count, unit]) => sum + Number(count) * UNIT_MS[unit as keyof typeof UNIT_MS], 0);
+  }
+  if (ms >= 0 && ms <= Number.MAX_SAFE_INTEGER) return Math.ceil(ms);
+  throw new RangeError(`${name}: ${duration} is not a duration; expected milliseconds, or a text such as "30s" or "1h30m"`);
+}
+
+/** Writes a duration for the node, which checks it. */
+export function toText(duration: Duration | undefined): string | undefined {
+  return typeof duration === "number" ? `${Math.ceil(duration)}ms` : duration;
+}
+
+/** Returns a time in milliseconds that never goes back, and is the same in all threads. */
+export function now(): number {
+  const [seconds, nanoseconds] = process.hrtime();
+  return seconds * 1000 + Math.floor(nanoseconds / 1e6);
+}

@@ -1,0 +1,64 @@
+import type { Problem } from "./api.js";
+import { type Duration, toMilliseconds } from "./duration.js";
+import type { Handle } from "./handle.js";
+
+/** Base class of this library's errors. */
+export class SchedError extends Error {
+  override get name(): string {
+    return this.constructor.name;
+  }
+}
+
+/** A handler throws this to fail its run without another try. */
+export class GiveUp extends SchedError {}
+
+/** A handler throws this to run again later, without using a try. */
+export class Snooze extends SchedError {
+  readonly delayMs: number;
+
+  constructor(delay: Duration, reason = "") {
+    super(reason);
+    this.delayMs = toMilliseconds("delay", delay);
+  }
+}
+
+/** The reason of a handler's `signal`. */
+export class Stopped extends SchedError {}
+
+/** An argument or result does not fit its schema, or JSON cannot carry it. The message names it. */
+export class InvalidValue extends SchedError {}
+
+/** The job has failed, and has no try left. */
+export class JobFailed extends SchedError {}
+
+/** The job was cancelled. */
+export class JobCancelled extends SchedError {}
+
+/** The job has not ended within the time given to `result`. It continues. */
+export class ResultTimeout extends SchedError {}
+
+/** The token is missing or cannot be read. */
+export class CredentialsError extends SchedError {}
+
+/** The server does not belong to the token's cluster, and has not got the token. */
+export class Untrusted extends SchedError {}
+
+/** No node has answered in time. A change may have happened all the same. */
+export class Unreachable extends SchedError {}
+
+/** The cluster has refused a call. */
+export class Refused extends SchedError {
+  constructor(readonly problem: Problem) {
+    super(problem.detail);
+  }
+}
+
+/** `enqueueMany` has failed after the cluster accepted some calls. `handles` has those, at the positions of their arguments. */
+export class PartlyEnqueued extends SchedError {
+  constructor(
+    readonly handles: (Handle<unknown> | undefined)[],
+    cause: Error,
+  ) {
+    super(`only ${handles.filter(Boolean).length} of ${handles.length} calls are known to be enqueued: ${cause.message}`, { cause });
+  }
+}

@@ -1,0 +1,141 @@
+// Chooses a node, and repeats calls. All tries of a change have one idempotency key, so the cluster carries it out once.
+
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Problem } from "./api.js";
+import { type Answer, Connection, type Request } from "./connection.js";
+import { findEndpoints, findToken } from "./credentials.js";
+import { now } from "./duration.js";
+import { CredentialsError, Refused, Unreachable, Untrusted } from "./errors.js";
+import { Limiter } from "./limiter.js";
+
+/** Time for the first try at each node. Later tries get more, for slow networks. */
+const TRY_MS = 2000;
+/** Lifetime of an idempotency key. It also covers a clock that is minutes off. */
+const KEY_MS = 600_000;
+/** A leader that this client could not reach is called through the other nodes for so long. */
+const AVOID_MS = 30_000;
+/** Each call in progress needs a socket. */
+const CALLS_MAX = 128;
+
+export interface TransportOptions {
+  endpoints?: string | readonly string[];
+  token?: string;
+  namespace?: string;
+  deadlineMs: number;
+}
+
+interface CallOptions<T> {
+  /** Time for which the node is asked to wait before it answers. */
+  waitMs?: number;
+  /** Time for the first try at each node. */
+  tryMs?: number;
+  /** Sees each answer, and may throw a refusal that it contains. */
+  check?: (answer: T) => void;
+}
+
+/** Whether the same request may succeed at another node, or later. */
+export function isTemporary({ status }: Problem): boolean {
+  return status === 408 || status === 429 || (status >= 500 && status !== 501);
+}
+
+/** Returns the pause after some failures in a row. */
+export function backOffMs(failures: number): number {
+  return Math.min(10 * 2 ** failures, 400) * (0.5 + Math.random() / 2);
+}
+
+export class Transport {
+  readonly #options: TransportOptions;
+  readonly #addresses: string[];
+  readonly #connections = new Map<string, Connection>();
+  readonly #avoidedUntil = new Map<string, number>();
+  readonly #shortCalls = new Limiter(CALLS_MAX);
+  readonly #waitingCalls = new Limiter(CALLS_MAX);
+  #current: string;
+
+  constructor(options: TransportOptions) {
+    this.#options = options;
+    this.#addresses = findEndpoints(options.endpoints, options.token);
+    this.#current = this.#addresses[0]!;
+  }
+
+  /** Returns a path with these parameters, and with the namespace for new tasks. */
+  inNamespace(path: string, parameters: Record<string, string> = {}): string {
+    const namespace = this.#options.namespace ?? process.env.SCHED_NAMESPACE;
+    const query = String(new URLSearchParams(namespace ? { ...parameters, namespace } : parameters));
+    return query ? `${path}?${query}` : path;
+  }
+
+  /** Repeats a request until it is answered or refused for good, or until the deadline. */
+  call<T>(request: Request, options: CallOptions<T> = {}): Promise<T> {
+    const { deadlineMs } = this.#options;
+    const { waitMs } = options;
+    if (waitMs !== undefined) return this.#waitingCalls.run(() => this.#repeat(request, options, now() + waitMs + deadlineMs));
+    const until = now() + deadlineMs;
+    const idempotencyKey = request.method === "GET" ? undefined : `once-${Date.now() + KEY_MS}-${randomUUID().replaceAll("-", "")}`;
+    return this.#shortCalls.run(() => this.#repeat({ ...request, idempotencyKey }, options, until));
+  }
+
+  async #repeat<T>(request: Request, { waitMs = 0, tryMs = TRY_MS, check }: CallOptions<T>, until: number): Promise<T> {
+    const errors = new Map<string, Error>();
+    for (let tries = 1; now() < until; tries++) {
+      const address = this.#current;
+      try {
+        const answer = await this.send<T>(request, Math.min(waitMs + tryMs * Math.ceil(tries / this.#addresses.length), until - now()));
+        check?.(answer);
+        return answer;
+      } catch (error) {
+        const problem = error instanceof Refused ? error.problem : undefined;
+        if (error instanceof CredentialsError || (problem && !isTemporary(problem))) throw error;
+        errors.set(address, error as Error);
+        if (this.#addresses.every((address) => errors.get(address) instanceof Untrusted)) throw error;
+        const pauseMs = Math.max(backOffMs(tries), problem?.retry_after_ms ?? 0);
+        if (now() + 2 * pauseMs < until) await sleep(pauseMs);
+        else if (problem?.status === 429) throw error;
+        else break;
+      }
+    }
+    const details = [...errors].map(([address, error]) => `; ${address}: ${error.message}`).join("");
+    throw new Unreachable(`the cluster has not answered within ${this.#options.deadlineMs} ms${details}`);
+  }
+
+  /** Sends a request to one node. If that node fails, the next request goes to another. */
+  async send<T>(request: Request, timeoutMs: number): Promise<T> {
+    const address = this.#current;
+    const connection = this.#connections.get(address) ?? new Connection(address, findToken(this.#options.token), timeoutMs);
+    this.#connections.set(address, connection);
+    let answer: Answer;
+    let document: unknown;
+    try {
+      answer = await connection.send(request, timeoutMs);
+      const isJson = answer.headers["content-type"]?.includes("json");
+      if (!isJson && answer.status >= 300) throw new Error(`unexpected answer with status ${answer.status}`);
+      document = isJson ? JSON.parse(answer.text) : answer.text;
+    } catch (error) {
+      this.#avoidedUntil.set(address, now() + AVOID_MS);
+      this.#disconnect(address, connection);
+      this.#moveOnFrom(address);
+      throw error;
+    }
+    if (answer.status < 300) {
+      const leader = String(answer.headers["sched-leader"]);
+      if (this.#addresses.includes(leader) && now() >= (this.#avoidedUntil.get(leader) ?? 0)) this.#current = leader;
+      return document as T;
+    }
+    if (answer.status >= 500) this.#moveOnFrom(address);
+    if (answer.status === 401 && !connection.hasToken(findToken(this.#options.token))) {
+      this.#disconnect(address, connection);
+      throw new Error("the token has been replaced");
+    }
+    throw new Refused(document as Problem);
+  }
+
+  #disconnect(address: string, connection: Connection): void {
+    if (this.#connections.get(address) === connection) this.#connections.delete(address);
+    void connection.close();
+  }
+
+  #moveOnFrom(address: string): void {
+    if (this.#current === address) this.#current = this.#addresses[(this.#addresses.indexOf(address) + 1) % this.#addresses.length]!;
+  }
+}
