@@ -1,0 +1,83 @@
+import { type Backend, ClusterBackend } from "./backend.js";
+import { type Duration, toMilliseconds } from "./duration.js";
+import { type AnyJob, type Handler, Job, type JobOptions } from "./job.js";
+import { checkInteger, checkOptions } from "./options.js";
+import type { Schema } from "./values.js";
+import { Worker, type WorkerOptions } from "./worker.js";
+
+/** Half the lifetime of an idempotency key. */
+const DEADLINE_MS_MAX = 300_000;
+
+export interface AppOptions {
+  /** Addresses of nodes. By default `SCHED_ENDPOINT`, those of `schedcli login`, or `127.0.0.1:7400`. */
+  endpoints?: string | readonly string[];
+  /** By default `SCHED_TOKEN`, `SCHED_TOKEN_FILE`, that of `schedcli login`, or the cluster key on this machine. */
+  token?: string;
+  /** Namespace of the tasks. By default `SCHED_NAMESPACE`. A worker serves all namespaces of its token. */
+  namespace?: string;
+  /** Time for which a call is repeated while no node answers; 30 s by default. */
+  deadline?: Duration;
+}
+
+type Options<Schemas> = Omit<JobOptions, "args" | "result"> & Schemas;
+
+/** The jobs of an application. It connects at the first call, and does not keep the process alive. */
+export class App {
+  readonly name: string;
+  /** @internal */
+  readonly jobs = new Map<string, AnyJob>();
+  /** @internal */
+  backend: Backend;
+
+  constructor(name: string, options: AppOptions = {}) {
+    if (!/^[\w-]+$/.test(name ?? "")) throw new RangeError(`application "${name}": expected a name of letters, digits, _ and -`);
+    checkOptions(name, options, ["endpoints", "token", "namespace", "deadline"]);
+    const { deadline = "30s" } = options;
+    const deadlineMs = checkInteger("deadline in milliseconds", toMilliseconds("deadline", deadline), 1, DEADLINE_MS_MAX);
+    this.name = name;
+    this.backend = new ClusterBackend({ ...options, deadlineMs });
+  }
+
+  /** Defines a job. Its types are those of the handler. */
+  job<Args = void, Result = void>(name: string, handler: Handler<Args, Result>): Job<Args, Result>;
+  /** Defines a job. Its types are those of the schemas, or else of the handler. */
+  job<Received = void, Returned = void, Args = Received, Result = Returned>(
+    name: string,
+    options: Options<{ args?: Schema<Args, Received>; result?: Schema<Returned, Result> }>,
+    handler: Handler<Received, Returned>,
+  ): Job<Args, Result>;
+  job(name: string, options: JobOptions | Handler<never, unknown>, handler?: Handler<never, unknown>): AnyJob {
+    if (typeof options === "function") [options, handler] = [{}, handler ?? options];
+    if (typeof handler !== "function") throw new TypeError(`${name}: expected a function as the last argument`);
+    if (this.jobs.has(name)) throw new RangeError(`${this.name} already has a job "${name}"`);
+    const job = new Job(this, name, options, handler);
+    this.jobs.set(name, job);
+    return job;
+  }
+
+  /** Returns a job whose handler is in another program, for example in Python. */
+  declare<Args = unknown, Result = unknown>(
+    name: string,
+    options: Omit<Options<{ args?: Schema<Args, unknown>; result?: Schema<unknown, Result> }>, "cron" | "every" | "tz"> = {},
+  ): Job<Args, Result> {
+    return new Job(this, name, options);
+  }
+
+  /** Starts a worker in this process. Define all jobs first. */
+  work(options: WorkerOptions = {}): Worker {
+    return new Worker(this, this.#cluster().options, options);
+  }
+
+  /** Calls any route of the HTTP API below `/v1`, with the same failover as `enqueue`. */
+  async request<Answer = unknown>(method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE", path: string, body?: unknown): Promise<Answer> {
+    if (!/^\/[!-~]*$/.test(path)) throw new RangeError(`path "${path}": expected an encoded path, such as /tasks/7`);
+    const wait = new URLSearchParams(path.split("?")[1]).get("wait");
+    const waitMs = wait && method === "GET" ? toMilliseconds("wait", wait) : undefined;
+    return this.#cluster().transport.call({ method, path, body: JSON.stringify(body) }, { waitMs });
+  }
+
+  #cluster(): ClusterBackend {
+    if (this.backend instanceof ClusterBackend) return this.backend;
+    throw new TypeError(`${this.name} has a fake queue; this needs a cluster, for example from startNode`);
+  }
+}

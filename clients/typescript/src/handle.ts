@@ -1,0 +1,83 @@
+import type { RunDetails, TaskDetails } from "./api.js";
+import { type Duration, now, toMilliseconds } from "./duration.js";
+import { JobCancelled, JobFailed, ResultTimeout } from "./errors.js";
+import type { AnyJob } from "./job.js";
+import type { Transport } from "./transport.js";
+
+/** Longest wait of one request. After it, a silent node is noticed, and other waiting calls get their turn. */
+const WAIT_MS_MAX = 5000;
+/** Time beyond the caller's limit for the last answer, so that a limit of 0 finds a job that has ended. */
+const LAST_ANSWER_MS = 2000;
+/** A longer timer fires at once. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+/** An enqueued call of a job. */
+export interface Handle<Result> {
+  /** Id of its task. `job.handle(id)` makes a handle from it. */
+  readonly id: number;
+  /** Waits for the end, by default without a limit. Throws `JobFailed`, `JobCancelled` or `ResultTimeout`. */
+  result(options?: { timeout?: Duration }): Promise<Result>;
+  /** Removes the call, or aborts the signal of its handler. A call that has ended keeps its result. */
+  cancel(): Promise<void>;
+}
+
+/** @internal */
+export class ClusterHandle implements Handle<unknown> {
+  readonly #transport: Transport;
+  readonly #job: AnyJob;
+
+  constructor(
+    transport: Transport,
+    job: AnyJob,
+    readonly id: number,
+  ) {
+    this.#transport = transport;
+    this.#job = job;
+  }
+
+  async result({ timeout }: { timeout?: Duration } = {}): Promise<unknown> {
+    const timeoutMs = timeout === undefined ? Infinity : toMilliseconds("timeout", timeout);
+    const subject = `${this.#job.name} (task ${this.id})`;
+    const ended = await within(timeoutMs + LAST_ANSWER_MS, this.#waitForRun(now() + timeoutMs));
+    if (!ended) throw new ResultTimeout(`${subject} has not ended within ${timeoutMs} ms`);
+    if (ended.state === "TERMINATED") throw new JobCancelled(`${subject} was cancelled`);
+    if (!("run" in ended)) throw new JobFailed(`${subject} has ended without a run; see \`schedcli explain ${this.id}\``);
+    if (ended.state !== "FINISHED") throw new JobFailed(`${subject} has failed: ${ended.reason}`);
+    return this.#job.decodeResult(ended.result);
+  }
+
+  /** Returns the ended run, or the task if that has ended without one. A dequeued task ends before its run. */
+  async #waitForRun(until: number): Promise<RunDetails | TaskDetails | undefined> {
+    const task = await this.#waitForEnd<TaskDetails>(`/tasks/${this.id}`, until);
+    return task?.runs_created ? this.#waitForEnd<RunDetails>(`/runs/${this.id}:${task.runs_created}`, until) : task;
+  }
+
+  async #waitForEnd<Subject extends RunDetails | TaskDetails>(path: string, until: number): Promise<Subject | undefined> {
+    do {
+      const waitMs = Math.max(0, Math.min(until - now(), WAIT_MS_MAX));
+      const subject = await this.#transport.call<Subject>({ method: "GET", path: `${path}?wait=${waitMs}ms` }, { waitMs });
+      if (hasEnded(subject)) return subject;
+    } while (now() < until);
+    return undefined;
+  }
+
+  async cancel(): Promise<void> {
+    const path = `/tasks/${this.id}`;
+    // A dequeue would also make a finished task TERMINATED.
+    if (hasEnded(await this.#transport.call({ method: "GET", path }))) return;
+    await this.#transport.call({ method: "DELETE", path: `${path}?kill=true` });
+  }
+}
+
+function hasEnded({ state }: RunDetails | TaskDetails): boolean {
+  return state === "FINISHED" || state === "FAILED" || state === "TERMINATED" || state === "LOST";
+}
+
+/** Returns the value of a promise, or nothing when the time is over. */
+function within<T>(ms: number, promise: Promise<T>): Promise<T | undefined> {
+  if (ms > TIMER_MS_MAX) return promise;
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(() => resolve(undefined), ms);
+    void promise.then(resolve, reject).finally(() => clearTimeout(timer));
+  });
+}

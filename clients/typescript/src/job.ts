@@ -1,0 +1,158 @@
+import type { TaskDocument } from "./api.js";
+import type { App } from "./app.js";
+import type { Context } from "./context.js";
+import { type Duration, toText } from "./duration.js";
+import { GiveUp, InvalidValue } from "./errors.js";
+import type { Handle } from "./handle.js";
+import { checkInteger, checkOptions } from "./options.js";
+import { decode, encode, type Schema } from "./values.js";
+
+/** The node's limit. A much larger result would not fit into a request, so the node could not refuse it. */
+const RESULT_BYTES_MAX = 16 * 1024;
+
+export type Handler<Args, Result> = (args: Args, context: Context) => Result | Promise<Result>;
+
+/** Options that are left out have the cluster's defaults. */
+export interface JobOptions {
+  /** Schema of the argument. `enqueue` takes its input, and the handler gets its output. */
+  args?: Schema;
+  /** Schema of the result. The handler returns its input, and `handle.result` gives its output. */
+  result?: Schema;
+  /** By default the name of the application. */
+  queue?: string;
+  /** Maximum number of tries, including the first. */
+  tries?: number;
+  /** Delay before the second try. Further delays grow. */
+  retryDelay?: Duration;
+  /** An attempt that takes longer fails. */
+  timeLimit?: Duration;
+  /** An attempt that reports no progress for so long fails. */
+  progressTimeout?: Duration;
+  /** From -100 to 100; higher ones start first. */
+  priority?: number;
+  /** Most starts in any window, over all workers: `"10/s"`, `"5/10s"`. */
+  rate?: string;
+  /** Most runs at once, over all workers. */
+  concurrency?: number;
+  /** Makes the job periodic. It then gets no argument. */
+  cron?: string;
+  /** Makes the job periodic, with a fixed interval. */
+  every?: Duration;
+  /** Time zone of `cron`; UTC by default. */
+  tz?: string;
+  /** Further policies, as in a task document: `{ lease: "1m", keep_for: "1d" }`. */
+  policy?: TaskDocument["policy"];
+}
+
+export interface EnqueueOptions {
+  /** Start after this time. */
+  delay?: Duration;
+  /** Start at this instant; at once if it is past. */
+  at?: Date;
+  /** From -100 to 100; higher ones start first. */
+  priority?: number;
+  /** At most one call of this job with this key waits. */
+  key?: string;
+  /** What happens to the waiting call with the same key: it stays (the default), or gets the new argument and time. */
+  ifExists?: "keep" | "replace";
+}
+
+const POLICY_OPTIONS = ["tries", "retryDelay", "timeLimit", "progressTimeout", "priority", "rate", "concurrency", "policy"] as const;
+
+export type AnyJob = Job<never, unknown>;
+
+/** A function that workers run. `app.job` makes one. */
+export class Job<Args, Result> {
+  readonly name: string;
+  readonly queue: string;
+  /** @internal */
+  readonly options: JobOptions;
+  /** @internal */
+  readonly handler: Handler<never, unknown> | undefined;
+  readonly #app: App;
+
+  /** @internal */
+  constructor(app: App, name: string, options: JobOptions, handler?: Handler<never, unknown>) {
+    if (!/^[\w.-]+$/.test(name)) throw new RangeError(`job "${name}": expected a name of letters, digits, _, - and dots`);
+    checkOptions(name, options, ["args", "result", "queue", "cron", "every", "tz", ...POLICY_OPTIONS]);
+    for (const part of ["args", "result"] as const) {
+      if (options[part] && !options[part]["~standard"]) throw new TypeError(`${name}: ${part}: expected a schema, such as z.object({…})`);
+    }
+    this.name = name;
+    this.queue = options.queue ?? app.name;
+    this.options = options;
+    this.handler = handler;
+    this.#app = app;
+  }
+
+  /** Enqueues a call, and returns when a majority of the nodes has stored it. A wrong argument throws `InvalidValue`. */
+  async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
+    checkOptions(this.name, options, ["delay", "at", "priority", "key", "ifExists"]);
+    if (options.ifExists && options.key === undefined) throw new TypeError(`${this.name}: ifExists needs a key`);
+    const [handle] = await this.#app.backend.enqueue(this, [await this.encodeArgs(args)], options);
+    return handle as Handle<Result>;
+  }
+
+  /** Enqueues a call for each argument, in batches. If an argument does not fit the schema, none is enqueued. */
+  async enqueueMany(list: Iterable<Args>, options: Omit<EnqueueOptions, "key" | "ifExists"> = {}): Promise<Handle<Result>[]> {
+    checkOptions(this.name, options, ["delay", "at", "priority"]);
+    const calls = await Promise.all(Array.from(list, (args, index) => this.encodeArgs(args, `[${index}]`)));
+    return (await this.#app.backend.enqueue(this, calls, options)) as Handle<Result>[];
+  }
+
+  /** Returns the handle of an earlier call. */
+  handle(id: number): Handle<Result> {
+    return this.#app.backend.handle(this, checkInteger("id", id, 1, Number.MAX_SAFE_INTEGER)) as Handle<Result>;
+  }
+
+  /** @internal */
+  encodeArgs(args: unknown, position = ""): Promise<string | undefined> {
+    return encode(`${this.name}: args${position}`, args, this.options.args);
+  }
+
+  /** @internal */
+  async decodeResult(result: unknown): Promise<unknown> {
+    return this.options.result ? decode(`${this.name}: result`, result, this.options.result) : result;
+  }
+
+  /** @internal Runs the handler, and returns its result as JSON. */
+  async execute(received: unknown, context: Context): Promise<string | undefined> {
+    const { name, options, handler } = this;
+    if (!handler) throw new GiveUp(`${name} has no handler in this program`);
+    const args = options.args ? await decode(`${name}: args`, received, options.args).catch(giveUp) : received;
+    const result = await handler(args as never, context);
+    if (result === undefined && !options.result) return undefined;
+    const json = await encode(`${name}: result`, result, options.result).catch(giveUp);
+    const bytes = Buffer.byteLength(json ?? "");
+    if (bytes > RESULT_BYTES_MAX) throw new GiveUp(`${name}: result: has ${bytes} bytes; expected at most ${RESULT_BYTES_MAX}`);
+    return json;
+  }
+
+  /** @internal */
+  toTask(args: unknown, { delay, at, key, priority = this.options.priority }: EnqueueOptions): TaskDocument {
+    const { tries, retryDelay, timeLimit, progressTimeout, rate, concurrency, policy } = this.options;
+    const name = `${this.#app.name}.${this.name}`;
+    const group = concurrency === undefined ? rate && name : `${name}:${concurrency}`;
+    return {
+      // The name of a task has no comma, and does not end like that of a run.
+      name: key === undefined ? undefined : `${this.#app.name}:${this.name}[${String(key).replace(/[%,]/g, encodeURIComponent)}]`,
+      labels: { job: this.name },
+      schedule: at || delay ? { at: at?.toISOString(), in: toText(delay) } : undefined,
+      late_ok: at && true,
+      action: { queue: this.queue, payload: { job: this.name, args }, progress_timeout: toText(progressTimeout) },
+      policy: { tries, retry_delay: toText(retryDelay), time_limit: toText(timeLimit), priority, group, rate, ...policy },
+    };
+  }
+
+  /** @internal */
+  toPeriodicTask(): TaskDocument | undefined {
+    const { cron, every, tz } = this.options;
+    if (cron === undefined && every === undefined) return undefined;
+    return { ...this.toTask(undefined, {}), name: `${this.#app.name}.${this.name}`, schedule: { cron, every: toText(every), tz } };
+  }
+}
+
+/** Another try would meet the same wrong value. A schema that throws something else, for example in a lookup, gets one. */
+function giveUp(error: unknown): never {
+  throw error instanceof InvalidValue ? new GiveUp(error.message) : error;
+}

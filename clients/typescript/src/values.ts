@@ -1,0 +1,90 @@
+// Arguments and results travel as JSON. The sender checks a value and sends it as it was given; the receiver gets the output of the schema.
+// So a transform never sees its own output. What JSON would change silently is refused.
+
+import { types } from "node:util";
+import { InvalidValue } from "./errors.js";
+
+/** The node reads 128 levels, including those of the request. */
+const DEPTH_MAX = 100;
+
+/** A validator that follows [Standard Schema](https://standardschema.dev), for example of Zod or Valibot. */
+export interface Schema<Input = unknown, Output = Input> {
+  readonly "~standard": {
+    readonly version: 1;
+    readonly validate: (value: unknown) => Validation<Output> | Promise<Validation<Output>>;
+    readonly types?: { readonly input: Input; readonly output: Output } | undefined;
+  };
+}
+
+type Validation<Output> = { readonly value: Output; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
+
+interface Issue {
+  readonly message: string;
+  readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
+}
+
+/** Returns the JSON of a value, or nothing for `undefined`. `name` is for errors. */
+export async function encode(name: string, value: unknown, schema: Schema | undefined): Promise<string | undefined> {
+  const dates = new Map<number, string>();
+  if (value !== undefined) checkJson(value, [name], dates);
+  const json: string | undefined = JSON.stringify(value);
+  const expected = schema && (await validate(name, value, schema));
+  if (dates.size === 0) return json;
+  const received = await schema?.["~standard"].validate(JSON.parse(json));
+  if (received && !received.issues && keepsDates(expected, received.value, dates)) return json;
+  const paths = [...dates.values()].join(", ");
+  throw new InvalidValue(`${paths}: a Date arrives as text; expected a schema that converts it back, such as z.coerce.date()`);
+}
+
+/** Returns what the receiver of a value gets. */
+export async function decode(name: string, value: unknown, schema: Schema): Promise<unknown> {
+  // JSON has no `undefined`, and other languages send `null` in its place.
+  if (value === null) return validate(name, null, schema).catch(() => validate(name, undefined, schema));
+  return validate(name, value, schema);
+}
+
+async function validate(name: string, value: unknown, schema: Schema): Promise<unknown> {
+  const result = await schema["~standard"].validate(value);
+  if (!result.issues) return result.value;
+  const describe = ({ path = [], message }: Issue) =>
+    `${formatPath([name, ...path.map((step) => (typeof step === "object" ? step.key : step))])}: ${message}`;
+  throw new InvalidValue(result.issues.map(describe).join("; "));
+}
+
+function formatPath([name, ...steps]: PropertyKey[]): string {
+  return String(name) + steps.map((step) => (typeof step === "number" ? `[${step}]` : `.${String(step)}`)).join("");
+}
+
+/** Throws unless JSON carries the value unchanged. Dates pass, and `dates` gets their times and paths. */
+function checkJson(value: unknown, path: PropertyKey[], dates: Map<number, string>): void {
+  if (value === null || typeof value === "boolean" || Number.isFinite(value)) return;
+  if (typeof value === "string" && value.isWellFormed()) return;
+  if (types.isDate(value) && !Number.isNaN(value.getTime())) return void dates.set(value.getTime(), formatPath(path));
+  if (path.length > DEPTH_MAX) throw new InvalidValue(`${formatPath(path.slice(0, 2))}: is circular, or has more than ${DEPTH_MAX} levels`);
+  const entries = Array.isArray(value) ? value.entries() : isPlainObject(value) && Object.entries(value);
+  if (!entries) throw new InvalidValue(`${formatPath(path)}: JSON cannot carry ${describeValue(value)}`);
+  for (const [key, item] of entries) {
+    checkJson(key, path, dates);
+    path.push(key);
+    if (item !== undefined || typeof key === "number") checkJson(item, path, dates);
+    path.pop();
+  }
+}
+
+/** Also knows the objects of other contexts, in which some test runners execute code. */
+function isPlainObject(value: unknown): value is Record<string, unknown> {
+  return typeof value === "object" && value !== null && Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value) === null;
+}
+
+function describeValue(value: unknown): string {
+  if (typeof value === "string") return "half of a surrogate pair";
+  if (typeof value === "number" || value === undefined || types.isDate(value)) return String(value);
+  return typeof value === "object" ? `an instance of ${value?.constructor?.name}` : `a ${typeof value}`;
+}
+
+/** Whether `received` has the Dates of `expected`. One that the caller has not given may differ, for example the default "now". */
+function keepsDates(expected: unknown, received: unknown, given: Map<number, string>): boolean {
+  if (types.isDate(expected)) return types.isDate(received) && (+received === +expected || !given.has(+expected));
+  if (!Array.isArray(expected) && !isPlainObject(expected)) return true;
+  return Object.entries(expected).every(([key, item]) => keepsDates(item, (received as Record<string, unknown> | undefined)?.[key], given));
+}
