@@ -1,0 +1,52 @@
+import type { Assignment, RunningReport } from "./api.js";
+import type { OutputTail } from "./output.js";
+import type { Ending } from "./threads.js";
+
+/** Why an attempt must stop, and how it is then reported. */
+export interface StopCause {
+  outcome: "stopped" | "failed";
+  reason: string;
+}
+
+/** An attempt that the worker has accepted, and whose handler has not ended. */
+export class HeldAttempt {
+  /** When the session first saw that it has started. */
+  startedAt: number | undefined;
+  progress: (Pick<RunningReport, "progress" | "message"> & { at: number }) | undefined;
+  output: OutputTail | undefined;
+  stop: (StopCause & { at: number }) | undefined;
+
+  constructor(
+    readonly ticket: number,
+    readonly assignment: Assignment,
+  ) {}
+
+  /** Returns the limit that it has exceeded, if any. */
+  findExceededLimit(time: number, contactAt: number): StopCause | undefined {
+    const { time_limit_ms, progress_timeout_ms, stop_after_ms } = this.assignment;
+    const startedAt = this.startedAt ?? time;
+    if (time_limit_ms && time - startedAt >= time_limit_ms) {
+      return { outcome: "failed", reason: `exceeded its time limit of ${time_limit_ms} ms` };
+    }
+    if (progress_timeout_ms && time - (this.progress?.at ?? startedAt) >= progress_timeout_ms) {
+      return { outcome: "failed", reason: `reported no progress for ${progress_timeout_ms} ms` };
+    }
+    if (stop_after_ms && time - contactAt >= stop_after_ms) {
+      return { outcome: "stopped", reason: "the worker has lost contact with the cluster" };
+    }
+    return undefined;
+  }
+
+  toRunningReport(withOutput: boolean): string {
+    const report: RunningReport = { attempt: this.assignment.attempt, progress: this.progress?.progress, message: this.progress?.message };
+    return JSON.stringify(withOutput ? { ...report, output: "", output_size: 0, ...this.output?.toReport() } : report);
+  }
+
+  toEndedReport(ending: Ending): string {
+    const { attempt, started_at_ms, ended_at_ms } = ending;
+    // A handler that returns after its signal may have left its work undone.
+    if (this.stop) ending = { attempt, started_at_ms, ended_at_ms, outcome: this.stop.outcome, reason: this.stop.reason };
+    const report = JSON.stringify({ ...ending, ...this.output?.toReport(), result: undefined });
+    return ending.result === undefined ? report : `${report.slice(0, -1)},"result":${ending.result}}`;
+  }
+}

@@ -1,0 +1,109 @@
+// What the two threads of a worker exchange.
+//
+// The application's thread runs the handlers (worker.ts). The session's thread talks to the cluster and watches all deadlines (session.ts),
+// so a handler that blocks its event loop costs no lease. A message can wait for long behind such a handler. Therefore shared memory
+// decides whether an attempt still starts.
+
+import { writeSync } from "node:fs";
+import type { Assignment, EndedReport, Problem, TaskDocument } from "./api.js";
+import { now } from "./duration.js";
+import type { TransportOptions } from "./transport.js";
+
+/** An answer counts for so long after its request was sent. */
+export const CONTACT_MS = 4000;
+/** Twice the most slots and prefetch together. */
+const TICKETS_MAX = 4096;
+
+export interface SessionOptions {
+  transport: TransportOptions;
+  app: string;
+  periodicTasks: TaskDocument[];
+  name: string;
+  queues: string[];
+  labels: Record<string, string>;
+  slots: number;
+  prefetch: number;
+  graceMs: number;
+  onStuck: "abandon" | "kill";
+  memory: SharedArrayBuffer;
+}
+
+export interface Offer {
+  ticket: number;
+  assignment: Assignment;
+}
+
+/** The end of a handler. `result` is JSON. */
+export type Ending = Omit<EndedReport, "result"> & { result?: string };
+
+export type ToSession =
+  | { kind: "ended"; endings: Ending[] }
+  | { kind: "progress"; attempt: string; progress: number; message: string | undefined }
+  | { kind: "output"; attempt: string; text: string }
+  | { kind: "drain" };
+
+export type FromSession =
+  | { kind: "offer"; offers: Offer[] }
+  | { kind: "abort"; attempt: string; reason: string }
+  | { kind: "closed"; problem: Problem | undefined };
+
+/** State in shared memory. */
+export class SharedState {
+  readonly #times: BigInt64Array;
+  readonly #tickets: Int32Array;
+  #lastTicket = 0;
+
+  constructor(readonly memory = new SharedArrayBuffer(16 + 4 * TICKETS_MAX)) {
+    this.#times = new BigInt64Array(memory, 0, 2);
+    this.#tickets = new Int32Array(memory, 16);
+  }
+
+  /** When the last answered request was sent. */
+  get contactAt(): number {
+    return Number(Atomics.load(this.#times, 0));
+  }
+
+  set contactAt(time: number) {
+    Atomics.store(this.#times, 0, BigInt(time));
+  }
+
+  get hasContact(): boolean {
+    return now() - this.contactAt <= CONTACT_MS;
+  }
+
+  /** When the event loop of the handlers last ran its timers. */
+  get responsiveAt(): number {
+    return Number(Atomics.load(this.#times, 1));
+  }
+
+  set responsiveAt(time: number) {
+    Atomics.store(this.#times, 1, BigInt(time));
+  }
+
+  /** Returns a new ticket, unless too many are open. */
+  issueTicket(): number | undefined {
+    for (let tries = 0; tries < TICKETS_MAX; tries++) {
+      const ticket = (this.#lastTicket = (this.#lastTicket % 2 ** 30) + 1);
+      if (Atomics.compareExchange(this.#tickets, ticket % TICKETS_MAX, 0, ticket) === 0) return ticket;
+    }
+    return undefined;
+  }
+
+  isOpen(ticket: number): boolean {
+    return Atomics.load(this.#tickets, ticket % TICKETS_MAX) === ticket;
+  }
+
+  /** Takes a ticket, to start its attempt or to refuse it. Only the first caller succeeds. */
+  take(ticket: number): boolean {
+    return Atomics.compareExchange(this.#tickets, ticket % TICKETS_MAX, ticket, 0) === ticket;
+  }
+}
+
+/** Writes a line to stderr. The `console` of a thread would wait for the application's event loop. */
+export function warn(text: string): void {
+  try {
+    writeSync(2, `sched: ${text}\n`);
+  } catch {
+    // A full or closed pipe must not end the session.
+  }
+}
