@@ -1,0 +1,165 @@
+// Tools for the tests of an application. They work with any test runner.
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtemp, rm } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import type { App } from "./app.js";
+import { type Backend, ClusterBackend } from "./backend.js";
+import { AttemptContext, type Context } from "./context.js";
+import { readAdminToken } from "./credentials.js";
+import { GiveUp, JobCancelled, JobFailed, SchedError, Snooze } from "./errors.js";
+import type { Handle } from "./handle.js";
+import type { AnyJob, EnqueueOptions, Job } from "./job.js";
+
+/** Enough for a node to start on a busy machine. */
+const START_MS = 30_000;
+/** Ends a test whose jobs enqueue each other without end. */
+const CALLS_MAX = 100_000;
+
+export type RunOptions = Partial<Pick<Context, "run" | "tryNumber" | "attemptNumber" | "scheduledAt" | "signal" | "progress">>;
+
+/** Runs one attempt of a job here. Argument and result pass their schemas and JSON, as with a cluster. Throws what the handler throws. */
+export async function runJob<Args, Result>(job: Job<Args, Result>, args: NoInfer<Args>, options: RunOptions = {}): Promise<Result> {
+  return (await runAttempt(job, await job.encodeArgs(args), options)) as Result;
+}
+
+async function runAttempt(job: AnyJob, args: string | undefined, options: RunOptions): Promise<unknown> {
+  const { run = "1:1", tryNumber = 1, attemptNumber = tryNumber, scheduledAt = new Date(), signal, progress = () => {} } = options;
+  const numbers = { try_number: tryNumber, attempt_number: attemptNumber, scheduled_at_ms: scheduledAt.getTime() };
+  const context = new AttemptContext({ attempt: `${run}@1.0`, run, namespace: "default", queue: job.queue, ...numbers }, progress);
+  if (signal) Object.defineProperty(context, "signal", { value: signal });
+  return job.decodeResult(JSON.parse((await job.execute(args && JSON.parse(args), context)) ?? "null"));
+}
+
+class FakeCall implements Handle<unknown> {
+  isWaiting = true;
+  #result: Promise<unknown> | undefined;
+
+  constructor(
+    readonly id: number,
+    readonly job: AnyJob,
+    readonly args: string | undefined,
+    readonly options: EnqueueOptions,
+  ) {}
+
+  result(): Promise<unknown> {
+    return (this.#result ??= this.#run());
+  }
+
+  async cancel(): Promise<void> {
+    this.isWaiting = false;
+  }
+
+  async #run(): Promise<unknown> {
+    if (!this.isWaiting) throw new JobCancelled(`${this.job.name} was cancelled`);
+    this.isWaiting = false;
+    for (let tryNumber = 1; ; tryNumber++) {
+      try {
+        return await runAttempt(this.job, this.args, { run: `${this.id}:1`, tryNumber });
+      } catch (cause) {
+        if (cause instanceof Snooze) throw cause;
+        const isLast = cause instanceof GiveUp || tryNumber >= (this.job.options.tries ?? 1);
+        if (isLast) throw new JobFailed(`${this.job.name} has failed: ${cause}`, { cause });
+      }
+    }
+  }
+}
+
+export interface FakeQueue {
+  /** Returns the calls of a job that wait, with their arguments after JSON, and their options. */
+  enqueued(job: AnyJob): ({ args: unknown } & EnqueueOptions)[];
+  /** Runs the waiting calls in order, with all their tries, and also those that they enqueue. Throws the first `JobFailed` or `Snooze`. */
+  runAll(): Promise<void>;
+  /** Connects the application as before. */
+  restore(): void;
+}
+
+/** Keeps the calls of an application in memory. `handle.result` runs its call. Delays, keys and rates have no effect. */
+export function fakeQueue(app: App): FakeQueue {
+  const calls: FakeCall[] = [];
+  const restore = replaceBackend(app, {
+    async enqueue(job, list, options) {
+      const first = calls.length;
+      if (first + list.length > CALLS_MAX) throw new RangeError(`a fake queue takes at most ${CALLS_MAX} calls`);
+      for (const args of list) calls.push(new FakeCall(calls.length + 1, job, args, options));
+      return calls.slice(first);
+    },
+    handle(_, id) {
+      const call = calls[id - 1];
+      if (!call) throw new RangeError(`the fake queue has no call ${id}`);
+      return call;
+    },
+  });
+  return {
+    enqueued(job) {
+      const waiting = calls.filter((call) => call.job === job && call.isWaiting);
+      return waiting.map(({ args, options }) => ({ args: args && JSON.parse(args), ...options }));
+    },
+    async runAll() {
+      for (const call of calls) if (call.isWaiting && call.job.handler) await call.result();
+    },
+    restore,
+  };
+}
+
+function replaceBackend(app: App, backend: Backend): () => void {
+  const before = app.backend;
+  app.backend = backend;
+  return () => void (app.backend = before);
+}
+
+export interface TestNode {
+  readonly endpoint: string;
+  readonly token: string;
+  /** Ends the node, deletes its data, and connects the application as before. */
+  stop(): Promise<void>;
+}
+
+/** Starts a real node with a free port and a temporary folder, and connects the application to it. `schednode` must be in the PATH. */
+export async function startNode(app?: App): Promise<TestNode> {
+  const folder = await mkdtemp(join(tmpdir(), "sched-"));
+  const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("SCHED_"));
+  const env = { ...Object.fromEntries(inherited), XDG_STATE_HOME: folder, XDG_CONFIG_HOME: folder };
+  const flags = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--data-dir", join(folder, "data")];
+  const node = spawn("schednode", ["dev", ...flags], { env });
+  const closed = once(node, "close").catch((error: Error) => error.message);
+  const kill = () => node.kill("SIGKILL");
+  process.once("exit", kill);
+  let restore = () => {};
+  async function stop(): Promise<void> {
+    restore();
+    process.off("exit", kill);
+    kill();
+    await closed;
+    await rm(folder, { recursive: true, force: true });
+  }
+
+  const timer = setTimeout(kill, START_MS);
+  try {
+    const endpoint = await readEndpoint([node.stdout, node.stderr], closed);
+    const token = readAdminToken(join(folder, "sched/cluster.key"))!.text;
+    if (app) restore = replaceBackend(app, new ClusterBackend({ endpoints: endpoint, token, deadlineMs: START_MS }));
+    return { endpoint, token, stop };
+  } catch (error) {
+    await stop();
+    throw error;
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+/** Returns the address in a node's greeting, and drops all later output. */
+function readEndpoint(streams: NodeJS.ReadableStream[], closed: Promise<unknown>): Promise<string> {
+  return new Promise((resolve, reject) => {
+    let printed = "";
+    let endpoint: string | undefined;
+    const read = (chunk: Buffer) => {
+      endpoint ??= /^\s*clients\s+(\S+)\s/m.exec((printed += chunk))?.[1];
+      if (endpoint) resolve(endpoint);
+    };
+    for (const stream of streams) stream.on("data", read);
+    void closed.then((cause) => reject(new SchedError(`schednode has not started: ${printed || cause}`)));
+  });
+}

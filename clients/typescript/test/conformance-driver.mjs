@@ -1,0 +1,82 @@
+// The driver for clients/conformance, whose README describes it.
+
+import { appendFileSync, existsSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+import { App, GiveUp, Snooze } from "sched-client";
+import * as v from "valibot";
+
+const { app: appName, folder, name, slots, prefetch, grace, periodic } = JSON.parse(process.env.CONFORMANCE);
+const app = new App(appName);
+const integer = v.pipe(v.number(), v.integer());
+const record = (event, tag) => appendFileSync(`${folder}/events`, `${event} ${tag}\n`);
+
+function mark({ tag }) {
+  record("start", tag);
+  return tag;
+}
+
+const jobs = [
+  app.job("echo", ({ value }) => value),
+  app.job("add", { args: v.object({ a: integer, b: integer }) }, ({ a, b }) => a + b),
+  app.job("mark", mark),
+  app.job("limited", { rate: "2/s" }, mark),
+  app.job("hold", async ({ tag }, { progress, signal }) => {
+    console.log("holding", tag);
+    progress(50, "half way");
+    record("start", tag);
+    signal.addEventListener("abort", () => record("stop", tag));
+    while (!existsSync(`${folder}/${tag}`)) await sleep(50, undefined, { signal });
+    return tag;
+  }),
+  app.job("block", ({ tag, seconds }) => {
+    record("start", tag);
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, seconds * 1000);
+    record("end", tag);
+    return tag;
+  }),
+  app.job("flaky", { args: v.object({ tag: v.string(), failures: integer }), tries: 3, retryDelay: 200 }, (args, { tryNumber }) => {
+    record("start", args.tag);
+    if (tryNumber <= args.failures) throw new Error(`try ${tryNumber} failed`);
+    return tryNumber;
+  }),
+  app.job("give_up", { tries: 3 }, () => {
+    throw new GiveUp("no such customer");
+  }),
+  app.job("snooze", { tries: 1 }, (_, { attemptNumber, tryNumber }) => {
+    if (attemptNumber === 1) throw new Snooze("300ms");
+    return [attemptNumber, tryNumber];
+  }),
+  app.job("unencodable", { tries: 3 }, () => mark),
+];
+for (const [name, schedule] of Object.entries(periodic)) app.job(name, schedule, () => {});
+
+const handles = new Map();
+const findJob = (name) => jobs.find((job) => job.name === name);
+
+function remember(handle) {
+  handles.set(handle.id, handle);
+  return handle.id;
+}
+
+const calls = {
+  enqueue: async ({ job, args, options: { at, if_exists, ...options } }) =>
+    remember(await findJob(job).enqueue(args, { ...options, at: at && new Date(at), ifExists: if_exists })),
+  enqueue_many: async ({ job, args }) => (await findJob(job).enqueueMany(args)).map(remember),
+  result: ({ id, timeout }) => handles.get(id).result({ timeout: timeout * 1000 }),
+  cancel: ({ id }) => handles.get(id).cancel(),
+};
+const kinds = { InvalidValue: "arguments", JobFailed: "failed", JobCancelled: "cancelled", ResultTimeout: "timeout" };
+
+if (process.argv[2] === "worker") {
+  await app.work({ name, slots, prefetch, grace: grace * 1000 }).done;
+} else {
+  for await (const line of createInterface({ input: process.stdin })) {
+    const request = JSON.parse(line);
+    const answer = await calls[request.call](request).then(
+      (value = null) => ({ value }),
+      (error) => ({ error: kinds[error.name] ?? "other", message: error.message }),
+    );
+    console.log(JSON.stringify(answer));
+  }
+}

@@ -1,0 +1,132 @@
+// What is special about workers in Node.js, against a real node. clients/conformance has the rest.
+
+import assert from "node:assert/strict";
+import { execFileSync, spawn } from "node:child_process";
+import { EventEmitter, once } from "node:events";
+import { after, test } from "node:test";
+import { App, JobCancelled } from "sched-client";
+import { startNode } from "sched-client/testing";
+import { eventually, setEnv, temporaryFolder } from "./support.mjs";
+
+const node = await startNode();
+after(node.stop);
+const connection = { endpoints: node.endpoint, token: node.token };
+const readRun = (app, { id }) => app.request("GET", `/runs/${id}:1`);
+
+/** Starts a program that has `app`, and `block` to block its event loop until it gets input. */
+function startProgram(t, app, code) {
+  const prelude = `const app = new (require("sched-client").App)("${app.name}", ${JSON.stringify(connection)});
+    const block = () => require("node:fs").readSync(0, Buffer.alloc(1));`;
+  const child = spawn(process.execPath, ["-e", prelude + code], { stdio: ["pipe", "pipe", "ignore"] });
+  t.after(() => child.kill("SIGKILL"));
+  return child;
+}
+
+function startWorker(t, app, options) {
+  const worker = app.work(options);
+  t.after(() => worker.stop());
+  return worker;
+}
+
+test("a handler that ignores its signal is reported, and keeps its slot until it returns", async (t) => {
+  const app = new App("abandon", connection);
+  const gate = new EventEmitter();
+  const stuck = app.job("stuck", { timeLimit: "1s" }, () => once(gate, "open"));
+  const quick = app.job("quick", () => "done");
+  startWorker(t, app, { slots: 1 });
+  await assert.rejects((await stuck.enqueue()).result(), /time limit.*ignored its signal/);
+  const next = await quick.enqueue();
+  await assert.rejects(next.result({ timeout: 300 }), /^ResultTimeout/);
+  gate.emit("open");
+  assert.equal(await next.result(), "done");
+});
+
+test("onStuck kills a blocked process, after it has reported the failure with its output", async (t) => {
+  const app = new App("kill", connection);
+  const child = startProgram(t, app, `app.job("stuck", () => block(console.log("last words"))); app.work({ onStuck: "kill" });`);
+  const handle = await app.declare("stuck", { timeLimit: "1s" }).enqueue();
+  assert.deepEqual(await once(child, "exit"), [null, "SIGKILL"]);
+  await assert.rejects(handle.result(), /time limit/);
+  assert.equal((await readRun(app, handle)).output_tail, "last words\n");
+});
+
+test("a run that waits behind a blocked event loop moves, and does not start there later", async (t) => {
+  const app = new App("blocked", connection);
+  const quick = app.job("quick", () => "moved");
+  const blocking = await app.declare("block").enqueue(undefined, { priority: 1 });
+  const waiting = await quick.enqueue();
+  const child = startProgram(t, app, `app.job("block", block); app.job("quick", () => process.exit(1)); app.work();`);
+  await eventually(async () => (await readRun(app, waiting)).attempts > 0);
+  startWorker(t, app);
+  assert.equal(await waiting.result(), "moved");
+  child.stdin.write("\n");
+  await blocking.result();
+  child.kill();
+  assert.deepEqual(await once(child, "exit"), [0, null]);
+});
+
+test("a result after the signal does not count", async (t) => {
+  const app = new App("late", connection);
+  const job = app.job("late", async (_, { run, signal }) => {
+    await Promise.all([once(signal, "abort"), app.request("POST", `/runs/${run}/cancel`)]);
+    return "half done";
+  });
+  startWorker(t, app);
+  await assert.rejects((await job.enqueue()).result(), JobCancelled);
+});
+
+test("odd errors and progress do not end the worker", async (t) => {
+  const app = new App("odd", connection);
+  const code = `const errors = [undefined, Object.create(null), 1n, new Error("😀".repeat(9000)), new Error("\\0\\n")];
+    app.job("throw", async (index, { progress, run }) => {
+      progress([NaN, -1, 1e9, 0.5, "x"][index], "\\n" + "😀".repeat(9000));
+      while (!(await app.request("GET", "/runs/" + run + "?wait=200ms")).progress);
+      throw errors[index];
+    });
+    app.work();`;
+  startProgram(t, app, code);
+  for (const handle of await app.declare("throw").enqueueMany([0, 1, 2, 3, 4])) await assert.rejects(handle.result(), /^JobFailed/);
+});
+
+test("results and output beyond the size of a request all arrive", async (t) => {
+  const app = new App("large", connection);
+  const code = `const waiting = [];
+    app.job("large", async () => {
+      await new Promise((resolve) => waiting.push(resolve) === 50 && waiting.forEach((wake) => wake()));
+      process.stderr.write("€".repeat(40000) + "\\x01".repeat(16380));
+      return "x".repeat(16000);
+    });
+    app.work({ slots: 50 });`;
+  startProgram(t, app, code);
+  const handles = await app.declare("large", { policy: { lease: "1m" } }).enqueueMany(Array(50));
+  for (const handle of handles) assert.equal((await handle.result()).length, 16_000);
+  assert.equal((await readRun(app, handles[0])).output_tail, `€${"\x01".repeat(16_380)}`);
+});
+
+test("calls and periodic jobs are in the application's namespace", async (t) => {
+  const app = new App("spaced", { ...connection, namespace: "team" });
+  await app.request("PUT", "/namespaces/team", {});
+  const job = app.job("where", { cron: "@yearly" }, (_, { assignment }) => assignment.namespace);
+  startWorker(t, app);
+  for (const handle of [await job.enqueue(), ...(await job.enqueueMany([1, 2]))]) assert.equal(await handle.result(), "team");
+  await eventually(async () => (await app.request("GET", "/tasks?namespace=team")).tasks.some(({ name }) => name === "spaced.where"));
+});
+
+test("every option of a job reaches the node, with the context of schedcli login", async (t) => {
+  setEnv(t, { XDG_CONFIG_HOME: temporaryFolder(t) });
+  execFileSync("schedcli", ["login", node.endpoint], { input: node.token, stdio: "pipe" });
+  const app = new App("options");
+  const limits = { tries: 2, retryDelay: 3000, timeLimit: "4m", progressTimeout: "5s", priority: 6, rate: "7/s", concurrency: 8 };
+  const { id } = await app.declare("all", { ...limits, queue: "other", policy: { lease: "9m" } }).enqueue(1);
+  const { action, policy } = (await app.request("GET", `/tasks/${id}`)).document;
+  assert.deepEqual(action, { queue: "other", payload: { job: "all", args: 1 }, progress_timeout: "5s" });
+  assert.deepEqual(policy, {
+    tries: 2,
+    retry_delay: "3s",
+    time_limit: "4m",
+    priority: 6,
+    rate: "7/s",
+    group: "options.all:8",
+    lease: "9m",
+  });
+});
