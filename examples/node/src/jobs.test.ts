@@ -1,0 +1,52 @@
+// These tests need no cluster.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { mkdtemp, readdir, rm } from "node:fs/promises";
+import type { AddressInfo } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, test, type TestContext } from "node:test";
+import { Snooze } from "sched-client";
+import { fakeQueue, runJob } from "sched-client/testing";
+import { app, deleteOldReceipts, deliver, settings } from "./jobs.js";
+import { server } from "./server.js";
+
+const event = { type: "paid", order: 42, at: "2031-05-01T09:00:00Z" } as const;
+
+beforeEach(async () => void (settings.receipts = await mkdtemp(join(tmpdir(), "receipts-"))));
+afterEach(() => rm(settings.receipts, { recursive: true }));
+
+function answerWith(t: TestContext, ...statuses: number[]): void {
+  t.mock.method(globalThis, "fetch", async () => new Response(null, { status: statuses.shift() }));
+}
+
+test("the server enqueues a valid event, and names the mistake in another", async (t) => {
+  const queue = fakeQueue(app);
+  t.after(queue.restore);
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close());
+  const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}/events`;
+  const post = async (body: object) => (await fetch(url, { method: "POST", body: JSON.stringify(body) })).text();
+  await post(event);
+  assert.match(await post({ ...event, order: "many" }), /args\.order/);
+  assert.deepEqual(queue.enqueued(deliver), [{ args: event }]);
+});
+
+test("a delivery is tried again, unless the subscriber is gone or busy", async (t) => {
+  t.after(fakeQueue(app).restore);
+  answerWith(t, 500, 503, 204, 410, 429);
+  assert.deepEqual(await (await deliver.enqueue(event)).result(), { status: 204 });
+  await assert.rejects((await deliver.enqueue(event)).result(), /the subscription has ended/);
+  await assert.rejects(runJob(deliver, event), Snooze);
+});
+
+test("receipts stay for 30 days", async (t) => {
+  answerWith(t, 204);
+  await runJob(deliver, event);
+  async function countAfter(days: number): Promise<number> {
+    await runJob(deleteOldReceipts, undefined, { scheduledAt: new Date(Date.now() + days * 86_400_000) });
+    return (await readdir(settings.receipts)).length;
+  }
+  assert.deepEqual([await countAfter(29), await countAfter(31)], [1, 0]);
+});
