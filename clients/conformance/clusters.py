@@ -51,9 +51,7 @@ class Node:
 
     def start(self) -> None:
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(
-                self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
-            )
+            self.process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
     def printed(self, key: str) -> str:
         """Waits for a line of the greeting."""
@@ -99,7 +97,7 @@ class Cluster:
             ports = _free_ports(2 * nodes)
             clients, peers = ports[:nodes], ports[nodes:]
             members = ",".join(f"127.0.0.1:{port}" for port in peers)
-            for number, (client, peer) in enumerate(zip(clients, peers), 1):
+            for number, (client, peer) in enumerate(zip(clients, peers, strict=True), 1):
                 node = Node(
                     folder,
                     f"n{number}",
@@ -147,7 +145,7 @@ class Cluster:
         return leader
 
     def create_token(self, name: str, role: str) -> str:
-        return self.cli("token", "create", name, "--role", role).strip()
+        return self.cli("token", "create", name, "--role", role, "--program").strip()
 
     @cached_property
     def ca_file(self) -> Path:
@@ -163,7 +161,7 @@ class Cluster:
         return self.create_token("test-admin", "admin")
 
     def _live_address(self) -> str:
-        return next(address for address, node in zip(self.addresses, self.nodes) if node.process)
+        return next(address for address, node in zip(self.addresses, self.nodes, strict=True) if node.process)
 
     def connect(self) -> http.client.HTTPConnection:
         """Returns a connection to a node that runs."""

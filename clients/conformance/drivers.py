@@ -1,0 +1,151 @@
+"""The programs under test. README.md describes a driver."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from clusters import REPOSITORY, SOON, Cluster, eventually
+
+LIBRARIES = {
+    "python": [sys.executable, f"{REPOSITORY}/clients/python/tests/conformance_driver.py"],
+    "typescript": ["node", f"{REPOSITORY}/clients/typescript/test/conformance-driver.mjs"],
+}
+
+
+class Process:
+    """A program in a session of its own. Its stderr is that of the test."""
+
+    def __init__(self, command: Sequence[str], env: dict[str, str], **options: Any) -> None:
+        env = {**os.environ, "PYTHONPATH": f"{REPOSITORY}/clients/python", **env}
+        self.popen = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True, start_new_session=True, **options)
+
+    def read_line(self) -> str:
+        assert self.popen.stdout and select.select([self.popen.stdout], [], [], 3 * SOON)[0], "the program prints nothing"
+        return str(self.popen.stdout.readline())
+
+    def stop(self) -> None:
+        self.popen.terminate()
+        assert self.popen.wait(SOON) == 0
+
+    def kill(self) -> None:
+        """Kills the whole session, as the death of its machine would."""
+        if self.popen.returncode is None:
+            os.killpg(self.popen.pid, signal.SIGKILL)
+            for pid in [int(name) for name in os.listdir("/proc") if name.isdigit()]:
+                with suppress(ProcessLookupError):
+                    if os.getsid(pid) == self.popen.pid:
+                        os.kill(pid, signal.SIGKILL)
+            self.popen.wait()
+
+    def __enter__(self) -> Process:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+
+
+class DriverError(Exception):
+    """An exception of the library, as `KIND: MESSAGE`."""
+
+
+class Client(Process):
+    def call(self, call: str, **fields: Any) -> Any:
+        print(json.dumps({"call": call, **fields}), file=self.popen.stdin, flush=True)
+        answer = json.loads(self.read_line())
+        if "error" in answer:
+            raise DriverError(f"{answer['error']}: {answer['message']}")
+        return answer["value"]
+
+    def enqueue(self, job: str, args: dict[str, Any] | None = None, **options: Any) -> int:
+        return int(self.call("enqueue", job=job, args=args or {}, options=options))
+
+    def result(self, task: int, timeout: float = SOON) -> Any:
+        return self.call("result", id=task, timeout=timeout)
+
+
+class Application:
+    """The workers and clients of one test. It has a name of its own, so tests can share a cluster."""
+
+    def __init__(self, language: str, cluster: Cluster, folder: Path) -> None:
+        self.language = language
+        self.cluster = cluster
+        self.folder = folder
+        self.name = f"app{uuid.uuid4().hex[:8]}"
+        self.token = cluster.create_token(self.name, "app")
+        self._processes: list[Process] = []
+        (folder / "events").touch()
+
+    def close(self) -> None:
+        for process in self._processes:
+            process.kill()
+
+    def _env(self, endpoints: str | None, **settings: Any) -> dict[str, str]:
+        name = f"{self.name}-{len(self._processes)}"
+        defaults = {"app": self.name, "folder": str(self.folder), "name": name, "slots": 1, "prefetch": 0, "grace": 60, "periodic": {}}
+        endpoints = endpoints or self.cluster.endpoints
+        return {"SCHED_ENDPOINT": endpoints, "SCHED_TOKEN": self.token, "CONFORMANCE": json.dumps(defaults | settings)}
+
+    def start_worker(self, endpoints: str | None = None, **settings: Any) -> Process:
+        env = self._env(endpoints, **settings)
+        if self.language == "shell":
+            command = ["bash", f"{REPOSITORY}/examples/worker.sh", self.name, str(Path(__file__).with_name("shell_jobs.sh"))]
+            env |= {"SCHED_CA_FILE": str(self.cluster.ca_file), "TMPDIR": str(self.folder)}
+        else:
+            command = [*LIBRARIES[self.language], "worker"]
+        self._processes.append(Process(command, env))
+        return self._processes[-1]
+
+    def start_client(self, endpoints: str | None = None, language: str | None = None) -> Client:
+        client = Client([*LIBRARIES[language or self.language], "client"], self._env(endpoints), stdout=subprocess.PIPE)
+        self._processes.append(client)
+        return client
+
+    @cached_property
+    def client(self) -> Client:
+        return self.start_client()
+
+    def submit(self, job: str, args: Any = None, **policy: Any) -> int:
+        """Enqueues a call without a library."""
+        action = {"queue": self.name, "payload": {"job": job, "args": args or {}}, "progress_timeout": policy.pop("progress_timeout", None)}
+        return int(self.cluster.api("POST", "/tasks", {"action": action, "policy": policy})["id"])
+
+    def hold(self, tag: str, **policy: Any) -> int:
+        """Submits the job `hold`, and waits for its start."""
+        task = self.submit("hold", {"tag": tag}, **policy)
+        self.wait_for_event(f"start {tag}")
+        return task
+
+    def release(self, tag: str) -> None:
+        (self.folder / tag).touch()
+
+    def events(self) -> list[str]:
+        return (self.folder / "events").read_text().splitlines()
+
+    def wait_for_event(self, event: str, times: int = 1) -> None:
+        eventually(f"{event}, {times} times", lambda: self.events().count(event) >= times)
+
+    def run(self, task: int) -> Any:
+        return self.cluster.api("GET", f"/runs/{task}:1")
+
+    def wait_for_end(self, task: int, state: str = "FINISHED") -> Any:
+        """Returns the run of a task, which must end in this state."""
+        self.cluster.api("GET", f"/tasks/{task}?wait={SOON}s")
+        run = self.cluster.api("GET", f"/runs/{task}:1?wait=10s")
+        assert run["state"] == state, run
+        return run
+
+    def workers(self) -> list[Any]:
+        """Returns the workers that have a session."""
+        workers = self.cluster.api("GET", "/workers?limit=1000")["workers"]
+        return [worker for worker in workers if worker["labels"].get("app") == self.name and worker["session"]]

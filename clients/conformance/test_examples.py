@@ -1,0 +1,84 @@
+"""The applications in examples/, on three nodes, while a leader and a worker are killed."""
+
+import http.client
+import json
+import subprocess
+import threading
+from collections.abc import Callable
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+from clusters import REPOSITORY, SOON, Cluster, eventually
+from drivers import Process
+from fault_proxy import Fault, FaultProxy
+
+#: Calls of `enqueue` in `run_through_kills`.
+CALLS = 6
+
+
+def cluster_env(cluster: Cluster) -> dict[str, str]:
+    return {"SCHED_ENDPOINT": cluster.endpoints, "SCHED_TOKEN": cluster.create_token("example", "app")}
+
+
+def run_through_kills(
+    cluster: Cluster, worker: list[str], cwd: Path, env: dict[str, str], enqueue: Callable[[int], object], periodic: str
+) -> None:
+    """Kills a worker that holds a result, and the leader. All jobs must finish, and so must a run of the task `periodic`."""
+    with FaultProxy(cluster, cluster.folder) as proxy, Process(worker, env | {"SCHED_ENDPOINT": proxy.address}, cwd=cwd):
+        proxy.choose_fault = lambda request: Fault.SILENCE if request.has_results else None
+        for number in range(CALLS // 2):
+            enqueue(number)
+        eventually("the worker has a result", lambda: any(request.has_results for request in proxy.requests))
+    with Process(worker, env, cwd=cwd) as survivor:
+        cluster.kill_leader()
+        for number in range(CALLS // 2, CALLS):
+            enqueue(number)
+        eventually("the periodic job exists", lambda: cluster.api("POST", f"/tasks/{periodic}/run", {}))
+
+        def finished_runs() -> Any:
+            runs = cluster.api("GET", "/runs")["runs"]
+            assert len(runs) > CALLS and all(run["state"] == "FINISHED" for run in runs), [(run["state"], run["reason"]) for run in runs]
+            return runs
+
+        assert any(run["losses"] for run in eventually("all runs finish", finished_runs, 2 * SOON))
+        survivor.stop()
+
+
+def call(address: str, method: str, path: str, body: Any = None) -> Any:
+    """Calls the web server of an example, and returns its JSON."""
+    with closing(http.client.HTTPConnection(address, timeout=2 * SOON)) as connection:
+        connection.request(method, path, body and json.dumps(body), {"Content-Type": "application/json"})
+        answer = connection.getresponse()
+        assert answer.status < 300, answer.read()
+        return json.load(answer)
+
+
+def test_typescript_example_delivers_every_webhook(three: Cluster, tmp_path: Path) -> None:
+    received: list[int] = []
+
+    class Subscriber(BaseHTTPRequestHandler):
+        """Fails the first delivery of each event."""
+
+        def do_POST(self) -> None:
+            order = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["order"]
+            self.send_response_only(204 if order in received else 503)
+            received.append(order)
+            self.end_headers()
+
+    folder = REPOSITORY / "examples/node"
+    with ThreadingHTTPServer(("127.0.0.1", 0), Subscriber) as subscriber:
+        threading.Thread(target=subscriber.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{subscriber.server_port}"
+        env = cluster_env(three) | {"PORT": "0", "SUBSCRIBER_URL": url, "RECEIPTS": str(tmp_path / "receipts")}
+        with Process(["node", "dist/main.js", "serve"], env, cwd=folder, stdout=subprocess.PIPE) as server:
+            address = server.read_line().split()[-1]
+
+            def enqueue(order: int) -> None:
+                call(address, "POST", "/events", {"type": "paid", "order": order, "at": "2031-05-01T09:00:00Z"})
+
+            run_through_kills(three, ["node", "dist/main.js", "work"], folder, env, enqueue, "webhooks.delete_old_receipts")
+        subscriber.shutdown()
+    receipts = [json.loads(file.read_text()) for file in (tmp_path / "receipts").iterdir()]
+    assert sorted(receipt["order"] for receipt in receipts) == list(range(CALLS))

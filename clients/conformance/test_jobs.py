@@ -1,0 +1,207 @@
+"""What a job library adds to the protocol."""
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from clusters import SOON, eventually
+from drivers import LIBRARIES, Application, DriverError
+from fault_proxy import FaultProxy
+
+
+def seconds(instant: str) -> float:
+    return datetime.fromisoformat(instant).timestamp()
+
+
+def test_every_library_calls_the_jobs_of_this_one_and_shares_its_keys(app: Application) -> None:
+    app.start_worker()
+    clients = [app.start_client(language=language) for language in LIBRARIES]
+    for client in clients:
+        assert client.result(client.enqueue("add", {"a": 1, "b": 2})) == 3
+        for value in (None, "null", [0.1 + 0.2, 1.0715660391465826e-75, 2**53 - 1], {"😀": "\0"}):
+            assert client.result(client.enqueue("echo", {"value": value})) == value
+    (task,) = {client.enqueue("mark", {"tag": "a"}, key="é, 5%:42", delay="1h") for client in clients}
+    found = app.cluster.api("GET", f"/tasks/{task}")
+    assert (found["name"], found["labels"]["job"]) == (f"{app.name}:mark[é%2C 5%25:42]", "mark")
+
+
+def test_wrong_argument_is_named_and_nothing_is_sent(app: Application, proxy: FaultProxy) -> None:
+    client = app.start_client(proxy.address)
+    for args in ({"tag": "a", "failures": "many"}, {"tag": "a"}):
+        with pytest.raises(DriverError, match=r"(?s)^arguments: .*failures"):
+            client.enqueue("flaky", args)
+        with pytest.raises(DriverError, match=r"(?s)^arguments: .*failures"):
+            client.call("enqueue_many", job="flaky", args=[{"tag": "b", "failures": 0}, args])
+    assert proxy.requests == []
+
+
+def test_enqueue_many_splits_what_exceeds_a_request(app: Application) -> None:
+    values = [*range(1001), *["é" * 30_000] * 72]
+    tasks = app.client.call("enqueue_many", job="echo", args=[{"value": value} for value in values])
+    assert len(set(tasks)) == len(values)
+    for index in (0, 499, 500, 1000, -1):
+        assert app.cluster.api("GET", f"/tasks/{tasks[index]}")["document"]["action"]["payload"]["args"] == {"value": values[index]}
+    assert app.client.call("enqueue_many", job="echo", args=[]) == []
+
+
+def test_exception_uses_a_try_and_snooze_does_not(app: Application) -> None:
+    app.start_worker()
+    # With a key, because a retry is no duplicate of itself.
+    task = app.client.enqueue("flaky", {"tag": "a", "failures": 2}, key="a")
+    assert app.client.result(task) == 3
+    first, second, third = sorted(seconds(attempt["assigned_at"]) for attempt in app.run(task)["attempt_list"])
+    assert second - first >= 0.199 and third - second >= 0.399
+    with pytest.raises(DriverError, match=r"(?s)^failed: .*try 3 failed"):
+        app.client.result(app.client.enqueue("flaky", {"tag": "b", "failures": 3}))
+    assert app.client.result(app.client.enqueue("snooze")) == [2, 1]
+
+
+def test_hopeless_calls_fail_without_another_try(app: Application) -> None:
+    app.start_worker()
+    for task, reason in (
+        (app.client.enqueue("give_up"), "no such customer"),
+        (app.client.enqueue("unencodable"), "result"),
+        (app.submit("flaky", {"tag": "a", "failures": "many"}, tries=3), "failures"),
+    ):
+        run = app.wait_for_end(task, "FAILED")
+        assert run["attempts"] == 1 and reason in run["reason"]
+
+
+def test_unknown_job_waits_for_a_newer_worker(app: Application) -> None:
+    app.start_worker()
+    task = app.submit("from_next_release")
+    run = eventually("a snooze", lambda: (run := app.run(task))["snoozes"] and run["state"] == "PENDING" and run)
+    assert "from_next_release" in run["reason"]
+
+
+def test_progress_and_output_of_concurrent_jobs_are_visible_and_apart(app: Application) -> None:
+    app.start_worker(slots=2)
+    tasks = {tag: app.hold(tag) for tag in "ab"}
+    progress = eventually("progress", lambda: app.run(tasks["a"])["progress"])
+    assert (progress["percent"], progress["message"]) == (50, "half way")
+    eventually("output", lambda: app.cluster.api("GET", f"/runs/{tasks['a']}:1/output") == "holding a\n")
+    for tag, task in tasks.items():
+        app.release(tag)
+        assert app.wait_for_end(task)["output_tail"] == f"holding {tag}\n"
+    assert "progress" in app.wait_for_end(app.hold("c", progress_timeout="2s"), "FAILED")["reason"]
+
+
+def test_handle_cancels_a_job_that_has_not_ended(app: Application) -> None:
+    app.start_worker()
+    finished = app.client.enqueue("echo", {"value": 1}, key="k")
+    app.client.result(finished)
+    running = app.client.enqueue("hold", {"tag": "a"})
+    app.wait_for_event("start a")
+    with pytest.raises(DriverError, match=r"^timeout"):
+        app.client.result(running, timeout=0.2)
+    for task in (app.client.enqueue("mark", {"tag": "b"}, delay="1h"), app.client.enqueue("mark", {"tag": "c"}), running):
+        app.client.call("cancel", id=task)
+        with pytest.raises(DriverError, match=r"^cancelled"):
+            app.client.result(task)
+    app.wait_for_event("stop a")
+    assert app.events() == ["start a", "stop a"]
+    app.client.call("cancel", id=finished)
+    assert app.client.result(finished) == 1
+
+
+def test_jobs_start_by_priority_and_then_by_due_time(app: Application) -> None:
+    app.client.enqueue("mark", {"tag": "tomorrow"}, at=(datetime.now(UTC) + timedelta(days=1)).isoformat(), priority=100)
+    last = app.client.enqueue("mark", {"tag": "low"}, at="2020-01-01T00:00:00Z", priority=-1)
+    app.client.enqueue("mark", {"tag": "older"})
+    delayed = app.client.enqueue("mark", {"tag": "delayed"}, delay="100ms")
+    app.client.enqueue("mark", {"tag": "high"}, priority=1)
+    eventually("the delay ends", lambda: app.run(delayed))
+    app.start_worker()
+    app.wait_for_end(last)
+    assert app.events() == ["start high", "start older", "start delayed", "start low"]
+
+
+def test_key_keeps_the_first_call_of_one_job_until_it_ends(app: Application) -> None:
+    first = app.client.enqueue("mark", {"tag": "first"}, key="42")
+    assert app.client.enqueue("mark", {"tag": "second"}, key="42") == first
+    other = app.client.enqueue("echo", {"value": "other job"}, key="42")
+    app.start_worker()
+    assert (app.client.result(first), app.client.result(other)) == ("first", "other job")
+    assert app.client.result(app.client.enqueue("mark", {"tag": "third"}, key="42")) == "third"
+    assert app.client.result(first) == "first"
+
+
+def test_debounce_keeps_the_newest_arguments_and_delay(app: Application) -> None:
+    app.start_worker()
+    for hours in (1, 2):
+        before = datetime.now(UTC).timestamp()
+        task = app.client.enqueue("mark", {"tag": "old"}, key="k", if_exists="replace", delay=f"{hours}h")
+        assert seconds(app.cluster.api("GET", f"/tasks/{task}")["next_run"]) == pytest.approx(before + 3600 * hours, abs=SOON)
+    app.client.enqueue("mark", {"tag": "newest"}, key="k", if_exists="replace", delay="100ms")
+    assert app.client.result(task) == "newest"
+    assert app.events() == ["start newest"]
+
+
+def test_calls_during_a_run_get_one_successor(app: Application) -> None:
+    app.start_worker(slots=2)
+    first = app.client.enqueue("hold", {"tag": "a"}, key="k")
+    app.wait_for_event("start a")
+    (successor,) = {app.client.enqueue("hold", {"tag": tag}, key="k") for tag in "bc"}
+    app.client.result(app.client.enqueue("mark", {"tag": "between"}))
+    app.release("a")
+    app.release("b")
+    assert (app.client.result(first), app.client.result(successor)) == ("a", "b")
+    assert app.events() == ["start a", "start between", "start b"]
+
+
+def test_rate_holds_in_every_window_over_all_workers(app: Application) -> None:
+    for _ in range(2):
+        app.start_worker(slots=2, prefetch=4)
+    # A job for tomorrow uses nothing of today's rate.
+    app.client.enqueue("limited", {"tag": "tomorrow"}, delay="1d")
+    tasks = app.client.call("enqueue_many", job="limited", args=[{"tag": str(tag)} for tag in range(7)])
+    starts = sorted(seconds(app.wait_for_end(task)["assigned_at"]) for task in tasks)
+    assert all(round(later - earlier, 3) >= 1 for earlier, later in zip(starts, starts[2:], strict=False)), starts
+
+
+def periodic_tasks(app: Application) -> dict[str, Any]:
+    tasks = app.cluster.api("GET", f"/tasks?label=app={app.name}")["tasks"]
+    return {task["name"].removeprefix(f"{app.name}."): task for task in tasks if not task["ended_at"]}
+
+
+def test_periodic_jobs_follow_a_deployment_when_the_last_old_worker_has_gone(app: Application, proxy: FaultProxy) -> None:
+    old = {"same": {"cron": "@monthly"}, "changed": {"cron": "0 3 1 1 *"}, "removed": {"every": "24h"}}
+    new = {"same": {"cron": "@monthly"}, "changed": {"cron": "0 14 1 1 *", "tz": "Asia/Tokyo"}, "added": {"every": "24h"}}
+    answers: list[bytes] = []
+    proxy.on_answer = answers.append
+    old_workers = [app.start_worker(periodic=old) for _ in range(2)]
+    eventually("the old schedule", lambda: periodic_tasks(app).keys() == old.keys() and len(app.workers()) == 2)
+    before = periodic_tasks(app)
+    assert before["same"]["runs_created"] == 0 and "-01T00:00" in before["same"]["next_run"]
+
+    app.start_worker(proxy.address, periodic=new)
+    eventually("the new worker asks", lambda: any(b'"waiting_for":["' in answer for answer in answers))
+    assert periodic_tasks(app).keys() == old.keys()
+    for worker in old_workers:
+        worker.stop()
+    eventually("the new schedule", lambda: periodic_tasks(app).keys() == new.keys())
+
+    answers.clear()
+    app.start_worker(proxy.address, periodic=old)
+    eventually("a restarted old worker asks", lambda: any(b'"waiting_for":["' in answer for answer in answers))
+    after = periodic_tasks(app)
+    assert after.keys() == new.keys() and after["same"] == before["same"]
+    assert "-01-01T05:00" in after["changed"]["next_run"]
+
+
+def test_restart_keeps_a_due_run_and_the_last_periodic_job_can_be_removed(app: Application) -> None:
+    periodic = {"tick": {"every": "1s"}}
+    worker = app.start_worker(periodic=periodic)
+    eventually("a run", lambda: periodic_tasks(app)["tick"]["finished"])
+    worker.stop()
+    due = eventually("a due run", lambda: app.cluster.api("GET", f"/tasks/{app.name}.tick/runs?state=pending")["runs"])[0]
+    worker = app.start_worker(periodic=periodic)
+    assert app.cluster.api("GET", f"/runs/{due['run']}?wait={SOON}s")["state"] == "FINISHED"
+    worker.stop()
+    app.start_worker()
+    eventually("the task is removed", lambda: not periodic_tasks(app))
+
+
+def test_wrong_schedule_ends_the_worker_with_a_message(app: Application, capfd: pytest.CaptureFixture[str]) -> None:
+    assert app.start_worker(periodic={"tick": {"cron": "61 * * * *"}}).popen.wait(SOON) != 0
+    assert "schedule.cron" in capfd.readouterr().err

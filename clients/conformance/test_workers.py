@@ -1,0 +1,94 @@
+"""The protocol of workers. These tests need no library."""
+
+import itertools
+import threading
+
+import pytest
+from clusters import SOON, eventually
+from drivers import LIBRARIES, Application
+from fault_proxy import Fault, FaultProxy
+
+pytestmark = pytest.mark.parametrize("language", [*LIBRARIES, "shell"])
+
+
+def test_payloads_results_and_failures_arrive(app: Application) -> None:
+    app.start_worker()
+    for value in ({"text": 'é 😀 "\\\n$HOME', "list": [1, -2.5, None, {}]}, None, False, "17", "x" * 16_000):
+        assert app.wait_for_end(app.submit("echo", {"value": value}))["result"] == value
+    assert app.wait_for_end(app.submit("flaky", {"tag": "a", "failures": 1}), "FAILED")["reason"]
+    assert "result" in app.wait_for_end(app.submit("echo", {"value": "x" * 17_000}), "FAILED")["reason"]
+
+
+def test_cancel_stops_the_handler_and_frees_its_slot(app: Application) -> None:
+    app.start_worker()
+    task = app.hold("a")
+    app.cluster.api("POST", f"/runs/{task}:1/cancel")
+    assert "holding a" in app.wait_for_end(task, "TERMINATED")["output_tail"]
+    app.wait_for_event("stop a")
+    app.wait_for_end(app.submit("mark", {"tag": "b"}))
+
+
+def test_time_limit_stops_the_handler_and_fails_the_run(app: Application) -> None:
+    app.start_worker()
+    assert app.wait_for_end(app.hold("a", time_limit="3s"), "FAILED")["attempts"] == 1
+    app.wait_for_event("stop a")
+
+
+def test_each_job_starts_once_when_messages_are_lost_repeated_and_late(app: Application, proxy: FaultProxy) -> None:
+    faults = [Fault.DROP_ANSWER, Fault.DELAY_ANSWER, Fault.DROP_REQUEST, Fault.DELAY_REQUEST, Fault.REPEAT, None, None]
+    # Requests with and without results each meet every fault.
+    cycles = {True: itertools.cycle(faults), False: itertools.cycle(faults)}
+    proxy.choose_fault = lambda request: next(cycles[request.has_results])
+    tasks = {str(tag): app.submit("mark", {"tag": str(tag)}, lease="1m") for tag in range(5 if app.language == "shell" else 40)}
+    app.start_worker(proxy.address, slots=3, prefetch=3)
+    for tag, task in tasks.items():
+        run = app.wait_for_end(task)
+        assert (run["result"], run["stale_reports"]) == (tag, 0)
+    assert sorted(app.events()) == sorted(f"start {tag}" for tag in tasks)
+
+
+def test_run_that_is_cancelled_while_its_answer_is_late_never_starts(app: Application, proxy: FaultProxy) -> None:
+    is_assigned, may_arrive = threading.Event(), threading.Event()
+
+    def delay_assignment(answer: bytes) -> None:
+        if b'"late"' in answer:
+            is_assigned.set()
+            may_arrive.wait(2 * SOON)
+
+    proxy.on_answer = delay_assignment
+    app.start_worker(proxy.address)
+    task = app.submit("mark", {"tag": "late"}, lease="5m")
+    assert is_assigned.wait(SOON)
+    app.cluster.api("POST", f"/runs/{task}:1/cancel")
+    app.wait_for_end(task, "TERMINATED")
+    may_arrive.set()
+    app.wait_for_end(app.submit("mark", {"tag": "next"}))
+    assert app.events() == ["start next"]
+
+
+def test_worker_without_contact_stops_its_handler_before_the_run_moves(app: Application, proxy: FaultProxy) -> None:
+    app.start_worker(proxy.address)
+    task = app.hold("a")
+    proxy.choose_fault = lambda _: Fault.SILENCE
+    app.start_worker()
+    app.wait_for_event("start a", times=2)
+    assert app.events() == ["start a", "stop a", "start a"]
+
+    # The second worker is full, so this needs the first one.
+    proxy.choose_fault = lambda _: None
+    app.wait_for_end(app.submit("mark", {"tag": "b"}))
+    app.release("a")
+    assert app.wait_for_end(task)["attempts"] == 2
+
+
+def test_at_most_once_job_continues_without_contact(app: Application, proxy: FaultProxy) -> None:
+    app.start_worker(proxy.address)
+    task = app.hold("a", delivery="at-most-once")
+    proxy.choose_fault = lambda _: Fault.SILENCE
+    eventually("the lease ends", lambda: app.run(task)["state"] == "LOST")
+    sent = len(proxy.requests)
+    app.release("a")
+    eventually("the handler ends", lambda: any(request.has_results for request in proxy.requests[sent:]))
+    proxy.choose_fault = lambda _: None
+    eventually("the result arrives", lambda: app.run(task)["state"] == "FINISHED")
+    assert app.events() == ["start a"]
