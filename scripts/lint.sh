@@ -45,7 +45,7 @@ scripts_parse() {
 }
 
 python_style() {
-    local flags=(--quiet --no-cache clients/python examples/django examples/fastapi)
+    local flags=(--quiet --no-cache clients/python clients/conformance examples/django examples/fastapi)
     .tools/python/bin/python -m ruff check "${flags[@]}" && .tools/python/bin/python -m ruff format --check "${flags[@]}"
 }
 
@@ -53,6 +53,7 @@ documentation() { RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --worksp
 
 stage scripts scripts_parse
 stage python python_style
+stage prettier npm run --silent --prefix clients/typescript lint -- --log-level warn
 stage fmt cargo fmt --all --check
 stage clippy cargo clippy --quiet --locked --workspace --all-targets -- -D warnings
 # `--all-targets` leaves out tests that `cargo test` does not run by default.

@@ -87,6 +87,8 @@ jobs:
           tar -C target -czf "release/sched-${GITHUB_REF_NAME#v}-book.tar.gz" book
       - name: Build the Python package
         run: pipx run build==1.6.1 --outdir release clients/python
+      - name: Build the npm package
+        run: cd clients/typescript && npm ci --ignore-scripts && npm pack --pack-destination ../../release
       - name: Create the release
         env:
           GH_TOKEN: ${{ secrets.GITHUB_TOKEN }}
