@@ -14,8 +14,8 @@ const connection = { endpoints: node.endpoint, token: node.token };
 const readRun = (app, { id }) => app.request("GET", `/runs/${id}:1`);
 
 /** Starts a program that has `app`, and `block` to block its event loop until it gets input. */
-function startProgram(t, app, code) {
-  const prelude = `const app = new (require("sched-client").App)("${app.name}", ${JSON.stringify(connection)});
+function startProgram(t, app, code, options = connection) {
+  const prelude = `const app = new (require("sched-client").App)("${app.name}", ${JSON.stringify(options)});
     const block = () => require("node:fs").readSync(0, Buffer.alloc(1));`;
   const child = spawn(process.execPath, ["-e", prelude + code], { stdio: ["pipe", "pipe", "ignore"] });
   t.after(() => child.kill("SIGKILL"));
@@ -48,6 +48,18 @@ test("onStuck kills a blocked process, after it has reported the failure with it
   assert.deepEqual(await once(child, "exit"), [null, "SIGKILL"]);
   await assert.rejects(handle.result(), /time limit/);
   assert.equal((await readRun(app, handle)).output_tail, "last words\n");
+});
+
+test("onStuck kills a blocked process that has lost contact", async (t) => {
+  const app = new App("alone");
+  const own = await startNode(app);
+  t.after(own.stop);
+  await app.declare("stuck").enqueue();
+  const code = `app.job("stuck", () => block(console.log("started"))); app.work({ onStuck: "kill" });`;
+  const child = startProgram(t, app, code, { endpoints: own.endpoint, token: own.token });
+  await once(child.stdout, "data");
+  const [exit] = await Promise.all([once(child, "exit"), own.stop()]);
+  assert.deepEqual(exit, [null, "SIGKILL"]);
 });
 
 test("a run that waits behind a blocked event loop moves, and does not start there later", async (t) => {
