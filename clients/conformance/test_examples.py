@@ -2,15 +2,19 @@
 
 import http.client
 import json
+import socket
 import subprocess
+import sys
 import threading
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
-from clusters import REPOSITORY, SOON, Cluster, eventually
+import pytest
+from clusters import BINARIES, REPOSITORY, SOON, Cluster, eventually
 from drivers import Process
 from fault_proxy import Fault, FaultProxy
 
@@ -82,3 +86,54 @@ def test_typescript_example_delivers_every_webhook(three: Cluster, tmp_path: Pat
         subscriber.shutdown()
     receipts = [json.loads(file.read_text()) for file in (tmp_path / "receipts").iterdir()]
     assert sorted(receipt["order"] for receipt in receipts) == list(range(CALLS))
+
+
+@pytest.mark.parametrize(("name", "command"), [("django", "manage.py test"), ("fastapi", "-m pytest -p no:cacheprovider")])
+def test_python_example_passes_its_own_tests(name: str, command: str) -> None:
+    with Process([sys.executable, *command.split()], {"PATH": str(BINARIES)}, cwd=REPOSITORY / "examples" / name) as tests:
+        assert tests.popen.wait(6 * SOON) == 0
+
+
+@contextmanager
+def python_server(folder: Path, env: dict[str, str], *application: str) -> Iterator[str]:
+    """Runs uvicorn, and yields its address."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = [sys.executable, "-m", "uvicorn", f"--fd={listener.fileno()}", *application]
+        with Process(command, env, cwd=folder, pass_fds=[listener.fileno()]):
+            yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def python_worker(target: str) -> list[str]:
+    return [sys.executable, "-m", "sched_client", "worker", target, "--processes=1"]
+
+
+def test_python_example_for_django_mails_every_subscriber(three: Cluster, tmp_path: Path) -> None:
+    folder = REPOSITORY / "examples/django"
+    env = cluster_env(three) | {"DATA": str(tmp_path), "DJANGO_SETTINGS_MODULE": "settings"}
+    with Process([sys.executable, "manage.py", "migrate"], env, cwd=folder) as migration:
+        assert migration.popen.wait(2 * SOON) == 0
+    # A file in the place of the folder fails the first tries.
+    (mail := tmp_path / "mail").touch()
+    with python_server(folder, env, "--factory", "django.core.asgi:get_asgi_application") as address:
+
+        def enqueue(number: int) -> None:
+            build_opener(ProxyHandler({})).open(f"http://{address}/subscribe", b"email=%d@example.org" % number, 2 * SOON).close()
+            if number == CALLS - 1:
+                eventually("a try fails", lambda: "not a directory" in str(three.api("GET", "/runs")))
+                mail.unlink()
+
+        run_through_kills(three, python_worker("sched_client.django:app"), folder, env, enqueue, "news.newsletter.tasks.delete_unconfirmed")
+    mails = "".join(file.read_text() for file in mail.iterdir())
+    assert all(f"To: {number}@example.org" in mails for number in range(CALLS))
+
+
+def test_python_example_for_fastapi_writes_every_invoice(three: Cluster, tmp_path: Path) -> None:
+    folder, env, ids = REPOSITORY / "examples/fastapi", cluster_env(three) | {"ARCHIVE": str(tmp_path)}, []
+    with python_server(folder, env, "web:api") as address:
+
+        def enqueue(number: int) -> None:
+            order = {"id": f"{number:032}", "due": "2031-05-01", "lines": [{"item": "tea", "count": 2, "price": number}]}
+            ids.append(call(address, "POST", "/invoices", order)["id"])
+
+        run_through_kills(three, python_worker("jobs:app"), folder, env, enqueue, "invoices.delete_old_invoices")
+        assert [call(address, "GET", f"/invoices/{id}")["total"] for id in ids] == [str(2 * number) for number in range(CALLS)]
