@@ -17,17 +17,15 @@ function readBlocks(file, language) {
 }
 
 test("the packed package", async (t) => {
-  const node = await startNode();
-  t.after(node.stop);
   const [folder, archives] = [temporaryFolder(t), temporaryFolder(t)];
   const inherited = Object.entries(process.env).filter(([name]) => !/^(npm_|NODE_TEST|FORCE_COLOR)/.test(name));
-  const env = { ...Object.fromEntries(inherited), SCHED_ENDPOINT: node.endpoint, SCHED_TOKEN: node.token, npm_config_offline: "true" };
+  const env = { ...Object.fromEntries(inherited), npm_config_offline: "true" };
   const run = async (command) => (await promisify(execFile)("sh", ["-ec", command], { cwd: folder, env })).stdout.trim();
   const readme = (language) => readBlocks("clients/typescript/README.md", language);
   // Without a new build, because other tests are reading its files.
   const archive = join(archives, await run(`npm pack --silent --ignore-scripts --pack-destination "${archives}" "${PACKAGE}"`));
 
-  await t.test("runs the first job of the README in ten lines and two commands", async () => {
+  await t.test("runs the first job of the README in ten lines and two commands, without a running node", async () => {
     const [[program], [commands]] = [readme("js"), readme("sh")];
     assert.ok(program.trim().split("\n").length <= 10 && commands.trim().split("\n").length <= 2);
     writeFileSync(join(folder, "hello.mjs"), program);
@@ -52,6 +50,9 @@ test("the packed package", async (t) => {
     writeFileSync(join(folder, "book.mts"), readBlocks("docs/typescript.md", "ts").join(""));
     writeFileSync(join(folder, "required.cts"), 'import sched = require("sched-client"); new sched.App("shop");');
     await run(`"${PACKAGE}/node_modules/.bin/tsc" --strict --module node16 --lib es2023 readme.mts book.mts required.cts >&2`);
+    const node = await startNode();
+    t.after(node.stop);
+    Object.assign(env, { SCHED_ENDPOINT: node.endpoint, SCHED_TOKEN: node.token });
     assert.equal(await run("node book.mjs"), "Reminded ann@example.org of 2031");
   });
 });
