@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Protocol, Se
 
 from .client import Accepted, Record
 from .encoding import RESULT_BYTES_MAX, Duration, Signature, format_duration, to_json
-from .errors import JobCancelled, JobFailed, WrongState
+from .errors import JobCancelled, JobFailed, NotFound, WrongState
 
 if TYPE_CHECKING:
     from .app import App
@@ -69,6 +69,7 @@ class Backend(Protocol):
 
     def enqueue(self, document: Mapping[str, Any], /) -> Accepted: ...
     def enqueue_many(self, documents: Iterable[Mapping[str, Any]], /) -> list[Accepted]: ...
+    def get_task(self, task: int, /) -> Record: ...
     def wait(self, task: int, timeout: float | None, /) -> Record: ...
     def dequeue(self, task: int, /, *, kill: bool) -> object: ...
 
@@ -148,8 +149,8 @@ class Job(Generic[P, R, D]):
         return await offload(self.prepare(*args, **kwargs).enqueue)
 
     def handle(self, id: int) -> Handle[R]:
-        """Returns the handle of an earlier call of this job."""
-        return Handle(id, self, self.app._backend)
+        """Returns the handle of an earlier call of this job. For any other id, its methods raise :class:`NotFound`."""
+        return Handle(id, self, self.app._backend, _needs_check=True)
 
     def _periodic_document(self) -> dict[str, Any] | None:
         if not self._schedule:
@@ -181,7 +182,8 @@ class Call(Generic[R]):
 
     def enqueue(self) -> Handle[R]:
         """Stores the call in the cluster."""
-        return self.job.handle(self.job.app._backend.enqueue(self.document).id)
+        backend = self.job.app._backend
+        return Handle(backend.enqueue(self.document).id, self.job, backend)
 
 
 @dataclass(frozen=True)
@@ -191,9 +193,11 @@ class Handle(Generic[R]):
     id: int
     job: Job[..., R, Any] = field(compare=False)
     _backend: Backend = field(compare=False, repr=False)
+    _needs_check: bool = field(default=False, compare=False, repr=False)
 
     def result(self, timeout: float | None = None) -> R:
         """Waits for the job's end. Raises :class:`JobFailed`, or ``TimeoutError`` after ``timeout`` seconds; 0 only looks."""
+        self._check_job()
         run = self._backend.wait(self.id, timeout)
         if run.state == "FINISHED":
             return cast(R, self.job._signature().result.decode("result", run.get("result")))
@@ -219,12 +223,22 @@ class Handle(Generic[R]):
 
     def cancel(self) -> None:
         """Cancels the call, and stops it if it runs. One that has ended keeps its result."""
+        self._check_job()
         with suppress(WrongState):
             self._backend.dequeue(self.id, kill=True)
 
     async def acancel(self) -> None:
         """:meth:`cancel` for coroutines."""
         await offload(self.cancel)
+
+    def _check_job(self) -> None:
+        """Keeps an id from outside, such as one in a URL, from reading or cancelling other work."""
+        if not self._needs_check:
+            return
+        match self._backend.get_task(self.id):
+            case {"document": {"action": {"payload": {"job": self.job.name}}}}:
+                return
+        raise NotFound({"status": 404, "code": "not_found", "detail": f"task {self.id} is not a call of {self.job.name}"})
 
 
 async def offload(function: Callable[[], R]) -> R:

@@ -57,6 +57,9 @@ class Queue:
     def enqueue_many(self, documents: Iterable[Mapping[str, Any]]) -> list[Accepted]:
         return [self.enqueue(document) for document in documents]
 
+    def get_task(self, task: int) -> Record:
+        return Record(document=self.calls[task - 1].document if 1 <= task <= len(self.calls) else None)
+
     def wait(self, task: int, timeout: float | None) -> Record:
         if task not in self._runs:
             raise TimeoutError(f"call {task} has not run; call run() of the captured queue first")

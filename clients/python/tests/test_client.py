@@ -138,3 +138,14 @@ def test_options_of_a_job_reach_its_task_in_the_namespace_of_the_client(cluster:
 def test_more_tasks_than_fit_into_a_request_are_enqueued_in_order(client: Client) -> None:
     ids = [task.id for task in client.enqueue_many(80 * [{"action": {"queue": "large", "payload": "x" * 60_000}}])]
     assert len(ids) == 80 and ids == sorted(set(ids)) and client.enqueue_many([]) == []
+
+
+def test_a_handle_neither_reads_nor_cancels_a_call_of_another_job(client: Client) -> None:
+    public, private = (App("handles", client).job(name=name)(lambda: None) for name in ("public", "private"))
+    id = private.options(delay="1h").enqueue().id
+    for call in (lambda: public.handle(id).result(0), public.handle(id).cancel):
+        with pytest.raises(errors.NotFound, match="not a call of public"):
+            call()
+    assert client.get_task(id).state == "QUEUED"
+    private.handle(id).cancel()
+    assert client.get_task(id).state == "TERMINATED"

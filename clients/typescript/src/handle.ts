@@ -1,6 +1,6 @@
 import type { RunDetails, TaskDetails } from "./api.js";
 import { type Duration, now, toMilliseconds } from "./duration.js";
-import { JobCancelled, JobFailed, ResultTimeout } from "./errors.js";
+import { JobCancelled, JobFailed, Refused, ResultTimeout } from "./errors.js";
 import type { AnyJob } from "./job.js";
 import type { Transport } from "./transport.js";
 
@@ -55,16 +55,24 @@ export class ClusterHandle implements Handle<unknown> {
   async #waitForEnd<Subject extends RunDetails | TaskDetails>(path: string, until: number): Promise<Subject | undefined> {
     do {
       const waitMs = Math.max(0, Math.min(until - now(), WAIT_MS_MAX));
-      const subject = await this.#transport.call<Subject>({ method: "GET", path: `${path}?wait=${waitMs}ms` }, { waitMs });
+      const subject = await this.#read<Subject>(`${path}?wait=${waitMs}ms`, waitMs);
       if (hasEnded(subject)) return subject;
     } while (now() < until);
     return undefined;
   }
 
+  /** Keeps an id from outside, such as one in a URL, from reading or cancelling other work. */
+  async #read<Subject extends RunDetails | TaskDetails>(path: string, waitMs?: number): Promise<Subject> {
+    const subject = await this.#transport.call<Subject>({ method: "GET", path }, { waitMs });
+    const { document } = subject as { document?: { action?: { payload?: { job?: unknown } } } };
+    if ("run" in subject || document?.action?.payload?.job === this.#job.name) return subject;
+    throw new Refused({ status: 404, code: "not_found", title: "Not Found", detail: `task ${this.id} is not a call of ${this.#job.name}` });
+  }
+
   async cancel(): Promise<void> {
     const path = `/tasks/${this.id}`;
     // A dequeue would also make a finished task TERMINATED.
-    if (hasEnded(await this.#transport.call({ method: "GET", path }))) return;
+    if (hasEnded(await this.#read(path))) return;
     await this.#transport.call({ method: "DELETE", path: `${path}?kill=true` });
   }
 }

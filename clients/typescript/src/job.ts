@@ -100,7 +100,7 @@ export class Job<Args, Result> {
     return (await this.#app.backend.enqueue(this, calls, options)) as Handle<Result>[];
   }
 
-  /** Returns the handle of an earlier call. */
+  /** Returns the handle of an earlier call of this job. For any other id, its methods throw `Refused`. */
   handle(id: number): Handle<Result> {
     return this.#app.backend.handle(this, checkInteger("id", id, 1, Number.MAX_SAFE_INTEGER)) as Handle<Result>;
   }

@@ -142,3 +142,12 @@ test("every option of a job reaches the node, with the context of schedcli login
     lease: "9m",
   });
 });
+
+test("a handle neither reads nor cancels a call of another job", async () => {
+  const app = new App("handles", connection);
+  const { id } = await app.declare("private").enqueue(1, { delay: "1h" });
+  const handle = app.declare("public").handle(id);
+  await assert.rejects(handle.result({ timeout: 0 }), /not a call of public/);
+  await assert.rejects(handle.cancel(), /not a call of public/);
+  assert.equal((await app.request("GET", `/tasks/${id}`)).state, "QUEUED");
+});
