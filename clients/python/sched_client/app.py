@@ -31,7 +31,7 @@ class App:
     @property
     def client(self) -> Client:
         """The given client, or else one for the cluster that the environment names now."""
-        return self._client or _default_client(os.environ.get("SCHED_ENDPOINT"), os.environ.get("SCHED_TOKEN"))
+        return self._client or _default_client(*map(os.environ.get, ("SCHED_ENDPOINT", "SCHED_TOKEN", "SCHED_NAMESPACE")))
 
     def job(self, **options: Unpack[JobOptions]) -> JobDecorator:
         """Returns a decorator that makes a plain or ``async`` function a job: ``@app.job(tries=5)``."""

@@ -1,6 +1,7 @@
 """A client of the HTTP API, with the calls of Indico's scheduler."""
 
 import math
+import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -51,15 +52,20 @@ class Client:
     """
 
     def __init__(
-        self, endpoints: str | Iterable[str] | None = None, *, token: str | None = None, namespace: str = "default", deadline: float = 10.0
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        token: str | None = None,
+        namespace: str | None = None,
+        deadline: float = 10.0,
     ) -> None:
         if not deadline > 0:
             raise ValueError(f"deadline: {deadline}; expected seconds above 0")
-        self.namespace = namespace
+        self.namespace = namespace or os.environ.get("SCHED_NAMESPACE") or "default"
         self.deadline = deadline
         self._token = token
         self._transport = Transport(endpoints, token)
-        self._scope = urlencode({"namespace": namespace})
+        self._scope = urlencode({"namespace": self.namespace})
 
     def close(self) -> None:
         """Closes the idle connections."""

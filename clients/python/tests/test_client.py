@@ -149,3 +149,10 @@ def test_a_handle_neither_reads_nor_cancels_a_call_of_another_job(client: Client
     assert client.get_task(id).state == "QUEUED"
     private.handle(id).cancel()
     assert client.get_task(id).state == "TERMINATED"
+
+
+def test_the_environment_selects_the_namespace(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = App("spaces").job(name="f")(lambda: None)
+    for namespace in ("staging", "production"):
+        monkeypatch.setenv("SCHED_NAMESPACE", namespace)
+        assert client.get_task(job.enqueue().id).namespace == namespace
