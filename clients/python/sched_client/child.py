@@ -21,7 +21,7 @@ import sys
 import threading
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -86,6 +86,7 @@ class Runner:
         self._inbox = deque[Any]()
         self._plain: Context | None = None
         self._is_stoppable = False
+        self._interrupt: Callable[[], object] = _raise_stopped
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._handle_signals()
         # Before the import, because handlers of logs keep the stream that they find.
@@ -155,10 +156,21 @@ class Runner:
                 value = call()
                 # A decorator can hide that a function is `async`.
                 if inspect.iscoroutine(value):
-                    value = asyncio.run(value)
+                    value = self._run_coroutine(value)
             finally:
                 self._is_stoppable = False
             report["result"] = _encode_result(job, value)
+
+    def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Uses the loop of the ``async`` jobs, to which their pools of connections are bound."""
+        loop = self._asyncio.get_loop()
+        task = loop.create_task(coroutine)
+        # `Stopped` would be raised in whatever the loop runs at that moment, and the task would live on.
+        self._interrupt = lambda: loop.call_soon_threadsafe(task.cancel)
+        try:
+            return loop.run_until_complete(task)
+        finally:
+            self._interrupt = _raise_stopped
 
     async def _run_async(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
@@ -218,7 +230,7 @@ class Runner:
             # The parent repeats the signal, because the first one can come before the job has begun.
             if self._is_stoppable:
                 self._is_stoppable = False
-                raise Stopped
+                self._interrupt()
 
         def detach() -> None:
             if self._channel >= 0:
@@ -243,6 +255,10 @@ def job_name(payload: object) -> str:
     """Returns the job that a payload names, or an empty text."""
     name = payload.get("job") if isinstance(payload, dict) else None
     return name if isinstance(name, str) else ""
+
+
+def _raise_stopped() -> None:
+    raise Stopped
 
 
 def _encode_result(job: Job[..., Any, Any], value: object) -> Any:

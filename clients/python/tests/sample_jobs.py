@@ -82,6 +82,11 @@ async def async_fault(how: str) -> None:
     misbehave(how)
 
 
+# As behind a decorator that is not `async` itself.
+app.job(name="wrapped_fault", time_limit=2)(lambda how: async_fault(how))
+wrapped_loop_id = app.job(name="wrapped_loop_id")(lambda: loop_id())
+
+
 @app.job(progress_timeout=0.3)
 def stall() -> None:
     try:

@@ -45,6 +45,9 @@ class TestOneJobInEachProcess:
 
         asyncio.run(call())
 
+    def test_an_async_job_behind_a_plain_decorator_uses_the_same_loop(self) -> None:
+        assert list(jobs.loop_id.enqueue().result(SOON)) == jobs.wrapped_loop_id.enqueue().result(SOON)
+
     def test_output_has_prints_logs_and_the_traceback(self) -> None:
         with pytest.raises(JobFailed, match="failed: KeyError: 'missing'") as raised:
             jobs.chatter.enqueue().result(SOON)
@@ -65,6 +68,8 @@ class TestOneJobInEachProcess:
             ("limited_fault", "flood", "time limit of 0.3 s"),
             ("async_fault", "exit", "SystemExit: 3"),
             ("async_fault", "sleep", "(?s)time limit of 2 s.*CancelledError"),
+            ("wrapped_fault", "exit", "SystemExit: 3"),
+            ("wrapped_fault", "sleep", "(?s)time limit of 2 s.*CancelledError"),
         ],
     )
     def test_a_fault_fails_its_job_once_with_the_cause(self, client: Client, job: str, how: str, reason: str) -> None:
