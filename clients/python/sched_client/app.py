@@ -33,8 +33,10 @@ class App:
         """The given client, or else one for the cluster that the environment names now."""
         return self._client or _default_client(*map(os.environ.get, ("SCHED_ENDPOINT", "SCHED_TOKEN", "SCHED_NAMESPACE")))
 
-    def job(self, **options: Unpack[JobOptions]) -> JobDecorator:
+    def job(self, _function: None = None, /, **options: Unpack[JobOptions]) -> JobDecorator:
         """Returns a decorator that makes a plain or ``async`` function a job: ``@app.job(tries=5)``."""
+        if _function is not None:
+            raise TypeError("expected @app.job() with parentheses, and options by name")
 
         def register(function: Callable[..., Any], /) -> Any:
             job: Job[..., Any, Any] = Job(self, function, options)

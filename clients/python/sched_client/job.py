@@ -14,9 +14,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
+from uuid import UUID
 
 from .client import Accepted, Record
-from .encoding import RESULT_BYTES_MAX, Duration, Signature, format_duration, to_json
+from .encoding import RESULT_BYTES_MAX, Duration, Signature, format_duration, to_json, to_seconds
 from .errors import JobCancelled, JobFailed, NotFound, WrongState
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ class CallOptions(TypedDict, total=False):
 
     delay: Duration
     at: datetime
-    key: str
+    key: str | int | UUID
     if_exists: Literal["keep", "replace"]
     priority: int
     """-100 to 100; higher starts first."""
@@ -114,6 +115,8 @@ class Job(Generic[P, R, D]):
             raise ValueError("expected either delay or at")
         if "at" in options and not (isinstance(options["at"], datetime) and options["at"].tzinfo):
             raise ValueError(f"at: {options['at']!r}; expected a datetime with a time zone")
+        if not isinstance(options.get("key", ""), (str, int, UUID)):
+            raise TypeError(f"key: {options['key']!r}; expected a text, an integer or a UUID")
         if "if_exists" in options and "key" not in options:
             raise ValueError("if_exists needs a key")
         job = copy.copy(self)
@@ -136,7 +139,7 @@ class Job(Generic[P, R, D]):
             document.update(schedule={"at": options["at"]}, late_ok=True)
         if "key" in options:
             # A name has no comma, and does not end in a colon and digits.
-            document["name"] = f"{self.app.name}:{self.name}[{options['key'].replace('%', '%25').replace(',', '%2C')}]"
+            document["name"] = f"{self.app.name}:{self.name}[{str(options['key']).replace('%', '%25').replace(',', '%2C')}]"
             policy["if_exists"] = options.get("if_exists", "keep")
         return Call(self, document)
 
@@ -195,10 +198,10 @@ class Handle(Generic[R]):
     _backend: Backend = field(compare=False, repr=False)
     _needs_check: bool = field(default=False, compare=False, repr=False)
 
-    def result(self, timeout: float | None = None) -> R:
-        """Waits for the job's end. Raises :class:`JobFailed`, or ``TimeoutError`` after ``timeout`` seconds; 0 only looks."""
+    def result(self, timeout: Duration | None = None) -> R:
+        """Waits for the job's end. Raises :class:`JobFailed`, or ``TimeoutError`` after ``timeout``; 0 only looks."""
         self._check_job()
-        run = self._backend.wait(self.id, timeout)
+        run = self._backend.wait(self.id, _timeout_seconds(timeout))
         if run.state == "FINISHED":
             return cast(R, self.job._signature().result.decode("result", run.get("result")))
         if run.state == "TERMINATED":
@@ -208,8 +211,9 @@ class Handle(Generic[R]):
             error.add_note(run.output_tail)
         raise error
 
-    async def aresult(self, timeout: float | None = None) -> R:
+    async def aresult(self, timeout: Duration | None = None) -> R:
         """:meth:`result` for coroutines."""
+        timeout = _timeout_seconds(timeout)
         clock = asyncio.get_running_loop().time
         until, pause = float("inf") if timeout is None else clock() + timeout, RESULT_PAUSE_MIN
         while True:
@@ -250,6 +254,10 @@ async def offload(function: Callable[[], R]) -> R:
 def _thread_pool(process: int) -> ThreadPoolExecutor:
     """Returns the pool of a process: threads do not survive a fork."""
     return ThreadPoolExecutor(ASYNC_REQUESTS_MAX, f"sched-{process}")
+
+
+def _timeout_seconds(timeout: Duration | None) -> float | None:
+    return timeout if timeout is None or isinstance(timeout, (int, float)) else to_seconds(timeout)
 
 
 def _check_names(options: Mapping[str, object], known: type) -> None:

@@ -6,6 +6,7 @@ import json
 import math
 import os
 import random
+import re
 import signal
 import threading
 from collections.abc import Callable, Coroutine
@@ -203,7 +204,8 @@ class Worker:
                 if isinstance(error, Denied) and not app["periodic"]:
                     return
                 if isinstance(error, (Denied, Invalid)) and previous is None:
-                    raise SchedError(f"the cluster refuses the periodic jobs: {error}") from None
+                    detail = re.sub(r"^\[(\d+)\]\.", lambda index: f"{app['periodic'][int(index[1])]['name']}: ", str(error))
+                    raise SchedError(f"the cluster refuses the periodic jobs: {detail}") from None
                 log.warning("periodic jobs are not applied: %s", error)
                 pause = PERIODIC_INTERVAL if _is_lasting(error) else PERIODIC_RETRY
             await asyncio.sleep(pause)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -156,3 +157,11 @@ def test_the_environment_selects_the_namespace(client: Client, monkeypatch: pyte
     for namespace in ("staging", "production"):
         monkeypatch.setenv("SCHED_NAMESPACE", namespace)
         assert client.get_task(job.enqueue().id).namespace == namespace
+
+
+@pytest.mark.parametrize("timeout", ["10ms", timedelta(milliseconds=10), 0.01])
+def test_the_timeout_of_a_result_is_a_duration(client: Client, timeout: str | timedelta | float) -> None:
+    handle = App("unserved", client).job(name="f")(lambda: None).enqueue()
+    for wait in (lambda: handle.result(timeout), lambda: asyncio.run(handle.aresult(timeout))):
+        with pytest.raises(TimeoutError, match="within 0.01 s"):
+            wait()

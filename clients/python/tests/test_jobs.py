@@ -118,9 +118,16 @@ def test_mistakes_in_options_are_refused() -> None:
         (lambda: divide.options(delay=1).options(at=NOON), "either delay or at"),
         (lambda: divide.options(at=datetime(2027, 1, 1)), "time zone"),
         (lambda: divide.options(if_exists="keep"), "needs a key"),
+        (lambda: divide.options(key=None), "key: None"),
+        (lambda: app.job(print), "with parentheses"),
     ):
         with pytest.raises((TypeError, ValueError), match=message):
             mistake()
+
+
+def test_an_id_is_the_same_key_as_its_text() -> None:
+    for key in (42, UUID(int=7)):
+        assert divide.options(key=key).prepare(1, 2) == divide.options(key=str(key)).prepare(1, 2)
 
 
 def test_captured_calls_wait_until_they_are_run() -> None:

@@ -133,7 +133,8 @@ def test_client_and_worker_run_under_gevent() -> None:
         ("app = 1", "expected MODULE:NAME of an App"),
         ("@app.job()\ndef f(db: App): ...", "f: db: <class 'sched_client.app.App'> has no form in JSON"),
         ("@app.job(every=60)\ndef f(day: int): ...", "missing a required argument: 'day'"),
-        ("@app.job(cron='61 * * * *')\ndef f(): ...", "the cluster refuses the periodic jobs"),
+        ("@app.job(cron='61 * * * *')\ndef f(): ...", "the cluster refuses the periodic jobs: wrong.f: schedule.cron"),
+        ("from sched_client import testing\nwith testing.node(): exit()", "start nodes and workers below `if __name__"),
     ],
 )
 def test_a_wrong_application_stops_the_worker(tmp_path: Path, code: str, message: str) -> None:
