@@ -2,6 +2,7 @@ import type { RunDetails, TaskDetails } from "./api.js";
 import { type Duration, now, toMilliseconds } from "./duration.js";
 import { JobCancelled, JobFailed, Refused, ResultTimeout } from "./errors.js";
 import type { AnyJob } from "./job.js";
+import { checkOptions } from "./options.js";
 import type { Transport } from "./transport.js";
 
 /** Longest wait of one request. After it, a silent node is noticed, and other waiting calls get their turn. */
@@ -35,11 +36,13 @@ export class ClusterHandle implements Handle<unknown> {
     this.#job = job;
   }
 
-  async result({ timeout }: { timeout?: Duration } = {}): Promise<unknown> {
+  async result(options: { timeout?: Duration } = {}): Promise<unknown> {
+    checkOptions("result", options, ["timeout"]);
+    const { timeout } = options;
     const timeoutMs = timeout === undefined ? Infinity : toMilliseconds("timeout", timeout);
     const subject = `${this.#job.name} (task ${this.id})`;
     const ended = await within(timeoutMs + LAST_ANSWER_MS, this.#waitForRun(now() + timeoutMs));
-    if (!ended) throw new ResultTimeout(`${subject} has not ended within ${timeoutMs} ms`);
+    if (!ended) throw new ResultTimeout(`${subject} has not ended within ${timeoutMs} ms; \`schedcli explain ${this.id}\` says why`);
     if (ended.state === "TERMINATED") throw new JobCancelled(`${subject} was cancelled`);
     if (!("run" in ended)) throw new JobFailed(`${subject} has ended without a run; see \`schedcli explain ${this.id}\``);
     if (ended.state !== "FINISHED") throw new JobFailed(`${subject} has failed: ${ended.reason}`);

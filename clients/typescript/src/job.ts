@@ -89,6 +89,8 @@ export class Job<Args, Result> {
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
     checkOptions(this.name, options, ["delay", "at", "priority", "key", "ifExists"]);
     if (options.ifExists && options.key === undefined) throw new TypeError(`${this.name}: ifExists needs a key`);
+    // As text, `null` and all objects would be one key, and unrelated calls would be dropped.
+    if (typeof options.key === "object") throw new TypeError(`${this.name}: key: expected a text`);
     const [handle] = await this.#app.backend.enqueue(this, [await this.encodeArgs(args)], options);
     return handle as Handle<Result>;
   }

@@ -80,6 +80,9 @@ test("mistakes in options are refused at once", async () => {
   for (const delay of ["", "30", "soon", -1, NaN, Infinity]) assert.throws(() => new Snooze(delay), /not a duration/);
   assert.equal(new Snooze("1.5m20ms").delayMs, 90_020);
   await assert.rejects(job.enqueue(undefined, { ifExists: "replace" }), /needs a key/);
+  for (const key of [null, { id: 1 }]) await assert.rejects(job.enqueue(undefined, { key }), /key: expected a text/);
+  await assert.rejects(job.enqueue(1, 2), /expected an object with options, not 2/);
+  assert.throws(() => job.handle("2"), /id: the text "2"/);
 });
 
 test("a fake queue lists calls, and runs them with their tries and the calls that they make", async () => {

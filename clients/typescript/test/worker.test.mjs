@@ -151,3 +151,9 @@ test("a handle neither reads nor cancels a call of another job", async () => {
   await assert.rejects(handle.cancel(), /not a call of public/);
   assert.equal((await app.request("GET", `/tasks/${id}`)).state, "QUEUED");
 });
+
+test("a wait for a call without a worker ends with advice", async () => {
+  const handle = await new App("unserved", connection).declare("send").enqueue();
+  await assert.rejects(handle.result({ timeout: 0 }), /schedcli explain/);
+  await assert.rejects(handle.result(5000), /expected an object with options/);
+});
