@@ -74,7 +74,7 @@ class Worker:
     async def run(self) -> int:
         """Works until SIGTERM, SIGINT or a lasting error, and returns the exit code."""
         for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
+            asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
         async with asyncio.TaskGroup() as group:
             children = [group.create_task(self._drain_on_error(self._pool.keep_child())) for _ in range(self._settings.processes)]
             helpers = [group.create_task(self._tick()), group.create_task(self._drain_on_error(self._apply_periodic_jobs()))]
@@ -224,7 +224,11 @@ class Worker:
             self._has_failed = True
             self._drain(self._settings.grace)
 
-    def _on_signal(self) -> None:
+    def _on_signal(self, number: int) -> None:
+        # SIGTERM can come twice for one stop: from systemd, and passed on by a launcher.
+        if self._is_draining and number == signal.SIGTERM:
+            log.info("already stopping; SIGINT stops the running jobs")
+            return
         grace = 0 if self._is_draining else self._settings.grace
         log.info("stopping; running jobs have %g s", grace)
         self._drain(grace)

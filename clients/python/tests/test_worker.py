@@ -121,6 +121,20 @@ def test_sigterm_to_all_processes_lets_jobs_finish(tmp_path: Path) -> None:
         assert (worker.wait(SOON), handle.result(0)) == (0, 1)
 
 
+def test_only_sigint_ends_the_grace(tmp_path: Path) -> None:
+    command = [*WORKER, "sample_jobs:app", "--grace=600", "--processes=1", "--slots=2"]
+    with open(log := tmp_path / "log", "w") as output, testing._running(command, stderr=output) as worker:
+        finishing, endless = start_waiting(tmp_path / "go"), start_waiting(tmp_path / "never")
+        for message in ("running jobs have 600 s", "already stopping"):
+            worker.terminate()
+            eventually(message, lambda message=message: message in log.read_text())
+        (tmp_path / "go").touch()
+        assert finishing.result(SOON) == 1
+        worker.send_signal(signal.SIGINT)
+        assert worker.wait(SOON) == 0
+        endless.cancel()
+
+
 def test_client_and_worker_run_under_gevent() -> None:
     with testing.worker("gevent_jobs:app"):
         subprocess.run([sys.executable, "-m", "gevent_jobs"], check=True, timeout=2 * SOON)

@@ -15,7 +15,6 @@ import { captureOutput } from "./output.js";
 import { type Ending, type FromSession, type Offer, type SessionOptions, SharedState, type ToSession } from "./threads.js";
 import type { TransportOptions } from "./transport.js";
 
-const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 /** During a deployment, a newer worker may know the job by then. */
 const UNKNOWN_JOB_DELAY = "10s";
 /** Keeps reasons and progress messages below the node's 4 KiB. */
@@ -77,8 +76,8 @@ export class Worker {
 
   async #run(handleSignals: boolean): Promise<void> {
     const stop = () => void this.stop();
-    // A second signal has its usual effect.
-    if (handleSignals) for (const signal of SIGNALS) process.once(signal, stop);
+    // A second Ctrl-C has its usual effect. SIGTERM can come twice for one stop: from systemd, and passed on by a launcher.
+    if (handleSignals) process.on("SIGTERM", stop).once("SIGINT", stop);
     const pulse = setInterval(() => (this.#shared.responsiveAt = now()), PULSE_MS);
     try {
       await this.#receiveUntilClosed();
@@ -87,7 +86,7 @@ export class Worker {
       this.#offers = [];
       for (const context of this.#running.values()) context.abort(new Stopped("the worker has stopped"));
       await this.#thread.terminate();
-      for (const signal of SIGNALS) process.off(signal, stop);
+      process.off("SIGTERM", stop).off("SIGINT", stop);
     }
   }
 

@@ -157,3 +157,17 @@ test("a wait for a call without a worker ends with advice", async () => {
   await assert.rejects(handle.result({ timeout: 0 }), /schedcli explain/);
   await assert.rejects(handle.result(5000), /expected an object with options/);
 });
+
+test("a second SIGTERM leaves a handler its grace", async (t) => {
+  const app = new App("twice", connection);
+  const code = `app.job("signal", async () => {
+      await new Promise((resolve) => process.once("SIGTERM", resolve).kill(process.pid));
+      process.kill(process.pid);
+      return "done";
+    });
+    app.work();`;
+  const exit = once(startProgram(t, app, code), "exit");
+  const handle = await app.declare("signal").enqueue();
+  assert.deepEqual(await exit, [0, null]);
+  assert.equal(await handle.result(), "done");
+});
