@@ -66,7 +66,7 @@ bench: build ## measure the release build: docs/benchmarks.md; AGAINST=DIR compa
 	$(if $(BENCH),,$(JOBS))
 	$(if $(LOADS),,SCHED_TEST_BINARIES=$(CURDIR)/target/release target/prove/bench $(BENCH) $(if $(AGAINST),--against $(AGAINST)/target/release))
 
-bench-peers: build ## the same loads beside BullMQ and Graphile Worker; LOADS="backlog steady" names some
+bench-peers: build ## the same loads beside four other job queues; LOADS="backlog steady" names some
 	@scripts/setup.sh client peers
 	$(RELEASE)
 	$(JOBS) --peers

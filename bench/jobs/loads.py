@@ -2,33 +2,31 @@
 
 import asyncio
 import json
+import re
 import secrets
+import ssl
 import sys
 import threading
 import time
 import urllib.request
 
-import grpc
 import systems
 from lab import Lab, quantile, until
-from sched_client import connection
-from sched_client._proto import scheduler_pb2 as pb
-from sched_client._proto import worker_pb2
-from sched_client.engine import PROTOCOL_VERSION
-from systems import daily, now_ms, task
+from systems import daily, every_ten_seconds, instant, lateness_ms, now_ms, task
 
 # ---- for all systems ----
 
 
-def steady(lab, start, rate=100, seconds=10):
+def steady(lab, start, rate=100, seconds=10, slots=16):
     """A client enqueues jobs at a fixed rate, with one call each, and a worker runs them."""
     system = start(lab)
-    jobs = system.worker(16)
+    jobs = system.worker(slots)
     lab.other(*system.command("feed", rate, seconds + 4))
     until(lambda: len(jobs) >= 3 * rate, step=0.02)
     first, end = len(jobs), lab.meter()
     until(lambda: len(jobs) >= first + rate * seconds, step=0.02)
-    return {**end(len(jobs) - first), "p99_ms": quantile([late for _, late in jobs[first:]], 0.99)}
+    lateness = [late for _, late in jobs[first:]]
+    return {**end(len(lateness)), "p50_ms": quantile(lateness, 0.5), "p99_ms": quantile(lateness, 0.99)}
 
 
 def backlog(lab, start, count=10_000, slots=16, prefetch=0, seconds=120):
@@ -42,6 +40,8 @@ def backlog(lab, start, count=10_000, slots=16, prefetch=0, seconds=120):
     row, starts = end(len(jobs) - first), sorted(started for started, _ in jobs)
     tenth = len(starts) // 10
     first_ms, last_ms = starts[tenth] - starts[0], starts[-1] - starts[-1 - tenth]
+    # By the jobs' own times, because the reports of a fast worker come in large steps.
+    row["jobs_s"] = 1000 * (len(starts) - 1 - tenth) / (starts[-1] - starts[tenth])
     return {**row, "last_to_first": first_ms / max(last_ms, 1), "curve": [at - starts[0] for at in starts[:: max(1, len(starts) // 100)]]}
 
 
@@ -54,7 +54,7 @@ def prefetch(lab, start):
 def cron(lab, start, count=20_000, lead=25):
     """Daily schedules are due in the same second, for one worker."""
     system = start(lab)
-    jobs, due = system.worker(64), int(time.time()) + (lead // 3 if start is systems.Sched else lead)
+    jobs, due = system.worker(64), int(time.time()) + (lead // 2 if start is systems.Sched else lead)
     system.schedule(count, daily(due))
     wait_for(due)
     end = lab.meter()
@@ -83,38 +83,37 @@ def watch(cluster, seconds):
 def midnight(lab, start, count=100_000):
     """Daily tasks with `--missed skip` are due in the same second, and an urgent one half a second later."""
     cluster = start(lab)
-    due = int(time.time()) + 3 + count // 7000
-    cluster.submit([task(cron=daily(due), missed="skip")] * count)
-    urgent = cluster.submit([task(at=1000 * due + 500, priority=100)])[0].accepted.id
-    term = cluster.status().term
+    due = int(time.time()) + 3 + count // 3000
+    cluster.submit([task(schedule={"cron": daily(due)}, missed="skip")] * count)
+    urgent = cluster.submit([task(schedule={"at": instant(1000 * due + 500)}, priority=100)])[0]["id"]
+    term = cluster.status()["term"]
     wait_for(due)
     end = lab.meter()
 
     def is_over():
         status = cluster.status()
-        return status.finished - systems.HISTORY + status.missed > count and status
+        return status["finished"] - systems.HISTORY + status["missed"] > count and status
 
     status = until(is_over, 900)
     # A missed occurrence is cheaper than a run, so only runs count.
-    row, run = end(count - status.missed), cluster.client.get_run(f"{urgent}:1")
-    late = 1000 * (run.started_at - run.scheduled_at).total_seconds()
-    return {**row, "missed": status.missed, "urgent_ms": late, "elections": status.term - term}
+    row, run = end(count - status["missed"]), cluster.client.request("GET", f"/v1/runs/{urgent}:1")
+    return {**row, "missed": status["missed"], "urgent_ms": lateness_ms(run), "elections": status["term"] - term}
 
 
 def recurring(lab, start, rate=300):
     """Tasks recur every 10 s, with due times that are spread over all milliseconds."""
     cluster = start(lab)
-    cluster.submit(task(every=(10_000, 1000 * n // rate)) for n in range(10 * rate))
+    cluster.submit(task(schedule=every_ten_seconds(1000 * n // rate)) for n in range(10 * rate))
     time.sleep(3)
     row = watch(cluster, 10)
-    runs = cluster.call("ListRuns", pb.ListRunsRequest(states=[pb.RUN_STATE_FINISHED], limit=1000)).runs
-    return {**row, "p99_ms": quantile([run.started_at_unix_ms - run.scheduled_at_unix_ms for run in runs], 0.99)}
+    runs = cluster.client.request("GET", "/v1/runs?state=finished&limit=1000")["runs"]
+    return {**row, "p99_ms": quantile([lateness_ms(run) for run in runs], 0.99)}
 
 
 def history(lab, start, count=20_000, keep=3):
     """Tasks recur every 10 s. The measurement begins when each run deletes an old one."""
     cluster = start(lab)
-    cluster.submit(task(every=(10_000, n % 10 * 1000), keep_finished=keep, overlap="queue-all") for n in range(count))
+    cluster.submit(task(schedule=every_ten_seconds(n % 10 * 1000), keep_finished=keep, overlap="queue-all") for n in range(count))
     time.sleep(10 * keep + 1.7 - time.time() % 1)
     return watch(cluster, 10)
 
@@ -124,10 +123,10 @@ def unserved(lab, start, queues=1000):
     cluster = start(lab)
     cluster.submit(task(f"q{n}") for n in range(queues))
     jobs, waits = cluster.worker(1), []
-    until(lambda: cluster.status().workers == 4)
+    until(lambda: cluster.status()["workers"] == 4)
     for _ in range(3):
         begin, known = time.time(), len(jobs)
-        cluster.fill(1)
+        cluster.submit([task("t")])
         until(lambda: len(jobs) > known or time.time() > begin + 3, step=0.02)
         waits.append(jobs[known][1] if len(jobs) > known else 3000)
     return {"wait_ms": max(waits)}
@@ -146,41 +145,40 @@ def expiry(lab, start):
 def keys(lab, start, count=3_000_000):
     """One namespace enqueues under its own request keys. Then another one tries a key."""
     cluster, accepted = start(lab), 0
-    spec = task(at=now_ms() + 86_400_000)
+    spec = task(schedule={"at": instant(now_ms() + 86_400_000)})
     for first in range(0, count, 10_000):
-        results = cluster.submit([spec] * min(10_000, count - first), key=lambda n: f"order-{first + n}")
-        accepted += sum(result.HasField("accepted") for result in results)
-    other = cluster.submit([task(namespace="other")], key=str)[0]
-    return {"refused": count + 1 - accepted - other.HasField("accepted")}
+        results = cluster.submit({**spec, "request_id": f"order-{n}"} for n in range(first, min(first + 10_000, count)))
+        accepted += sum("id" in result for result in results)
+    other = cluster.submit([{**task(), "namespace": "other", "request_id": "order-0"}])[0]
+    return {"refused": count + 1 - accepted - ("id" in other)}
 
 
-def idle_workers(lab, start, count=2000):
-    """Workers of a queue without runs send heartbeats. Fifty share a connection."""
-    cluster, welcomed = start(lab), []
-    address = cluster.leader()
+def idle_workers(lab, start, count=500):
+    """Workers of a queue without runs poll, each on a connection of its own."""
+    cluster, answered = start(lab), set()
+    address, token = cluster.leader(), cluster.client.request("POST", "/v1/tokens", {"name": "idle", "role": "worker"})["token"]
     trusted = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/trust").read()
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(cadata=trusted.decode())
+    head = f"POST /v1/poll HTTP/1.1\r\nHost: sched.internal\r\nAuthorization: Bearer {token}\r\n"
 
-    async def worker(channel, n):
+    async def worker(n):
         await asyncio.sleep(n / 250)
-        connect = channel.stream_stream("/sched.worker.v1.WorkerGateway/Connect", worker_pb2.FromWorker.SerializeToString)
-        call = connect(metadata=[("authorization", f"Bearer {cluster.token}")])
-        hello = worker_pb2.Hello(protocol_version=PROTOCOL_VERSION, worker=f"w{n}", journal_low=secrets.randbits(64), slots=4, queues=["none"])
-        await call.write(worker_pb2.FromWorker(hello=hello))
-        welcomed.append(worker_pb2.ToWorker.FromString(await call.read()).HasField("welcome"))
-        # At a fixed rate, as workers do, whenever the answers come.
-        begin = time.time()
-        for seq in range(1, 60):
-            await asyncio.sleep(begin + 2 * seq - time.time())
-            await call.write(worker_pb2.FromWorker(heartbeat=worker_pb2.Heartbeat(seq=seq)))
-            await call.read()
+        reader, writer = await asyncio.open_connection(*address.split(":"), ssl=tls, server_hostname="sched.internal")
+        poll = {"worker": f"w{n}", "instance": secrets.token_hex(16), "queues": ["none"], "slots": 4}
+        for seq in range(60):
+            body = json.dumps({**poll, "seq": seq})
+            writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+            answer = await reader.readuntil(b"\r\n\r\n")
+            await reader.readexactly(int(re.search(rb"content-length: (\d+)", answer)[1]))
+            if answer.startswith(b"HTTP/1.1 200"):
+                answered.add(n)
 
     async def all_workers():
-        options = [("grpc.default_authority", connection.CLUSTER_NAME), ("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
-        channels = [grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(trusted), options) for _ in range(count // 50 + 1)]
-        await asyncio.gather(*(worker(channels[n // 50], n) for n in range(count)), return_exceptions=True)
+        await asyncio.gather(*map(worker, range(count)), return_exceptions=True)
 
     threading.Thread(target=asyncio.run, args=[all_workers()], daemon=True).start()
-    until(lambda: sum(welcomed) == count)
+    until(lambda: len(answered) == count)
     time.sleep(2)
     return watch(cluster, 8)
 

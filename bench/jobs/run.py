@@ -11,19 +11,34 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
-PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
+NODE_PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
+PYTHON_PEERS = {"celery": "Celery", "procrastinate": "Procrastinate"}
+PEERS = NODE_PEERS | PYTHON_PEERS
 #: For each load: its title, the figures to show, and the peers that can do it.
 LOADS = {
     "midnight": ("100,000 cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
     "cron": ("20,000 cron tasks for one worker", "last_start_s us", ["bullmq"]),
-    "backlog": ("backlog of 10,000, 16 slots", "jobs_s us last_to_first", list(PEERS)),
-    "prefetch": ("backlog, one slot, syncs of 2 ms, prefetch of 100", "jobs_s us", list(PEERS)),
-    "steady": ("100 jobs a second, one by one", "us syncs p99_ms", list(PEERS)),
+    "backlog": ("backlog of 10,000, 16 slots", "jobs_s us last_to_first", NODE_PEERS),
+    "backlog_prefetch": ("the same with a prefetch of 200", "jobs_s us", NODE_PEERS),
+    "python": ("Python: backlog of 10,000, 4 processes", "jobs_s us", PYTHON_PEERS),
+    "python_prefetch": ("the same with a prefetch of 200", "jobs_s us", PYTHON_PEERS),
+    "python_quiet": ("Python: 20 jobs a second", "p50_ms p99_ms", PYTHON_PEERS),
+    "quiet": ("20 jobs a second", "p50_ms p99_ms", NODE_PEERS),
+    "prefetch": ("backlog, one slot, syncs of 2 ms, prefetch of 100", "jobs_s us", NODE_PEERS),
+    "steady": ("100 jobs a second, one by one", "us syncs p99_ms", NODE_PEERS),
     "recurring": ("300 recurring runs a second", "us syncs p99_ms", []),
     "history": ("20,000 tasks with a full history", "us", []),
     "unserved": ("1,000 queues without a worker", "wait_ms", []),
     "expiry": ("`--keep-for 2s`", "deleted_s", []),
-    "idle_workers": ("2,000 idle workers", "core_percent", []),
+    "idle_workers": ("500 idle workers that poll", "core_percent", []),
+}
+#: Loads that are others with different numbers.
+VARIANTS = {
+    "backlog_prefetch": "backlog:10000:16:200",
+    "python": "backlog:10000:4:0:10",
+    "python_prefetch": "backlog:10000:4:200:10",
+    "python_quiet": "steady:20:8:4",
+    "quiet": "steady:20:8",
 }
 #: Loads that take many minutes, and run only if they are named.
 LONG = {
@@ -39,6 +54,7 @@ FIGURES = {
     "last_start_s": "last start after, s",
     "last_to_first": "rate of the last tenth to the first",
     "syncs": "syncs of a job",
+    "p50_ms": "lateness p50, ms",
     "p99_ms": "lateness p99, ms",
     "wait_ms": "another run waits for, ms",
     "deleted_s": "deleted after, s",
@@ -54,11 +70,13 @@ def measure(system, checkout, load):
     environment = {
         **{name: value for name, value in os.environ.items() if not name.startswith("SCHED_")},
         "BENCH_NODE": str(checkout / "target/release/schednode"),
-        "PYTHONPATH": str(checkout / "clients/python"),
+        "BENCH_CHECKOUT": str(checkout),
+        "PYTHONPATH": f"{checkout / 'clients/python'}:{peers / 'python'}",
         "NODE_PATH": str(peers / "node_modules"),
         "PATH": f"{peers / 'servers/bin'}:{os.environ['PATH']}",
     }
-    command = [sys.executable, HERE / "loads.py", system if system in PEERS else "sched", load]
+    own = "python" if load.startswith("python") else "sched"
+    command = [sys.executable, HERE / "loads.py", system if system in PEERS else own, VARIANTS.get(load, load)]
     row = json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout)
     print(load, system, *(f"{name}={short(value)}" for name, value in row.items() if name != "curve"), file=sys.stderr)
     return row
@@ -88,7 +106,7 @@ def table(results, columns):
 def picture(rounds, columns):
     """Draws how a backlog drains, from the last round."""
     curves = {system: rows[-1]["curve"] for system, rows in rounds.items()}
-    longest = max(curve[-1] for curve in curves.values())
+    longest = int(max(curve[-1] for curve in curves.values()))
     parts = ['<rect width="640" height="240" fill="#fff"/><path d="M60 30V200H620" fill="none" stroke="#57606a"/>']
     parts.append('<text x="60" y="18">Jobs left of a backlog of 10,000, with 16 slots</text><text x="8" y="36">10,000</text>')
     parts += [f'<text x="{60 + 560_000 * s / longest:.0f}" y="220">{s} s</text>' for s in range(0, longest // 1000, longest // 8000 + 1)]
@@ -104,13 +122,11 @@ def main():
     parser.add_argument("loads", nargs="*", help=f"any of {', '.join(LOADS)}; or of {', '.join(LONG)}, which take longer")
     parser.add_argument("--rounds", type=int, default=3, help="repetitions [default: 3]")
     parser.add_argument("--against", type=Path, metavar="DIR", help="checkout of an earlier build, with its release programs")
-    parser.add_argument("--peers", action="store_true", help="also measure BullMQ and Graphile Worker")
+    parser.add_argument("--peers", action="store_true", help=f"also measure {', '.join(PEERS.values())}")
     flags = parser.parse_args()
     if unknown := set(flags.loads) - {*LOADS, *LONG}:
         parser.error(f"unknown loads: {', '.join(unknown)}")
     columns = {"sched": "`sched`", **({"before": "before"} if flags.against else {}), **(PEERS if flags.peers else {})}
-    if flags.against:
-        subprocess.run([sys.executable, flags.against / "clients/python/generate.py"], check=True)
     results = {}
     for load in flags.loads or LOADS:
         peers = {**LOADS, **LONG}[load][2]

@@ -1,47 +1,41 @@
-"""The systems that are measured, each on three servers. As a program, it is the worker or the client of `sched`, like peers.js."""
+"""The systems that are measured, each on three servers. Their clients and workers are programs.py and programs.js."""
 
-import inspect
 import os
-import secrets
-import ssl
 import subprocess
 import sys
 import threading
 import time
-import urllib.request
-from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 
 from lab import HERE, free_ports, until
-from sched_client import Client, Worker
-from sched_client._proto import scheduler_pb2 as pb
+from sched_client import Client
 
 PAD = "x" * 256
 #: Runs that a cluster of `sched` has finished before a load begins.
 HISTORY = 20_000
+BATCH = 500
 
 
 def now_ms():
     return int(time.time() * 1000)
 
 
-def task(queue=None, namespace="default", at=None, every=None, cron=None, **policy):
-    """Returns a task for a queue, or a `sample`. `every` is an interval and an anchor. Without a schedule, it is for now."""
-    spec = pb.TaskSpec(namespace=namespace)
-    if queue:
-        spec.action.worker.queue, spec.action.worker.payload = queue, b'{"pad":"%b"}' % PAD.encode()
-    else:
-        spec.action.sample.succeed = True
-    if at:
-        spec.schedule.at.at_unix_ms = at
-    elif every:
-        spec.schedule.every.every_ms, spec.schedule.every.anchor_unix_ms = every
-    elif cron:
-        spec.schedule.cron.expr, spec.schedule.cron.zone = cron, "UTC"
-    else:
-        spec.schedule.now.SetInParent()
-    for key, value in policy.items():
-        spec.policy.add(key=key, value=str(value))
-    return spec
+def instant(ms):
+    return datetime.fromtimestamp(ms / 1000, UTC)
+
+
+def lateness_ms(run):
+    return 1000 * (datetime.fromisoformat(run["started_at"]) - datetime.fromisoformat(run["scheduled_at"])).total_seconds()
+
+
+def task(queue=None, schedule=None, **policy):
+    """Returns a task for a queue, or a `sample`. Without a schedule, it is for now."""
+    action = {"queue": queue, "payload": {"job": "t", "args": {"pad": PAD}}} if queue else {"sample": "ok"}
+    return {"action": action, "policy": policy, **({"schedule": schedule} if schedule else {})}
+
+
+def every_ten_seconds(anchor_ms):
+    return {"every": "10s", "anchor": instant(anchor_ms)}
 
 
 def daily(due):
@@ -52,8 +46,11 @@ def daily(due):
 class System:
     """Servers, and a worker that notes how late each job starts."""
 
+    program = ["node", HERE / "programs.js"]
+
     def command(self, *arguments):
-        return ["node", HERE / "peers.js", type(self).__name__.lower(), *map(str, (self.ports[0], *arguments))]
+        os.environ.update(BENCH_SYSTEM=type(self).__name__.lower(), BENCH_PORT=str(self.ports[0]), BENCH_STARTS=str(self.lab.dir / "starts"))
+        return [*self.program, *map(str, arguments)]
 
     def fill(self, count):
         subprocess.run(self.command("fill", count), check=True, timeout=600)
@@ -63,11 +60,15 @@ class System:
 
     def worker(self, slots, prefetch=0):
         """Starts a worker. Returns the list to which it adds the start of each job and its lateness, in milliseconds."""
-        process, jobs = self.lab.other(*self.command("work", slots, prefetch), stdout=subprocess.PIPE, text=True), []
+        starts, jobs = (self.lab.dir / "starts").open("a+"), []
+        self.lab.other(*self.command("work", slots, prefetch), stdout=subprocess.DEVNULL, cwd=HERE)
 
         def read():
-            for line in process.stdout:
-                numbers = [int(word) for word in line.split()]
+            rest = ""
+            while True:
+                time.sleep(0.05)
+                lines, _, rest = (rest + starts.read()).rpartition("\n")
+                numbers = [float(word) for word in lines.split()]
                 jobs.extend(zip(numbers[::2], numbers[1::2]))
 
         threading.Thread(target=read, daemon=True).start()
@@ -75,7 +76,7 @@ class System:
 
 
 class Sched(System):
-    """Three nodes with default settings, and a history. Replies expire all the time."""
+    """Three nodes with default settings, and a history. Client and worker are in TypeScript."""
 
     def __init__(self, lab):
         self.lab, self.ports = lab, free_ports(6)
@@ -88,51 +89,32 @@ class Sched(System):
             places = ["--data-dir", lab.dir / f"n{n}", "--listen", self.addresses[n], "--peer-listen", peers[n]]
             lab.server(os.environ["BENCH_NODE"], "run", *places, "--initial-cluster", ",".join(peers))
         self.client = Client(deadline=120)
-        until(lambda: self.status().workers == 3)
-        self.token = self.client._transport.credentials.token().text
-        self.submit([task()] * HISTORY, reply_ms=lambda n: 10_000 + 29 * n)
+        until(lambda: self.status()["workers"] == 3)
+        self.submit([task()] * HISTORY)
         until(lambda: self.finished() == 0)
 
-    def command(self, *arguments):
-        return [sys.executable, __file__, *map(str, arguments)]
-
-    def fill(self, count):
-        self.submit([task("t")] * count)
-
     def schedule(self, count, expression):
-        self.submit([task("t", cron=expression)] * count)
-
-    def call(self, method, request):
-        return self.client._transport.call(method, request, changes=False, poll=30)
+        self.submit([task("t", {"cron": expression})] * count)
 
     def status(self):
-        return self.call("Status", pb.StatusRequest())
+        return self.client.request("GET", "/v1/status")
 
     def finished(self):
-        return self.status().finished - HISTORY
+        return self.status()["finished"] - HISTORY
 
     def leader(self):
-        status = self.status()
-        return next(node.client_address for node in status.nodes if node.id == status.leader)
+        nodes = self.client.request("GET", "/v1/nodes")["nodes"]
+        return next(node["client_address"] for node in nodes if node["role"].lower() == "leader")
 
-    def submit(self, tasks, reply_ms=lambda _: 600_000, key=None):
-        """Submits tasks, 500 in a call. Returns the results."""
-        results, request = [], pb.SubmitManyRequest()
-        for n, spec in enumerate(tasks):
-            item = request.items.add(task=spec)
-            if key:
-                item.request.caller.namespace, item.request.caller.key = spec.namespace, key(n)
-            else:
-                item.request.client.expires_at_unix_ms, item.request.client.nonce_low = now_ms() + reply_ms(n), secrets.randbits(64)
-            if len(request.items) == 500:
-                results += self.call("SubmitMany", request).results
-                request = pb.SubmitManyRequest()
-        return results + (list(self.call("SubmitMany", request).results) if request.items else [])
+    def submit(self, tasks):
+        """Submits tasks in batches. Returns the results, also the refusals."""
+        tasks = list(tasks)
+        answers = (self.client.request("POST", "/v1/batch", tasks[first : first + BATCH]) for first in range(0, len(tasks), BATCH))
+        return [result for answer in answers for result in answer["results"]]
 
     def metrics(self, address):
-        request = urllib.request.Request(f"https://{address}/metrics", headers={"Authorization": f"Bearer {self.token}"})
-        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=ssl._create_unverified_context())
-        page = urllib.request.build_opener(*handlers).open(request, timeout=30).read().decode()
+        with Client(address) as client:
+            page = client.request("GET", "/metrics")
         lines = (line.rsplit(" ", 1) for line in page.splitlines() if line[:1] not in ("", "#"))
         return {name.removeprefix("sched_").removesuffix("_total"): float(value) for name, value in lines}
 
@@ -177,26 +159,19 @@ class Graphile(System):
         until(lambda: run("psql", *reach, "-Atc", "select count(*) from pg_stat_replication where sync_state = 'quorum'").strip() == "2")
 
 
-def work(slots, prefetch):
-    # An earlier build is measured without what it lacks.
-    worker = Worker(slots=slots, **({"prefetch": prefetch} if "prefetch" in inspect.signature(Worker).parameters else {}))
-    jobs = []
-    worker.task("t")(lambda job: jobs.append((now_ms(), job.data.get("due") or int(job.scheduled_at.timestamp() * 1000))))
-    worker.start()
-    while True:
-        time.sleep(0.1)
-        count = len(jobs)
-        print(*(f"{started} {started - due}" for started, due in jobs[:count]), flush=True)
-        del jobs[:count]
+class Python(Sched):
+    """`sched` with its library for Python."""
+
+    program = [sys.executable, HERE / "programs.py"]
 
 
-def feed(rate, seconds):
-    client, begin = Client(deadline=60), time.time()
-    with ThreadPoolExecutor(32) as pool:
-        for n in range(rate * seconds):
-            time.sleep(max(0, begin + n / rate - time.time()))
-            pool.submit(client.enqueue, {"action": {"queue": "t", "payload": {"due": now_ms(), "pad": PAD}}})
+class Celery(Bullmq):
+    program = Python.program
 
 
-if __name__ == "__main__":
-    {"work": work, "feed": feed}[sys.argv[1]](*map(int, sys.argv[2:]))
+class Procrastinate(Graphile):
+    program = Python.program
+
+    def __init__(self, lab):
+        super().__init__(lab)
+        subprocess.run(self.command("migrate"), check=True)

@@ -1,13 +1,22 @@
-// Client and worker of a peer, with jobs that do nothing.
-//   node peers.js PEER PORT work SLOTS PREFETCH | fill COUNT | feed RATE SECONDS | cron COUNT EXPRESSION
-// Ten times a second, the worker prints the start of each job and its lateness, in milliseconds.
-const [peer, port, verb, a, b] = process.argv.slice(2);
+// Client and worker of the system BENCH_SYSTEM at BENCH_PORT, with jobs that do nothing.
+//   node programs.js work SLOTS PREFETCH | fill COUNT | feed RATE SECONDS | cron COUNT EXPRESSION
+// Ten times a second, the worker appends the start of each job and its lateness, in milliseconds, to the file BENCH_STARTS.
+const { appendFileSync } = require("node:fs");
+const { BENCH_SYSTEM, BENCH_PORT: port, BENCH_STARTS, BENCH_CHECKOUT } = process.env;
+const [verb, a, b] = process.argv.slice(2);
+const now = () => performance.timeOrigin + performance.now();
 const pad = "x".repeat(256);
 let jobs = [];
-const started = (due) => void jobs.push(Date.now(), Date.now() - due);
+const started = (due) => void jobs.push(now(), now() - due);
 const times = (count, make) => Array.from({ length: count }, (_, n) => make(n));
 
-const peers = {
+const systems = {
+  async sched() {
+    const { App } = require(`${BENCH_CHECKOUT}/clients/typescript`);
+    const app = new App("t");
+    const t = app.job("t", (job, context) => started(job.due ?? context.scheduledAt));
+    return { work: (slots, prefetch) => app.work({ slots, prefetch }), add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
+  },
   async graphile() {
     const { run, makeWorkerUtils, Logger } = require("graphile-worker");
     const options = { connectionString: `postgres://postgres@127.0.0.1:${port}/postgres`, logger: new Logger(() => () => {}) };
@@ -35,17 +44,17 @@ const peers = {
 };
 
 (async () => {
-  const system = await peers[peer]();
-  const job = () => ({ due: Date.now(), pad });
+  const system = await systems[BENCH_SYSTEM]();
+  const job = () => ({ due: now(), pad });
   if (verb == "work") {
     await system.work(+a, +b);
-    return setInterval(() => jobs.length && (console.log(jobs.join(" ")), (jobs = [])), 100);
+    return setInterval(() => jobs.length && (appendFileSync(BENCH_STARTS, `${jobs.join(" ")}\n`), (jobs = [])), 100);
   }
-  for (let n = 0; verb == "fill" && n < +a; n += 500) await system.addMany(times(500, job));
+  for (let n = 0; verb == "fill" && n < +a; n += 500) await system.addMany(times(Math.min(500, a - n), job));
   for (let n = 0; verb == "cron" && n < +a; n += 100) await Promise.all(times(100, (k) => system.cron(n + k, b)));
   if (verb == "feed") {
-    const begin = Date.now();
-    const send = (n) => new Promise((go) => setTimeout(go, begin + (1000 * n) / a - Date.now())).then(() => system.add(job()));
+    const begin = now();
+    const send = (n) => new Promise((go) => setTimeout(go, begin + (1000 * n) / a - now())).then(() => system.add(job()));
     await Promise.all(times(a * b, send));
   }
   process.exit(0);

@@ -1,0 +1,98 @@
+"""Client and worker in Python, as programs.js. A slot is a process."""
+
+import atexit
+import os
+import subprocess
+import sys
+import threading
+import time
+
+SYSTEM, PORT = os.environ["BENCH_SYSTEM"], os.environ["BENCH_PORT"]
+PAD = "x" * 256
+jobs, reporter = [], None
+
+
+def report():
+    with open(os.environ["BENCH_STARTS"], "ab", buffering=0) as starts:
+        while True:
+            time.sleep(0.1)
+            count = len(jobs)
+            starts.write("".join(f"{started:.2f} {started - due:.2f}\n" for started, due in jobs[:count]).encode())
+            del jobs[:count]
+
+
+def t(due: float, pad: str) -> None:
+    global reporter
+    jobs.append((1000 * time.time(), due))
+    if not reporter:
+        reporter = threading.Thread(target=report, daemon=True)
+        reporter.start()
+
+
+if SYSTEM == "python":
+    from sched_client import App
+
+    app = App("t")
+    job = app.job()(t)
+    add = job.enqueue
+
+    def add_many(calls):
+        app.enqueue_many(job.prepare(**call) for call in calls)
+
+    def workers(slots, prefetch):
+        return [f"sched_client worker programs:app --processes {slots} --prefetch {prefetch}"]
+
+elif SYSTEM == "celery":
+    from celery import Celery
+
+    app = Celery(broker=f"redis://127.0.0.1:{PORT}")
+    add = app.task(t, name="t", acks_late=True, ignore_result=True).delay
+
+    def add_many(calls):
+        for call in calls:
+            add(**call)
+
+    def workers(slots, prefetch):
+        # Its default is 4.
+        multiplier = f"--prefetch-multiplier {1 + prefetch // slots}" if prefetch else ""
+        return [f"celery -q -A programs worker -c {slots} {multiplier} --without-gossip --without-mingle --without-heartbeat"]
+
+else:
+    from procrastinate import App, PsycopgConnector
+
+    app = App(connector=PsycopgConnector(conninfo=f"postgres://postgres@127.0.0.1:{PORT}/postgres"))
+    job = app.task(name="t")(t)
+    add = job.defer
+    if __name__ == "__main__":
+        atexit.register(app.open().close)
+
+    def add_many(calls):
+        job.batch_defer(*calls)
+
+    def workers(slots, _prefetch):
+        return ["procrastinate --log-level error --app programs.app worker"] * slots
+
+
+def work(slots, prefetch):
+    for worker in [subprocess.Popen([sys.executable, "-m", *line.split()]) for line in workers(slots, prefetch)]:
+        worker.wait()
+
+
+def fill(count):
+    for first in range(0, count, 500):
+        add_many([{"due": 1000 * time.time(), "pad": PAD}] * min(500, count - first))
+
+
+def feed(rate, seconds):
+    begin = time.time()
+    for n in range(rate * seconds):
+        time.sleep(max(0, begin + n / rate - time.time()))
+        add(due=1000 * time.time(), pad=PAD)
+
+
+def migrate():
+    app.schema_manager.apply_schema()
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](*map(int, sys.argv[2:]))
