@@ -5,7 +5,7 @@ dir=$(mktemp -d) instance=$(od -An -N16 -tx1 /dev/urandom | tr -d ' ') seq=0 job
 trap 'stop; rm -r "$dir"' EXIT
 now() { read -r up _ </proc/uptime; echo "${up/./}0"; }
 stop() { [ -n "$pid" ] && kill -KILL -- "-$pid" 2>/dev/null && stopped=stopped; }
-get() { jq -cen --argjson job "$job" --argjson ended "$ended" --argjson answer "${answer:-null}" "$@"; }
+get() { jq -ce "${@:1:$#-1}" '. as [$job, $ended, $answer] | '"${!#}" <<<"[$job, $ended, ${answer:-null}]"; }
 while :; do
     if [ -n "$pid" ] && ! kill -0 "$pid" 2>/dev/null; then
         wait "$pid" && outcome=finished || outcome=${stopped:-failed} code=$?

@@ -48,6 +48,7 @@ prove model built test --test model --test checker -- --nocapture
 prove deploy alone --test deploy
 # Outages of two minutes and leases of five. These tests mostly wait, so they run side by side.
 DEFAULT_LEASES=1 prove leases built test --test failover leases:: -- --nocapture --test-threads 4
+prove polls built test --test failover polls:: -- --nocapture
 TARGET_DIR=target/prove prove systemd tests/systemd/run.sh
 TARGET_DIR=target/prove prove import tests/import/run.sh
 TARGET_DIR=target/prove prove kubernetes tests/kubernetes/run.sh

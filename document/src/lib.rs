@@ -31,7 +31,7 @@ pub use document::Document;
 pub use field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, name};
 pub use instant::parse_instant;
 pub use next::{ClockChange, ScheduleExplanation, next_occurrences};
-pub use read::{ParseError, parse, parse_field, read, read_without_aliases};
+pub use read::{ParseError, from_json, parse, parse_field, read, read_without_aliases};
 pub use schema::file_schema;
 pub use slot::parse_size;
 pub use task::{Context, Task};

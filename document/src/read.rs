@@ -136,7 +136,11 @@ pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Re
     })
 }
 
-fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
+/// Reads JSON from the network.
+///
+/// # Errors
+/// Names the invalid part and its position.
+pub fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
     let mut text = serde_json::Deserializer::from_slice(json);
     let value = serde_path_to_error::deserialize(&mut text);
     let value = value.map_err(|error| ParseError::new(error.path().to_string(), error.inner()))?;

@@ -226,7 +226,7 @@ impl LeaderJobs {
             releaser: releaser::ReleaserWaker::default(),
             notify: Notify::new(),
             reports,
-            pollers: polls::Pollers::default(),
+            pollers: polls::Pollers::new(shared.config.connections_max),
             // Nothing is fired until a majority's clocks are known.
             clock_apart: AtomicBool::new(true),
             refusing_work: AtomicBool::new(false),

@@ -10,8 +10,8 @@ mod connection;
 mod readers;
 
 use super::{LeaderTerm, Leadership};
-use crate::auth::Caller;
-use crate::shared::SharedNodeState;
+use crate::auth::{Caller, origin};
+use crate::shares::{Holder, Place, Pool};
 use crate::status;
 use connection::{Poll, PolledConnection};
 use parking_lot::Mutex;
@@ -36,14 +36,26 @@ const RETRY_AFTER_MS: u64 = 1000;
 
 /// An attempt. The token comes first, so that attempts are sorted in the order of their assignment.
 type AttemptKey = (AttemptToken, RunId);
-/// Caller and journal. A caller that knows the journal id of another cannot disturb its polls.
+/// Caller and journal. A poll under another token needs an opening, in which `apply` decides whether it may have the session.
 type PollerKey = (Principal, u128);
 /// The connection of a worker. One poll at a time has it.
 type SharedConnection = Arc<tokio::sync::Mutex<Option<PolledConnection>>>;
 
 /// The polling workers of a term.
-#[derive(Default)]
-pub(super) struct Pollers(Mutex<BTreeMap<PollerKey, Poller>>);
+pub(super) struct Pollers {
+    newest: Mutex<BTreeMap<PollerKey, Poller>>,
+    /// Each token has a share.
+    places: Pool,
+}
+
+impl Pollers {
+    pub(super) fn new(workers_max: u32) -> Self {
+        Self {
+            newest: Mutex::default(),
+            places: Pool::new(workers_max as usize),
+        }
+    }
+}
 
 struct Poller {
     /// Number of the newest poll.
@@ -62,7 +74,7 @@ pub(super) async fn answer(leadership: &Leadership, caller: Caller, request: Pol
         .ok_or_else(|| convert::status_from_failure(&convert::not_leader(None)))?;
     let ended = CancellationToken::new();
     let _ends_with_this_call = ended.clone().drop_guard();
-    let connection = register_poll(&shared, &term, (caller.principal, poll.journal()), poll.seq(), &ended)?;
+    let connection = register_poll(&term, (caller.principal, poll.journal()), poll.seq(), &ended)?;
     // A task of its own, because an opening must complete: a session that is not in the registry would never expire.
     let answered = tokio::spawn(async move {
         let mut slot = ended
@@ -94,27 +106,23 @@ fn replaced_error() -> Status {
 
 /// Makes a poll the newest of its worker, and ends the one before.
 fn register_poll(
-    shared: &SharedNodeState,
     term: &Arc<LeaderTerm>,
     key: PollerKey,
     seq: u64,
     ended: &CancellationToken,
 ) -> Result<SharedConnection, Status> {
-    let mut pollers = term.pollers.0.lock();
+    let mut pollers = term.pollers.newest.lock();
     let connection = match pollers.get(&key) {
         Some(newest) if newest.seq >= seq => return Err(replaced_error()),
         Some(older) => {
             older.ended.cancel();
             older.connection.clone()
         }
-        None if pollers.len() >= shared.config.connections_max as usize => {
-            return Err(status::overloaded(
-                "too many workers poll; raise connections_max",
-                RETRY_AFTER_MS,
-            ));
-        }
         None => {
-            tokio::spawn(remove_when_idle(term.clone(), key));
+            let place = term.pollers.places.try_take(Holder(origin::current().0));
+            let place = place
+                .ok_or_else(|| status::overloaded("too many workers poll; raise connections_max", RETRY_AFTER_MS))?;
+            tokio::spawn(remove_when_idle(term.clone(), key, place));
             SharedConnection::default()
         }
     };
@@ -130,11 +138,11 @@ fn register_poll(
 }
 
 /// Drops a worker's connection once two checks have found the same ended poll.
-async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey) {
+async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey, _place: Place) {
     let mut last_ended = None;
     loop {
         sleep(IDLE_CHECK_INTERVAL).await;
-        let mut pollers = term.pollers.0.lock();
+        let mut pollers = term.pollers.newest.lock();
         let is_idle = |poller: &&Poller| poller.ended.is_cancelled() && poller.connection.try_lock().is_ok();
         let ended = pollers.get(&key).filter(is_idle).map(|poller| poller.seq);
         if ended.is_some() && ended == last_ended {

@@ -138,7 +138,7 @@ pub(super) struct WorkerConnection {
     caller: Caller,
     pub(super) session: SessionId,
     /// Log position of its opening.
-    bound: AttemptToken,
+    pub(super) bound: AttemptToken,
     worker: String,
     pub(super) link: Arc<Link>,
 }

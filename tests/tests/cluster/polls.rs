@@ -166,6 +166,41 @@ fn cancelled_and_foreign_attempts_are_stopped_and_forgotten_ones_start_again() {
 }
 
 #[test]
+fn at_most_once_run_reaches_a_worker_that_keeps_reopening_and_is_not_lost_when_that_leaves() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
+        cluster.enqueue(&["--queue", "q", "--delivery", "at-most-once"]).await?;
+        eventually("the run is offered", EVENT_TIMEOUT, async || {
+            let answer = worker
+                .send(node, &json!({"slots": 1 + worker.seq.get()}))
+                .await?
+                .json()?;
+            ensure!(answer["start"][0]["run"] == "1:1", "{answer}");
+            Ok(())
+        })
+        .await?;
+        worker.send(node, &json!({"leave": true})).await?.json()?;
+        ensure!(Poller::new("w").take(node).await?["run"] == "1:1");
+        Ok(())
+    });
+}
+
+#[test]
+fn poll_with_many_values_and_half_a_character_is_accepted() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let mut body = Poller::new("w").identity;
+        let end = |task| json!({"attempt": format!("{task}:1@5.0"), "outcome": "finished", "result": vec![1; 8000], "output": "HALF"});
+        (body["seq"], body["ended"]) = (1.into(), (1..40).map(end).collect());
+        let body = body.to_string().replace("HALF", "\\ud83d");
+        cluster.nodes[0]
+            .http(("POST", "/v1/poll"), &[], &body)
+            .await?
+            .json()
+            .map(drop)
+    });
+}
+
+#[test]
 fn output_of_a_running_attempt_is_fetched_for_its_reader() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
@@ -202,8 +237,8 @@ fn wrong_polls_are_refused_with_their_field() {
             (json!({"worker": ""}), 422, "worker"),
             (json!({"queues": []}), 422, "queues"),
             (json!({"queues": ["@any"]}), 422, "reserved"),
-            (json!({"slots": 1001}), 422, "slots"),
-            (json!({"slot": 1}), 400, "did you mean"),
+            (json!({"slots": 10_001}), 422, "slots"),
+            (json!({"slot": 1}), 422, "slots"),
             (json!({"running": [{"attempt": "1:1"}]}), 422, "running[0].attempt"),
             (json!({"running": [held, held]}), 422, "once"),
             (json!({"running": [held], "leave": true}), 422, "leave"),

@@ -175,7 +175,7 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
                 { "type": "array", "items": { "type": "string" } },
             ] },
         }),
-        BodyKind::Fields => {
+        BodyKind::Fields | BodyKind::Unparsed => {
             let properties = route
                 .fields
                 .fields

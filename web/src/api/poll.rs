@@ -1,7 +1,7 @@
 //! The route of workers. `docs/http-workers.md` has its rules.
 
 use super::answer::json_response;
-use super::route::{HandlerResult, ParsedRequest, Route, route};
+use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
 use crate::problem::Problem;
 use axum::body::Bytes;
 use sched_core::ids::{AttemptToken, RunId};
@@ -19,14 +19,17 @@ use sched_proto::convert::worker::{
 use sched_proto::v1::FailureKind;
 use sched_proto::worker as pb;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+use serde_json::value::RawValue;
 use std::collections::{BTreeMap, HashMap};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(POST "/poll" [Poll] poll(query: PollQuery, body: Poll) => PollAnswer,
-        "Reports all that a worker holds, and waits for attempts to start or stop"),
+        route!(POST "/poll" [Poll] poll(query: PollQuery) => PollAnswer,
+        "Reports all that a worker holds, and waits for attempts to start or stop")
+        .body::<Poll>()
+        .with_body_kind(BodyKind::Unparsed),
     ]
 }
 
@@ -37,6 +40,7 @@ struct PollQuery {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Poll {
     /// Name of the worker; unique among the connected ones
     worker: String,
@@ -47,24 +51,17 @@ struct Poll {
     /// Queues that it serves
     queues: Vec<String>,
     /// Attempts at once; 0 drains the worker
-    #[schemars(range(max = 1000))]
     slots: u32,
     /// Attempts that it takes beyond its slots
-    #[serde(default)]
-    #[schemars(range(max = 1000))]
-    prefetch: u32,
+    prefetch: Option<u32>,
     /// Labels for placement
-    #[serde(default)]
-    labels: HashMap<String, String>,
+    labels: Option<HashMap<String, String>>,
     /// Attempts that run or are prefetched
-    #[serde(default)]
-    running: Vec<RunningAttempt>,
+    running: Option<Vec<RunningAttempt>>,
     /// Attempts whose end is not recorded yet
-    #[serde(default)]
-    ended: Vec<EndedAttempt>,
+    ended: Option<Vec<EndedAttempt>>,
     /// Close the session; the worker holds nothing
-    #[serde(default)]
-    leave: bool,
+    leave: Option<bool>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -75,9 +72,9 @@ struct RunningAttempt {
     /// Percent done.
     progress: Option<u32>,
     /// Progress in words.
-    message: Option<String>,
+    message: Option<Text>,
     /// End of its output, if `send_output` asks for it.
-    output: Option<String>,
+    output: Option<Text>,
     /// Bytes of output so far.
     output_size: Option<u64>,
 }
@@ -89,9 +86,10 @@ struct EndedAttempt {
     attempt: AttemptName,
     outcome: Outcome,
     /// Explanation for people.
-    reason: Option<String>,
+    reason: Option<Text>,
     /// At most 16 KiB.
-    result: Option<Value>,
+    #[schemars(with = "Option<Value>")]
+    result: Option<Box<RawValue>>,
     /// With `failed`: whether the run gets its next try; true by default.
     retry: Option<bool>,
     /// With `snoozed`: the time until it starts again.
@@ -101,7 +99,7 @@ struct EndedAttempt {
     /// Milliseconds since 1970; by default now.
     ended_at_ms: Option<i64>,
     /// End of its output; 16 KiB are kept.
-    output: Option<String>,
+    output: Option<Text>,
     /// Bytes of all its output.
     output_size: Option<u64>,
 }
@@ -114,6 +112,17 @@ enum Outcome {
     Snoozed,
     Stopped,
     Refused,
+}
+
+// A text that was cut within a surrogate pair must not cost a worker all its reports.
+#[derive(Default, JsonSchema)]
+struct Text(String);
+
+impl<'de> Deserialize<'de> for Text {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = serde_bytes::ByteBuf::deserialize(deserializer)?;
+        Ok(Self(String::from_utf8_lossy(&bytes).into_owned()))
+    }
 }
 
 /// Run and token, as `42:3@1057.0`.
@@ -173,7 +182,8 @@ struct AttemptToStart {
     name: Option<String>,
     queue: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    payload: Option<Value>,
+    #[schemars(with = "Option<Value>")]
+    payload: Option<Box<RawValue>>,
     /// A payload that is not JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
@@ -210,10 +220,10 @@ struct AttemptToStart {
     traceparent: Option<String>,
 }
 
-async fn poll(input: &ParsedRequest, query: PollQuery, body: Poll) -> HandlerResult {
+async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
     let request = pb::PollRequest {
         wait_ms: query.wait.map(|wait| wait.ms),
-        ..body.into_message(input.now)?
+        ..input.take_body::<Poll>().await?.into_message(input.now)?
     };
     let answer = PollAnswer::from_message(input.call_grpc(request).await?);
     let answer = answer.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
@@ -227,27 +237,27 @@ impl Poll {
             .filter(|_| self.instance.len() == 32);
         let journal = journal.ok_or_else(|| Rejection::invalid("instance", "expected 32 random hexadecimal digits"))?;
         let (journal_high, journal_low) = journal_id_to_wire(journal);
-        let draining = self.slots == 0;
+        let (draining, running) = (self.slots == 0, self.running.unwrap_or_default());
         let hello = pb::Hello {
             protocol_version: PROTOCOL_VERSION,
             worker: self.worker,
             journal_high,
             journal_low,
             slots: self.slots.max(1),
-            prefetch: self.prefetch,
-            labels: self.labels,
+            prefetch: self.prefetch.unwrap_or_default(),
+            labels: self.labels.unwrap_or_default(),
             queues: self.queues,
-            held: self.running.iter().map(|running| running.attempt.0).collect(),
+            held: running.iter().map(|running| running.attempt.0).collect(),
             draining,
             ..pb::Hello::default()
         };
         let mut request = pb::PollRequest {
             hello: Some(hello),
             seq: self.seq,
-            leave: self.leave,
+            leave: self.leave.unwrap_or_default(),
             ..pb::PollRequest::default()
         };
-        for running in self.running {
+        for running in running {
             request
                 .outputs
                 .extend(output_tail(running.attempt, running.output, running.output_size));
@@ -255,11 +265,11 @@ impl Poll {
                 request.progress.push(pb::Progress {
                     attempt: Some(running.attempt.0),
                     percent: running.progress,
-                    message: running.message.unwrap_or_default(),
+                    message: running.message.unwrap_or_default().0,
                 });
             }
         }
-        for (index, ended) in self.ended.into_iter().enumerate() {
+        for (index, ended) in self.ended.into_iter().flatten().enumerate() {
             if ended.delay.is_some() != (ended.outcome == Outcome::Snoozed) {
                 let problem = "expected a duration such as \"30s\" with the outcome snoozed, and none with others";
                 return Err(Rejection::invalid(format!("ended[{index}].delay"), problem));
@@ -274,7 +284,8 @@ impl EndedAttempt {
     fn add_to(self, request: &mut pb::PollRequest, is_draining: bool, now: Timestamp) {
         let (attempt, reason) = (
             Some(self.attempt.0),
-            self.reason.unwrap_or_else(|| "its worker gave no reason".to_owned()),
+            self.reason
+                .map_or_else(|| "its worker gave no reason".to_owned(), |text| text.0),
         );
         let verdict = match self.outcome {
             Outcome::Refused => return request.nacks.push(pb::Nack { attempt, reason }),
@@ -305,8 +316,8 @@ impl EndedAttempt {
     }
 }
 
-fn output_tail(attempt: AttemptName, output: Option<String>, size: Option<u64>) -> Option<pb::OutputTail> {
-    let output = Bytes::from(output?);
+fn output_tail(attempt: AttemptName, output: Option<Text>, size: Option<u64>) -> Option<pb::OutputTail> {
+    let output = Bytes::from(output?.0);
     Some(pb::OutputTail {
         attempt: Some(attempt.0),
         size: size.unwrap_or(output.len() as u64),
@@ -342,7 +353,7 @@ impl AttemptToStart {
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);
         };
-        let payload: Option<Value> = serde_json::from_slice(&action.payload).ok();
+        let payload: Option<Box<RawValue>> = serde_json::from_slice(&action.payload).ok();
         let is_binary = payload.is_none() && !action.payload.is_empty();
         let timeouts = (job.delivery == DeliveryGuarantee::AtLeastOnce).then(|| stop_and_kill_timeouts(job.lease));
         Ok(Self {

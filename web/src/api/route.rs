@@ -34,6 +34,8 @@ use tonic::Streaming;
 const PARSED_VALUE_BYTES_MAX: usize = 320;
 /// Largest body in JSON that is parsed in place. That takes less time than to wake a thread.
 const INLINE_PARSE_BYTES_MAX: usize = 4096;
+/// The same for a body that goes straight into a struct, which is much faster.
+const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
 /// Result of a handler.
 pub(super) type HandlerResult = Result<Response, Problem>;
 /// Answers a request whose parameters and body were read.
@@ -74,7 +76,7 @@ pub(super) struct Route {
     pub(super) calls: &'static [Call],
     pub(super) summary: &'static str,
     pub(super) query: Schema,
-    /// Fields of the body, if that is [`BodyKind::Fields`].
+    /// Fields of the body, if it has a request struct.
     pub(super) fields: Schema,
     pub(super) body: BodyKind,
     /// Whether it compares the generation with `If-Match`.
@@ -89,6 +91,8 @@ pub(super) enum BodyKind {
     Nothing,
     /// A JSON object with the fields of a request struct.
     Fields,
+    /// The same, for a handler that parses it into a struct of bounded size. It needs none of the memory that requests compete for.
+    Unparsed,
     /// One task document.
     Task,
     /// A list of task documents.
@@ -259,6 +263,7 @@ impl Route {
             query,
             fields: Map::new(),
             documents: Mutex::default(),
+            unparsed: Mutex::default(),
             key: key.unwrap_or(IdempotencyKey::Given(String::new())),
             condition,
             principal: access.principal,
@@ -266,7 +271,9 @@ impl Route {
             parts,
             memory: None,
         };
-        if !(matches!(self.body, BodyKind::Nothing) && body.is_end_stream()) {
+        if matches!(self.body, BodyKind::Unparsed) {
+            input.unparsed = read_body(&input.parts, body).await?.into();
+        } else if !(matches!(self.body, BodyKind::Nothing) && body.is_end_stream()) {
             let bytes = read_body(&input.parts, body).await?;
             let is_quick = bytes.len() <= INLINE_PARSE_BYTES_MAX && is_json(content_type(&input.parts));
             let memory = estimate_body_memory(&bytes, is_json(content_type(&input.parts)))?;
@@ -337,11 +344,23 @@ fn content_type_error(kind: &str, expected: &str) -> Problem {
     Problem::malformed("Content-Type", problem).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
 }
 
-fn parse_json(parts: &Parts, bytes: &[u8]) -> Result<Value, Problem> {
-    let kind = content_type(parts);
-    if !is_json(kind) {
-        return Err(content_type_error(kind, "application/json"));
+fn check_json_type(parts: &Parts) -> Result<(), Problem> {
+    match content_type(parts) {
+        kind if is_json(kind) => Ok(()),
+        kind => Err(content_type_error(kind, "application/json")),
     }
+}
+
+fn parse_problem(error: sched_document::ParseError) -> Problem {
+    if error.is_malformed {
+        return Problem::malformed("body", format!("is not JSON: {}", error.problem));
+    }
+    let field = if error.field.is_empty() { "body" } else { &error.field };
+    Rejection::invalid(field, error.problem).into()
+}
+
+fn parse_json(parts: &Parts, bytes: &[u8]) -> Result<Value, Problem> {
+    check_json_type(parts)?;
     serde_json::from_slice(bytes).map_err(|error| Problem::malformed("body", format!("is not JSON: {error}")))
 }
 
@@ -349,13 +368,7 @@ fn parse_json(parts: &Parts, bytes: &[u8]) -> Result<Value, Problem> {
 fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
     let kind = content_type(parts);
     if is_json(kind) {
-        return sched_document::parse(bytes).map_err(|error| match error.is_malformed {
-            true => Problem::malformed("body", format!("is not JSON: {}", error.problem)),
-            false => {
-                let field = if error.field.is_empty() { "body" } else { &error.field };
-                Rejection::invalid(field, error.problem).into()
-            }
-        });
+        return sched_document::parse(bytes).map_err(parse_problem);
     }
     if !["application/yaml", "application/x-yaml", "text/yaml"].contains(&kind) {
         return Err(content_type_error(kind, "application/json or application/yaml"));
@@ -430,6 +443,7 @@ pub(super) struct ParsedRequest {
     /// The body, if it is a JSON object.
     pub(super) fields: Map<String, Value>,
     documents: Mutex<Vec<Document>>,
+    unparsed: Mutex<Bytes>,
     /// Only for changes.
     pub(super) key: IdempotencyKey,
     pub(super) condition: Precondition,
@@ -454,6 +468,7 @@ impl ParsedRequest {
         };
         match self.route.body {
             BodyKind::Nothing if is_empty => {}
+            BodyKind::Unparsed => {}
             BodyKind::Nothing => return Err(Problem::malformed("body", "this request has no body")),
             // A request without fields needs no body.
             BodyKind::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
@@ -472,6 +487,17 @@ impl ParsedRequest {
 
     pub(super) fn body<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         self.route.fields.deserialize(&self.fields)
+    }
+
+    /// Parses a body of the kind [`BodyKind::Unparsed`].
+    pub(super) async fn take_body<T: DeserializeOwned + Send + 'static>(&self) -> Result<T, Problem> {
+        check_json_type(&self.parts)?;
+        let bytes = std::mem::take(&mut *self.unparsed.lock());
+        let parsed = match bytes.len() <= INLINE_STRUCT_BYTES_MAX {
+            true => sched_document::from_json(&bytes),
+            false => self.offload(move || sched_document::from_json(&bytes)).await?,
+        };
+        parsed.map_err(parse_problem)
     }
 
     pub(super) fn take_documents(&self) -> Vec<Document> {

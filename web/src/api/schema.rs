@@ -88,9 +88,6 @@ impl Schema {
             let mut path = error.path().iter();
             let name = path.next().map(ToString::to_string).unwrap_or_default();
             match (values.get(&name).zip(self.fields.get(&name)), path.next()) {
-                (Some((_, field)), Some(_)) if field["items"].get("properties").is_some() => {
-                    Rejection::invalid(error.path().to_string(), error.inner().to_string()).into()
-                }
                 (Some((value, field)), Some(Segment::Seq { index })) => {
                     wrong_value_error(&name, &value[index], &field["items"])
                 }
@@ -177,7 +174,6 @@ fn describe_accepted_values(field: &Value) -> String {
         Some("integer") if field["maximum"] == u64::MAX => "a whole number, for example 10".to_owned(),
         Some("integer") => format!("a whole number up to {}", field["maximum"]),
         Some("array") => format!("a list, each item {}", describe_accepted_values(&field["items"])),
-        Some("object") if field.get("properties").is_some() => "an object".to_owned(),
         Some("object") => "names with texts, for example {\"size\": \"large\"}".to_owned(),
         _ => "a text".to_owned(),
     }

@@ -27,8 +27,8 @@ use tonic::Status;
 
 /// Longest wait of a worker that holds attempts. Its contact counts from the sending of a poll, so it is up to two waits old.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Size of the starts in one answer. The next poll gets the others.
-const START_BYTES_MAX: usize = 1024 * 1024;
+/// Size of the starts in one answer, which must pass a slow link in time. The next poll gets the others.
+const START_BYTES_MAX: usize = 256 * 1024;
 
 /// A checked poll.
 pub(super) struct Poll {
@@ -182,8 +182,9 @@ impl PolledConnection {
             };
         self.receive_queued(&poll);
         let message = self.accept(&mut poll);
-        self.worker.handle_message(&self.shared, &self.term, message).await;
+        self.send(message).await;
         if poll.request.leave {
+            self.leave(poll).await?;
             return Ok(PollReply::default());
         }
         let mut is_urgent = false;
@@ -200,15 +201,38 @@ impl PolledConnection {
                 self.term.registry.urgent_beat.notify_one();
             }
             tokio::select! {
-                Some(Ok(message)) = self.messages.recv() => self.receive(message, &poll),
+                received = self.receive_next(&poll) => received?,
                 () = sleep_until(until), if !is_due => {}
-                () = self.worker.link.wait_closed() => {}
             }
         }
-        Err(status::failure(
-            FailureKind::OutcomeUnknown,
-            "the leader has changed, or the session has expired; poll again",
-        ))
+        Err(closed_error())
+    }
+
+    /// Closes the session. First refuses the attempts that never arrived, because a granted one would be LOST.
+    async fn leave(&mut self, mut poll: Poll) -> Result<(), Status> {
+        poll.ended.extend(self.offered.keys());
+        let refuse = |key| pb::Nack {
+            attempt: Some(to_wire(key)),
+            reason: "it has left".to_owned(),
+        };
+        self.send(FromWorker {
+            nacks: poll.ended.iter().map(refuse).collect(),
+            ..FromWorker::default()
+        })
+        .await;
+        while self.recorded != poll.ended {
+            self.receive_next(&poll).await?;
+        }
+        let goodbye = Some(pb::Goodbye {
+            empty: true,
+            ..pb::Goodbye::default()
+        });
+        self.send(FromWorker {
+            goodbye,
+            ..FromWorker::default()
+        })
+        .await;
+        Ok(())
     }
 
     /// Notes what the worker holds, and returns the poll as a message of a stream.
@@ -231,8 +255,8 @@ impl PolledConnection {
         self.stopping
             .retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
         self.recorded.retain(|key| poll.ended.contains(key));
-        let tails = poll.request.outputs.iter();
-        let tails: BTreeMap<_, _> = tails.flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
+        let tails = std::mem::take(&mut poll.request.outputs);
+        let tails: BTreeMap<_, _> = tails.iter().flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
         for (key, tail) in &tails {
             self.readers.deliver(*key, tail, poll.ended.contains(key));
         }
@@ -251,13 +275,21 @@ impl PolledConnection {
             completed,
             nacks: std::mem::take(&mut poll.request.nacks),
             progress: std::mem::take(&mut poll.request.progress),
-            goodbye: poll.request.leave.then(|| pb::Goodbye {
-                empty: true,
-                ..pb::Goodbye::default()
-            }),
             heartbeat: Some(pb::Heartbeat { seq: poll.seq() }),
             ..FromWorker::default()
         }
+    }
+
+    async fn send(&self, message: FromWorker) {
+        self.worker.handle_message(&self.shared, &self.term, message).await;
+    }
+
+    async fn receive_next(&mut self, poll: &Poll) -> Result<(), Status> {
+        tokio::select! {
+            Some(Ok(message)) = self.messages.recv() => self.receive(message, poll),
+            () = self.worker.link.wait_closed() => return Err(closed_error()),
+        }
+        Ok(())
     }
 
     fn receive_queued(&mut self, poll: &Poll) {
@@ -293,6 +325,8 @@ impl PolledConnection {
     async fn find_starts(&mut self) -> Vec<pb::Run> {
         let (mut start, mut bytes, mut message) = (Vec::new(), 0, FromWorker::default());
         let view = self.shared.replica.shared_view();
+        // A poll that creates a session may be a late one of a worker that has left. A grant would make the run LOST.
+        let may_grant = !self.is_new || self.worker.bound != self.worker.session.0;
         self.offered.retain(|key @ (token, run), offer| {
             let run = state::read_run(&view, *run).or_stop();
             let Some(run) =
@@ -303,8 +337,7 @@ impl PolledConnection {
             if run.stopping.is_some() || self.stopping.contains_key(key) {
                 self.stopping.entry(*key).or_default();
             } else if matches!(run.state, RunState::Assigned { .. }) {
-                // The first poll may be a late one of a worker that has left. A grant would make the run LOST.
-                message.grant_requests.extend((!self.is_new).then(|| to_wire(key)));
+                message.grant_requests.extend(may_grant.then(|| to_wire(key)));
             } else if bytes < START_BYTES_MAX {
                 bytes += offer.encoded_len();
                 start.push(offer.clone());
@@ -312,7 +345,7 @@ impl PolledConnection {
             true
         });
         drop(view);
-        self.worker.handle_message(&self.shared, &self.term, message).await;
+        self.send(message).await;
         start
     }
 
@@ -326,6 +359,13 @@ impl PolledConnection {
             send_output: self.readers.announce().iter().map(to_wire).collect(),
         }
     }
+}
+
+fn closed_error() -> Status {
+    status::failure(
+        FailureKind::OutcomeUnknown,
+        "the leader has changed, or the session has expired; poll again",
+    )
 }
 
 /// Returns the report for an attempt that its worker has stopped listing. It has no effect on an attempt that is recorded.
