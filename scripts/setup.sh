@@ -12,7 +12,7 @@
 #   scripts/setup.sh sbom    cargo-cyclonedx for releases, compiled into .tools/
 #   scripts/setup.sh typescript   builds the TypeScript client and its example; `lint` and `test` include it
 #   scripts/setup.sh book    mdbook for `make book`, compiled into .tools/
-#   scripts/setup.sh client  the Python client, for `make bench`
+#   scripts/setup.sh client  the libraries for Python and TypeScript, for `make bench`
 #   scripts/setup.sh peers   BullMQ, Graphile Worker, Celery, Procrastinate and their servers, for `make bench-peers`
 #
 # As root, or with sudo without a password, packages are installed with the system's package manager. Otherwise libclang comes from PyPI
@@ -384,7 +384,7 @@ for part in "${@:-build}"; do
         sbom) sbom ;;
         typescript) typescript ;;
         book) book ;;
-        client) venv; python_client ;;
+        client) venv; python_client; typescript ;;
         peers) peers ;;
         *) die "unknown part '$part': expected build, lint, test, prove, package, sbom, typescript, book, client or peers" ;;
     esac
