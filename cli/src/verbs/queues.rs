@@ -4,6 +4,7 @@ use super::{CommandContext, fetch_list};
 use crate::args::Paging;
 use crate::args::queues::{QueuesArgs, QueuesVerb};
 use crate::error::CliError;
+use crate::output;
 use crate::table::Table;
 use crate::view::or_dash;
 use crate::view::time::{format_duration, now};
@@ -23,6 +24,9 @@ pub(super) async fn run_queues_command(cluster: &CommandContext, args: QueuesArg
         retry,
     };
     let jobs = cluster.client.call(request).await?.jobs;
+    if jobs == 0 {
+        output::print_hint("no failed jobs in a queue of this name; `schedcli queues` lists all");
+    }
     cluster.print(&SettledQueueView { jobs }, |_| format!("{jobs} {done}\n"))
 }
 

@@ -265,7 +265,9 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
             ));
         }
         if chunk.tail_only && expected.is_none() && !chunk.data.is_empty() {
-            output::print_message("schedcli: the worker's file is gone or out of reach; this is the end of the output");
+            output::print_message(
+                "schedcli: this is the end of the output; its worker has no more, or is out of reach",
+            );
         }
         if chunk.tail_only && expected.is_none() && chunk.data.is_empty() {
             output::print_hint("no output");

@@ -56,7 +56,7 @@ pub(crate) fn format_run_table(runs: &[RunView], is_of_one_task: bool) -> String
         let started = started.map(|started| time::format_omitting_same_date(started, run.scheduled_at, &run.time_zone));
         let mut cells = vec![
             run.run.clone(),
-            or_dash(run.name.as_deref()),
+            or_dash(run.name.as_ref().or(run.job_title.as_ref())),
             format_run_state(run),
             time::format_instant_without_weekday(run.scheduled_at, &run.time_zone),
             or_dash(started.as_deref()),

@@ -75,6 +75,9 @@ pub struct RunView {
     pub run: String,
     pub task: u64,
     pub name: Option<String>,
+    /// Queue and function of a job, as in `shop/send_invoice`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job_title: Option<String>,
     pub state: State<v1::RunState>,
     /// Why a pending run does not run: `ready`, `delayed`, `deferred`, `blocked`, `paused`, `absent` or `needing`.
     pub pending: Option<String>,
@@ -166,7 +169,7 @@ impl RunView {
         let v1::Run {
             id,
             task_name,
-            job_title: _,
+            job_title,
             state: _,
             pending: _,
             delayed_until_unix_ms,
@@ -243,6 +246,7 @@ impl RunView {
             priority,
             params: params.into_iter().map(|param| (param.key, param.value)).collect(),
             name: task_name,
+            job_title,
             worker: Some(worker).filter(|worker| !worker.is_empty()),
             reason,
             queue,

@@ -112,7 +112,16 @@ fn only_failures_use_tries_and_giving_up_ends_them() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
         cluster
-            .enqueue(&["--queue", "q", "--tries", "9", "--retry-delay", "10ms"])
+            .enqueue(&[
+                "--queue",
+                "q",
+                "--label",
+                "job=add",
+                "--tries",
+                "9",
+                "--retry-delay",
+                "10ms",
+            ])
             .await?;
         for (end, try_number) in [
             (json!({"outcome": "refused"}), 1),
@@ -131,6 +140,7 @@ fn only_failures_use_tries_and_giving_up_ends_them() {
         }
         let run = cluster.json(&["get", "1:1"]).await?;
         ensure!(run["state"] == "FAILED" && run["reason"] == "no such order", "{run}");
+        ensure!(cluster.cli_ok(&["runs", "-o", "table"]).await?.contains("q/add"));
         ensure!(cluster.cli_ok(&["logs", "1:1"]).await?.contains("last words"));
         Ok(())
     });
