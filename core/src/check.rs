@@ -589,7 +589,7 @@ fn names_belong_to_one_task(state: &State, findings: &mut Vec<String>) {
         let terminated = state.statuses.get(id).is_some_and(|s| s.state == TaskState::Terminated);
         if let Some(name) = task.spec.name.as_deref().filter(|_| !terminated) {
             let key = Key::Name(&task.spec.namespace, name);
-            if task.spec.policy.get("if_exists").is_some() {
+            if task.spec.is_unique() {
                 optional.insert(key.encode());
             } else if !expected.insert(key.encode()) {
                 findings.push(format!("name {name:?} belongs to two tasks, one of them {id}"));

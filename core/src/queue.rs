@@ -4,7 +4,7 @@ use crate::ids::TaskId;
 use crate::run::{Run, RunState};
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
 use crate::tables::Key;
-use crate::task::{ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::task::{OccurrenceOutcome, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 
 /// The label with the name of a job's function.
 pub const JOB_LABEL: &str = "job";
@@ -58,9 +58,12 @@ impl TaskStatus {
 
     /// Returns the counter that includes a job while it has no live run.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
+        let is_cancelled = self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Cancelled);
         let column = match self.state {
             TaskState::Spooled | TaskState::Queued => QueueColumn::Scheduled,
-            TaskState::Failed if self.recent.failing_since.is_some() && self.lost.is_empty() => QueueColumn::Failed,
+            TaskState::Failed if self.recent.failing_since.is_some() && self.lost.is_empty() && !is_cancelled => {
+                QueueColumn::Failed
+            }
             _ => return None,
         };
         Some((Key::Queue(&self.namespace, self.job_queue()?), column))
@@ -68,6 +71,11 @@ impl TaskStatus {
 }
 
 impl TaskSpec {
+    /// Whether it has the policy `if_exists`.
+    pub fn is_unique(&self) -> bool {
+        self.policy.get("if_exists").is_some()
+    }
+
     /// Returns what stands for the name of a job: its queue and its function, as in `shop/send_invoice`.
     pub fn job_title(&self) -> Option<String> {
         let queue = self.action.queue.as_deref().filter(|name| is_application_queue(name))?;

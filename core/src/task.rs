@@ -399,6 +399,8 @@ pub struct TaskStatus {
     pub is_named: bool,
     /// Whether the definition declares parameters. Only then does a new run read it, for their defaults.
     pub has_params: bool,
+    /// Of a unique task: the number of its newest dequeue in the spool. No call joins the task while that is there.
+    pub spooled_dequeue: Option<u64>,
     /// Ledger lines ever written; the newest [`crate::limits::LEDGER_LINES_MAX`] are kept.
     pub ledger_lines: u64,
     /// When it entered an ended state; for retention.

@@ -15,7 +15,7 @@ use sched_core::tables::{
     read_record,
 };
 use sched_core::task::{Task, TaskStatus};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
@@ -225,6 +225,13 @@ pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, St
     let pairs = view.scan(Table::Sessions, &from, &to, DRAINED_WORKERS_MAX)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Sessions, key, Kind::Drained, value);
     pairs.iter().map(decode).collect()
+}
+
+pub(crate) fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {
+    Ok(drained_workers(view)?
+        .into_iter()
+        .map(|drained| drained.worker)
+        .collect())
 }
 
 /// Returns the runs that a session holds, at most one per slot.

@@ -192,7 +192,7 @@ async fn find_tasks_to_prune_in_namespace(
 
 /// Whether a task has the policy `if_exists`, which no file can create.
 pub(super) fn is_unique(task: &v1::Task) -> bool {
-    sched_document::view::decode_task_spec(task).is_some_and(|spec| spec.policy.get("if_exists").is_some())
+    sched_document::view::decode_task_spec(task).is_some_and(|spec| spec.is_unique())
 }
 
 /// Reads the file, or standard input for `-`.

@@ -71,7 +71,7 @@ pub(super) fn complete<V: View>(
         }
         Verdict::Snooze { delay_ms, reason } => {
             // These are statuses of HTTP. `Retry-After` concerns all requests, but other snoozes only their run.
-            if matches!(result.exit_code, Some(429 | 503)) {
+            if matches!(result.exit_code, Some(429 | 503)) && *delay_ms <= status.policy.tries.snooze_ms_max {
                 ctx.hold_group(&old, *delay_ms)?;
             }
             snooze(ctx, &mut status, &old, new, token, (*delay_ms, truncate_reason(reason)))?;

@@ -40,6 +40,8 @@ pub(super) fn settle<V: View>(
 
 fn settle_job<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, retries: bool) -> Result<(), HandlerError> {
     let old = ctx.status(id)?;
+    // Old arguments must not undo the work of a later call.
+    let retries = retries && !ctx.is_superseded(id, &old)?;
     match retries.then(|| retry(ctx, RunId::new(id, old.recent.health_run))) {
         // The run was deleted, so the job can only be dismissed. A refusal has changed nothing.
         None | Some(Err(HandlerError::Reject(_))) => {}

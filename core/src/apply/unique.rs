@@ -5,7 +5,7 @@
 //!
 //! A unique task never takes the name of another kind of task, which would let a file run its migration again.
 
-use super::ctx::{ApplyContext, HandlerError};
+use super::ctx::{ApplyContext, HandlerError, wrong_task_state};
 use super::move_task::reschedule;
 use super::submit::task_reply;
 use super::update::update;
@@ -16,7 +16,7 @@ use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::{Run, RunState};
 use crate::session::NODE_QUEUE;
 use crate::tables::{Key, View};
-use crate::task::{IfExists, NextRun, Policy, Task, TaskSpec, TaskState, TaskStatus};
+use crate::task::{IfExists, NextRun, Policy, Task, TaskSpec, TaskState, TaskStatus, with_param_defaults};
 
 fn unique_tasks_key(spec: &TaskSpec) -> Key<'_> {
     Key::UniqueTasks(&spec.namespace, spec.name.as_deref().unwrap_or_default())
@@ -47,11 +47,17 @@ impl<V: View> ApplyContext<'_, V> {
                 let status = self.status(last)?;
                 if status.state != TaskState::Terminated && !self.live_runs(last, &status)?.iter().any(Run::has_started)
                 {
+                    if status.spooled_dequeue.is_some_and(|seq| seq >= self.meta.spool_head) {
+                        let advice =
+                            "its dequeue is in the spool, and would end this call too; start the scheduler first";
+                        return Err(wrong_task_state(last, &status, advice).into());
+                    }
+                    let has_expired = status.bounds.expires.is_some_and(|at| at < self.now());
                     return match rule {
-                        IfExists::Keep => Ok(Some(task_reply(last, spec.name.clone(), &status))),
+                        IfExists::Keep if !has_expired => Ok(Some(task_reply(last, spec.name.clone(), &status))),
                         // Only admins may change these tasks.
-                        IfExists::Replace if status.queue.as_deref() == Some(NODE_QUEUE) => Err(taken(last).into()),
-                        IfExists::Replace => self.replace_waiting_task(last, (spec, policy), first).map(Some),
+                        _ if status.queue.as_deref() == Some(NODE_QUEUE) => Err(taken(last).into()),
+                        _ => self.replace_waiting_task(last, (spec, policy), first).map(Some),
                     };
                 }
             }
@@ -95,17 +101,32 @@ impl<V: View> ApplyContext<'_, V> {
             for number in &old.live {
                 let run = self.listed_run(RunId::new(id, *number))?;
                 let mut new = run.clone();
+                new.params =
+                    with_param_defaults(&spec.params, if run.origin.is_scheduled() { &[] } else { &run.params });
                 (new.scheduled_at, new.state) = match (until, run.state) {
                     (Some(until), _) => (until, RunState::Delayed { until }),
                     (None, RunState::Delayed { .. }) => (self.now(), self.state_for_due_run(&status, &run)?),
                     // It keeps its place, so that frequent calls do not starve it.
-                    (None, _) => continue,
+                    (None, state) => (run.scheduled_at, state),
                 };
                 self.set_run(run.id, Some(&run), Some(&new))?;
             }
         }
         self.set_status(id, Some(&old), Some(&status))?;
         Ok(task_reply(id, spec.name.clone(), &status))
+    }
+
+    /// Whether another task has the name of this unique one by now.
+    pub(super) fn is_superseded(&self, id: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
+        if status.policy.if_exists.is_none() {
+            return Ok(false);
+        }
+        let spec = self.unique_spec(id)?;
+        let holder: Option<TaskId> = self.get(
+            &Key::Name(&spec.namespace, spec.name.as_deref().unwrap_or_default()),
+            Kind::NameEntry,
+        )?;
+        Ok(holder != Some(id))
     }
 
     /// Whether a task is a successor.
@@ -128,6 +149,9 @@ impl<V: View> ApplyContext<'_, V> {
         let Some(status) = self.find_status(other)? else {
             return Ok(());
         };
+        if let Some(name) = spec.name.as_ref().filter(|_| status.state != TaskState::Terminated) {
+            self.put(&Key::Name(&spec.namespace, name), Kind::NameEntry, &other);
+        }
         for run in self.live_runs(other, &status)? {
             if run.state == RunState::Successor {
                 let state = self.state_for_due_run(&status, &run)?;

@@ -92,6 +92,7 @@ impl TaskStatus {
             current: [None; 4],
             outcome_records: 0,
             is_named: spec.name.is_some(),
+            spooled_dequeue: None,
             has_params: !spec.params.is_empty(),
             ledger_lines: 0,
             ended_at: None,

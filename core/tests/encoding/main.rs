@@ -189,6 +189,7 @@ fn status() -> TaskStatus {
         outcome_records: 2,
         is_named: true,
         has_params: true,
+        spooled_dequeue: Some(7),
         failed_kept: 1,
         ledger_lines: 6,
         ended_at: None,

@@ -176,7 +176,7 @@ fn exclude_unique_tasks(
     wanted: &TaskSpec,
     stored: Option<TaskSnapshot>,
 ) -> Result<Option<TaskSnapshot>, Rejection> {
-    let is_unique = wanted.policy.get("if_exists").is_some();
+    let is_unique = wanted.is_unique();
     // It keeps its name only until another task asks for it.
     let has_freed_name =
         |stored: &TaskSnapshot| stored.status.policy.if_exists.is_some() && stored.status.state.is_ended();

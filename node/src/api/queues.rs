@@ -19,7 +19,7 @@ use sched_core::session::Session;
 use sched_core::tables::{Key, Table, View, decode_queue, decode_record};
 use sched_core::{Command, Reply, StorageFault, validate};
 use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue, SettleQueueReply, SettleQueueRequest};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Parts of the ready list, and of the blocked runs, whose first run is read. There is one for each kind of demands or group, and priority.
@@ -90,10 +90,7 @@ fn read_page(
 }
 
 fn available_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
-    let drained: BTreeSet<_> = state::drained_workers(view)?
-        .into_iter()
-        .map(|drained| drained.worker)
-        .collect();
+    let drained = state::drained_worker_names(view)?;
     let is_available =
         |session: &Session| !session.closing && session.silence.is_none() && !drained.contains(&session.worker);
     Ok(state::sessions(view)?

@@ -51,13 +51,6 @@ pub(crate) struct SessionContact {
     pub(crate) ago: Duration,
 }
 
-fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {
-    Ok(state::drained_workers(view)?
-        .into_iter()
-        .map(|drained| drained.worker)
-        .collect())
-}
-
 /// A newly opened session.
 pub(crate) struct SessionParams {
     pub(crate) worker: String,
@@ -214,7 +207,7 @@ impl WorkerRegistry {
         let now = clock.since_boot();
         let mut state = State {
             quorum_at: now,
-            drained: drained_worker_names(view)?,
+            drained: state::drained_worker_names(view)?,
             ..State::default()
         };
         let sessions = state::sessions(view)?;

@@ -5,7 +5,7 @@
 //!
 //! Each slot counts for the [share](crate::shares) of its run's namespace.
 
-use super::{SessionEntry, State, drained_worker_names};
+use super::{SessionEntry, State};
 use crate::shares::{Holder, Place, Shares, Standing};
 use crate::state;
 use parking_lot::MutexGuard;
@@ -345,7 +345,7 @@ impl Slots<'_> {
 
     /// Reads from the tables what missed effects would have said.
     pub(in crate::leader) fn reload(&mut self, view: &impl View) -> Result<(), StorageFault> {
-        self.0.drained = drained_worker_names(view)?;
+        self.0.drained = state::drained_worker_names(view)?;
         let is_drained = |(id, entry): (&SessionId, &SessionEntry)| (*id, self.0.drained.contains(&entry.worker));
         for (id, is_drained) in self.0.sessions.iter().map(is_drained).collect::<Vec<_>>() {
             self.0.update_session(id, |entry| entry.is_drained = is_drained);
