@@ -48,6 +48,11 @@ impl Document {
         self.texts.get(name).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns the size of all its texts, with a separator for each.
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.texts.values().flatten().map(|text| 1 + text.len()).sum()
+    }
+
     /// Returns the content of a field, if it was set as bytes.
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
         self.bytes.get(name).map(Vec::as_slice)

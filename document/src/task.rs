@@ -19,6 +19,9 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
+/// Texts of a document that is read in microseconds.
+const QUICK_BYTES_MAX: usize = 4096;
+
 /// Context for reading documents.
 pub struct Context<'a> {
     /// Time zone data.
@@ -111,6 +114,17 @@ impl Document {
             request_id: self.text(name::REQUEST_ID).map(str::to_owned),
             starts_when_accepted: self.has(name::SCHEDULE_RRULE) && !self.has(name::SCHEDULE_DTSTART),
         })
+    }
+
+    /// Whether it is a small job of a queue, for which [`to_task`](Self::to_task) takes less time than to wake another thread.
+    pub fn is_quick_to_read(&self) -> bool {
+        let slow = [
+            name::SCHEDULE_CRON,
+            name::SCHEDULE_RRULE,
+            name::SCHEDULE_TZ,
+            name::PARAMS,
+        ];
+        self.has(name::ACTION_QUEUE) && !slow.iter().any(|name| self.has(name)) && self.text_bytes() <= QUICK_BYTES_MAX
     }
 
     /// Returns the policies that it asks for.

@@ -100,9 +100,14 @@ pub(super) fn routes() -> Vec<Route> {
 /// Checks a document of a request.
 async fn check_document(input: &ParsedRequest, document: Document) -> Result<Result<Task, Rejection>, Problem> {
     let (zones, now, namespace) = (input.node.time_zones(), input.now, input.namespace().to_owned());
-    input
-        .offload(move || document.to_task(&Context::for_network_document(&*zones, now, &namespace)))
-        .await
+    let is_quick = document.is_quick_to_read();
+    let check = move || document.to_task(&Context::for_network_document(&*zones, now, &namespace));
+    if !is_quick {
+        return input.offload(check).await;
+    }
+    // A batch lets other requests go between its documents.
+    tokio::task::coop::consume_budget().await;
+    Ok(check())
 }
 
 /// Checks the only document of a request.
@@ -161,7 +166,7 @@ impl SubmitQuery {
     fn apply_to(&self, tasks: &mut [Task]) -> Result<(), Rejection> {
         let policy = PolicySpec::parse(self.if_exists.iter().map(|rule| ("if_exists", rule)))?;
         for Task { spec, .. } in tasks {
-            if spec.name.is_some() && spec.policy.get("if_exists").is_none() {
+            if spec.name.is_some() && !spec.is_unique() {
                 spec.policy.merge(&policy);
             }
         }

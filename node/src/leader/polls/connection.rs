@@ -118,6 +118,8 @@ pub(super) struct PolledConnection {
     messages: mpsc::Receiver<Result<ToWorker, Status>>,
     /// No poll was answered yet.
     is_new: bool,
+    /// The last answer has freed a slot. The next poll is confirmed at once, so that a start need not wait for that.
+    expects_start: bool,
     /// Newest poll that a quorum has confirmed.
     confirmed_seq: Option<u64>,
     /// Assigned attempts that the worker has not listed.
@@ -157,6 +159,7 @@ impl PolledConnection {
             hello: poll.hello.clone(),
             messages,
             is_new: true,
+            expects_start: false,
             confirmed_seq: None,
             offered: BTreeMap::new(),
             running: poll.running.clone(),
@@ -196,7 +199,8 @@ impl PolledConnection {
                 if is_due || !start.is_empty() || self.has_news() {
                     return Ok(self.build_reply(start));
                 }
-            } else if !is_urgent && (is_due || !self.offered.is_empty() || !poll.ended.is_empty()) {
+            } else if !is_urgent && (is_due || self.expects_start || !self.offered.is_empty() || !poll.ended.is_empty())
+            {
                 is_urgent = true;
                 self.term.registry.urgent_beat.notify_one();
             }
@@ -351,6 +355,7 @@ impl PolledConnection {
 
     fn build_reply(&mut self, start: Vec<pb::Run>) -> PollReply {
         self.is_new = false;
+        self.expects_start = !self.recorded.is_empty();
         self.stopping.values_mut().for_each(|is_told| *is_told = true);
         PollReply {
             start,
