@@ -342,8 +342,9 @@ fn periodic_jobs_change_once_all_workers_have_the_same_version() {
 }
 
 #[test]
-fn book_prints_the_tested_shell_worker() {
-    let read = |path: &str| std::fs::read_to_string(binaries::repository().join(path)).unwrap();
-    let script = read("examples/worker.sh");
-    assert!(script.lines().count() <= 30 && read("docs/http-workers.md").contains(&script));
+fn book_prints_the_tested_shell_worker() -> Result<()> {
+    let read = |path: &str| std::fs::read_to_string(binaries::repository().join(path));
+    let script = read("examples/worker.sh")?;
+    ensure!(script.lines().count() <= 30 && read("docs/http-workers.md")?.contains(&script));
+    Ok(())
 }
