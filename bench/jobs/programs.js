@@ -15,7 +15,8 @@ const systems = {
     const { App } = require(`${BENCH_CHECKOUT}/clients/typescript`);
     const app = new App("t");
     const t = app.job("t", (job, context) => started(job.due ?? context.scheduledAt));
-    return { work: (slots, prefetch) => app.work({ slots, prefetch }), add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
+    const work = (slots, prefetch) => app.work({ slots, prefetch: prefetch || undefined });
+    return { work, add: (job) => t.enqueue(job), addMany: (many) => t.enqueueMany(many) };
   },
   async graphile() {
     const { run, makeWorkerUtils, Logger } = require("graphile-worker");

@@ -1,4 +1,4 @@
-"""Client and worker in Python, as programs.js. A slot is a process."""
+"""Client and worker in Python, as programs.js. A slot is a process, and each system has its default prefetch."""
 
 import atexit
 import os
@@ -39,8 +39,8 @@ if SYSTEM == "python":
     def add_many(calls):
         app.enqueue_many(job.prepare(**call) for call in calls)
 
-    def workers(slots, prefetch):
-        return [f"sched_client worker programs:app --processes {slots} --prefetch {prefetch}"]
+    def workers(slots):
+        return [f"sched_client worker programs:app --processes {slots}"]
 
 elif SYSTEM == "celery":
     from celery import Celery
@@ -52,10 +52,8 @@ elif SYSTEM == "celery":
         for call in calls:
             add(**call)
 
-    def workers(slots, prefetch):
-        # Its default is 4.
-        multiplier = f"--prefetch-multiplier {1 + prefetch // slots}" if prefetch else ""
-        return [f"celery -q -A programs worker -c {slots} {multiplier} --without-gossip --without-mingle --without-heartbeat"]
+    def workers(slots):
+        return [f"celery -q -A programs worker -c {slots} --without-gossip --without-mingle --without-heartbeat"]
 
 else:
     from procrastinate import App, PsycopgConnector
@@ -69,12 +67,12 @@ else:
     def add_many(calls):
         job.batch_defer(*calls)
 
-    def workers(slots, _prefetch):
+    def workers(slots):
         return ["procrastinate --log-level error --app programs.app worker"] * slots
 
 
-def work(slots, prefetch):
-    for worker in [subprocess.Popen([sys.executable, "-m", *line.split()]) for line in workers(slots, prefetch)]:
+def work(slots, _prefetch):
+    for worker in [subprocess.Popen([sys.executable, "-m", *line.split()]) for line in workers(slots)]:
         worker.wait()
 
 

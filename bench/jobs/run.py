@@ -19,9 +19,7 @@ LOADS = {
     "midnight": ("100,000 cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
     "cron": ("20,000 cron tasks for one worker", "last_start_s us", ["bullmq"]),
     "backlog": ("backlog of 10,000, 16 slots", "jobs_s us last_to_first", NODE_PEERS),
-    "backlog_prefetch": ("the same with a prefetch of 200", "jobs_s us", NODE_PEERS),
     "python": ("Python: backlog of 10,000, 4 processes", "jobs_s us", PYTHON_PEERS),
-    "python_prefetch": ("the same with a prefetch of 200", "jobs_s us", PYTHON_PEERS),
     "python_quiet": ("Python: 20 jobs a second", "p50_ms p99_ms", PYTHON_PEERS),
     "quiet": ("20 jobs a second", "p50_ms p99_ms", NODE_PEERS),
     "prefetch": ("backlog, one slot, syncs of 2 ms, prefetch of 100", "jobs_s us", NODE_PEERS),
@@ -34,9 +32,7 @@ LOADS = {
 }
 #: Loads that are others with different numbers.
 VARIANTS = {
-    "backlog_prefetch": "backlog:10000:16:200",
     "python": "backlog:10000:4:0:10",
-    "python_prefetch": "backlog:10000:4:200:10",
     "python_quiet": "steady:20:8:4",
     "quiet": "steady:20:8",
 }

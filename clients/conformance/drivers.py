@@ -92,7 +92,7 @@ class Application:
 
     def _env(self, endpoints: str | None, **settings: Any) -> dict[str, str]:
         name = f"{self.name}-{len(self._processes)}"
-        defaults = {"app": self.name, "folder": str(self.folder), "name": name, "slots": 1, "prefetch": 0, "grace": 60, "periodic": {}}
+        defaults = {"app": self.name, "folder": str(self.folder), "name": name, "slots": 1, "grace": 60, "periodic": {}}
         endpoints = endpoints or self.cluster.endpoints
         return {"SCHED_ENDPOINT": endpoints, "SCHED_TOKEN": self.token, "CONFORMANCE": json.dumps(defaults | settings)}
 

@@ -74,6 +74,19 @@ def test_prefetched_job_starts_neither_after_its_cancel_nor_without_contact(app:
     assert app.events() == ["start a", "stop a"]
 
 
+def test_default_prefetch_grows_with_quick_jobs_and_is_given_back_behind_slow_ones(app: Application, proxy: FaultProxy) -> None:
+    app.client.call("enqueue_many", job="mark", args=[{"tag": "quick"}] * 600)
+    app.client.call("enqueue_many", job="hold", args=[{"tag": "slow"}] * 80)
+    app.start_worker(proxy.address, slots=40)
+    app.wait_for_event("start slow")
+
+    def polls() -> list[tuple[int, int]]:
+        return [(request.body["prefetch"], len(request.body["running"])) for request in proxy.requests if "/poll" in request.path]
+
+    eventually("it holds no more than its slots", lambda: polls()[-2:] == [(0, 40)] * 2)
+    assert any(prefetch for prefetch, _ in polls())
+
+
 def test_sigterm_finishes_running_jobs_and_gives_back_the_others(app: Application, proxy: FaultProxy) -> None:
     worker = app.start_worker(proxy.address, prefetch=1)
     running = app.hold("a")

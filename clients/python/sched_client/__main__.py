@@ -20,7 +20,7 @@ def parse_settings() -> Settings:
     add("target", metavar="MODULE:APP", help="an App, or a function that returns one")
     add("--processes", metavar="N", type=int, help="child processes [default: one for each processor]")
     add("--slots", metavar="N", type=int, help="jobs at once; above --processes, async jobs share processes [default: --processes]")
-    add("--prefetch", metavar="N", type=int, default=0, help="jobs in reserve, for jobs of milliseconds [default: 0]")
+    add("--prefetch", metavar="N", type=int, help="jobs in reserve [default: some, while jobs end quickly]")
     add("--queue", metavar="NAME", action="append", default=[], help="serve only this queue; may be repeated [default: all of the app]")
     add("--name", default=f"{socket.gethostname()}-{os.urandom(3).hex()}", help="unique name [default: the host's, with a random suffix]")
     add("--label", metavar="K=V", action="append", default=[], help="label for the policies require and prefer; may be repeated")

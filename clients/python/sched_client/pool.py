@@ -103,6 +103,8 @@ class Pool:
         self.held: dict[str, Attempt] = {}
         self.contact_at = now()
         """When the last answered request was sent."""
+        self.done_count = 0
+        """Attempts that have started and ended."""
         self._command = [sys.executable, "-m", "sched_client.child", target, worker]
         self._target = target
         self._processes = processes
@@ -153,6 +155,11 @@ class Pool:
         # Its process may have to be killed, so it gets no further jobs.
         attempt.child.is_shared = False
         attempt.child.channel.write(encode_message("stop", attempt.id, None))
+
+    def refuse_beyond(self, prefetch: int) -> None:
+        """Gives back the newest waiting attempts, so that they do not wait behind slow jobs."""
+        for attempt in list(self._waiting)[self._slots - self._running + prefetch :]:
+            self.stop(attempt, "it was prefetched, and the worker is busy")
 
     def enforce_limits(self) -> None:
         instant = now()
@@ -252,6 +259,7 @@ class Pool:
         if attempt.child:
             del attempt.child.attempts[attempt.id]
             self._running -= 1
+            self.done_count += 1
             ended_at = time.time()
             attempt.report.update(started_at_ms=int(1000 * (ended_at - now() + attempt.started_at)), ended_at_ms=int(1000 * ended_at))
             if report["outcome"] != "finished":

@@ -29,6 +29,8 @@ TICK = 0.1
 POLL_TIMEOUT_IDLE, POLL_TIMEOUT_BUSY = 3.5, 2.2
 #: Time in which short jobs can end before the next request, so that it has their results and is not replaced at once.
 LINGER = 0.002
+#: The default prefetch is what the worker has done in this time, rounded down to a step. Each change costs a commit.
+PREFETCH_WINDOW, PREFETCH_STEPS = 0.25, (0, 16, 64, 256)
 #: Results and output in one request. It leaves room below the nodes' 4 MiB, and a slow link can send it in time.
 REPORT_BYTES_MAX = 1024 * 1024
 #: Time to deliver the last results at a shutdown. After the default lease, their runs have moved.
@@ -47,7 +49,7 @@ class Settings:
     name: str
     processes: int
     slots: int
-    prefetch: int
+    prefetch: int | None
     queues: list[str]
     labels: dict[str, str]
     grace: float
@@ -63,6 +65,7 @@ class Worker:
         self._settings = settings
         self._pool = Pool(settings.target, settings.name, settings.processes, settings.slots, self._on_end)
         self._seq = 0
+        self._prefetch = settings.prefetch or 0
         self._send_output: list[str] = []
         self._news: asyncio.Future[None] = asyncio.Future()
         self._idle = asyncio.Event()
@@ -78,6 +81,8 @@ class Worker:
         async with asyncio.TaskGroup() as group:
             children = [group.create_task(self._drain_on_error(self._pool.keep_child())) for _ in range(self._settings.processes)]
             helpers = [group.create_task(self._tick()), group.create_task(self._drain_on_error(self._apply_periodic_jobs()))]
+            if self._settings.prefetch is None:
+                helpers.append(group.create_task(self._adapt_prefetch()))
             await self._drain_on_error(self._serve())
             # Attempts remain only if the cluster has refused the worker, or cannot be reached.
             self._stop_at = now()
@@ -171,7 +176,7 @@ class Worker:
                 running[-1].update(attempt.output_fields())
                 space -= len(to_json(running[-1]))
         self._seq += 1
-        slots, prefetch = (0, 0) if self._is_draining else (self._settings.slots, self._settings.prefetch)
+        slots, prefetch = (0, 0) if self._is_draining else (self._settings.slots, self._prefetch)
         return dict(self._identity, seq=self._seq, slots=slots, prefetch=prefetch, running=running, ended=ended, leave=is_leaving)
 
     def _apply_answer(self, answer: dict[str, Any]) -> None:
@@ -215,6 +220,16 @@ class Worker:
             await asyncio.sleep(TICK)
             self._stop_for_shutdown()
             self._pool.enforce_limits()
+
+    async def _adapt_prefetch(self) -> None:
+        while True:
+            before = self._pool.done_count
+            await asyncio.sleep(PREFETCH_WINDOW)
+            done = self._pool.done_count - before
+            step = max(step for step in PREFETCH_STEPS if step <= done)
+            if step > self._prefetch or done < self._prefetch / 2:
+                self._prefetch = step
+            self._pool.refuse_beyond(self._prefetch)
 
     async def _drain_on_error(self, work: Coroutine[Any, Any, None]) -> None:
         try:

@@ -24,6 +24,9 @@ import { backOffMs, isTemporary, Transport } from "./transport.js";
 const TICK_MS = 50;
 /** Wait for further results, so that short jobs share a request. */
 const GATHER_MS = 1;
+/** The default prefetch is what the worker has done in this time, rounded down to a step. Each change costs a commit. */
+const PREFETCH_WINDOW_MS = 250;
+const PREFETCH_STEPS = [256, 64, 16];
 /** Time for an answer beyond the node's wait. It leaves time to find another node before handlers must stop. */
 const ANSWER_MS = 1500;
 /** Time for a handler to end after its signal. */
@@ -54,6 +57,9 @@ class Session {
   #outputWanted = new Set<string>();
 
   #seq = 0;
+  #prefetch: number;
+  /** Handlers that have ended in this window. */
+  #doneCount = 0;
   /** `listening` and `gathering` give way to a new request. The answer to a report comes soon, and is worth the wait. */
   #phase: "listening" | "gathering" | "reporting" | "backing off" | "closed" = "gathering";
   #nextPoll: NodeJS.Timeout | undefined;
@@ -67,6 +73,7 @@ class Session {
   constructor(options: SessionOptions, port: MessagePort) {
     this.#options = options;
     this.#port = port;
+    this.#prefetch = options.prefetch ?? 0;
     this.#transport = new Transport(options.transport);
     this.#shared = new SharedState(options.memory);
     const labels = { ...options.labels, app: options.app, "app-version": versionOf(options.periodicTasks) };
@@ -76,6 +83,7 @@ class Session {
   start(): void {
     this.#port.on("message", (message: ToSession) => this.#receive(message));
     setInterval(() => this.#checkDeadlines(), TICK_MS);
+    if (this.#options.prefetch === undefined) setInterval(() => this.#adaptPrefetch(), PREFETCH_WINDOW_MS);
     void this.#poll();
   }
 
@@ -86,6 +94,7 @@ class Session {
   #receive(message: ToSession): void {
     if (message.kind === "drain") return this.#beginDrain();
     if (message.kind === "ended") {
+      this.#doneCount += message.endings.length;
       for (const ending of message.endings) if (!this.#abandoned.delete(ending.attempt)) this.#end(ending);
       return this.#pollSoon();
     }
@@ -154,7 +163,7 @@ class Session {
     };
     for (const [attempt, report] of this.#ended) add(ended, attempt, report);
     for (const [attempt, held] of this.#held) add(running, attempt, held.toRunningReport(this.#outputWanted.has(attempt)));
-    const head: PollRequest = { ...this.#identity, seq: this.#seq, slots: this.#slots, prefetch: this.#slots && this.#options.prefetch };
+    const head: PollRequest = { ...this.#identity, seq: this.#seq, slots: this.#slots, prefetch: this.#slots && this.#prefetch };
     return `${JSON.stringify(head).slice(0, -1)},"running":[${running.join()}],"ended":[${ended.join()}]}`;
   }
 
@@ -221,6 +230,15 @@ class Session {
     if (held.stop || this.#refuse(held)) return;
     held.stop = { ...cause, at: now() };
     this.#send({ kind: "abort", attempt: held.assignment.attempt, reason: cause.reason });
+  }
+
+  #adaptPrefetch(): void {
+    const step = PREFETCH_STEPS.find((step) => step <= this.#doneCount) ?? 0;
+    if (step > this.#prefetch || this.#doneCount < this.#prefetch / 2) this.#prefetch = step;
+    this.#doneCount = 0;
+    // The newest attempts go back, so that they do not wait behind slow jobs.
+    const surplus = [...this.#held.values()].slice(this.#slots + this.#prefetch);
+    if (surplus.filter((held) => this.#refuse(held)).length > 0) this.#pollSoon();
   }
 
   #checkDeadlines(): void {

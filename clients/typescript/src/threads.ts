@@ -22,7 +22,7 @@ export interface SessionOptions {
   queues: string[];
   labels: Record<string, string>;
   slots: number;
-  prefetch: number;
+  prefetch: number | undefined;
   graceMs: number;
   onStuck: "abandon" | "kill";
   memory: SharedArrayBuffer;

@@ -27,7 +27,7 @@ const PULSE_MS = 500;
 export interface WorkerOptions {
   /** Handlers at once; 10 by default. */
   slots?: number;
-  /** Runs that wait here for a slot; none by default. It speeds up jobs of milliseconds. */
+  /** Further runs that wait at the worker. By default it takes some while jobs end quickly. */
   prefetch?: number;
   /** By default those of all jobs. */
   queues?: readonly string[];
@@ -160,7 +160,7 @@ export class Worker {
 
 function readOptions(app: App, options: WorkerOptions): Omit<SessionOptions, "transport" | "memory"> {
   checkOptions("work", options, ["slots", "prefetch", "queues", "name", "labels", "grace", "handleSignals", "onStuck"]);
-  const { slots = 10, prefetch = 0, labels = {}, grace = "20s", onStuck = "abandon" } = options;
+  const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "abandon" } = options;
   if (onStuck !== "abandon" && onStuck !== "kill") throw new RangeError(`onStuck: ${onStuck}; expected abandon or kill`);
   if (app.jobs.size === 0) throw new RangeError(`${app.name} has no jobs; define them before the worker starts`);
   // Sorted, so that the application's version does not depend on the order of its imports.
@@ -172,7 +172,7 @@ function readOptions(app: App, options: WorkerOptions): Omit<SessionOptions, "tr
     queues: [...new Set(options.queues ?? jobs.map((job) => job.queue))],
     labels,
     slots: checkInteger("slots", slots, 1, 1000),
-    prefetch: checkInteger("prefetch", prefetch, 0, 1000),
+    prefetch: prefetch === undefined ? undefined : checkInteger("prefetch", prefetch, 0, 1000),
     graceMs: toMilliseconds("grace", grace),
     onStuck,
   };
