@@ -35,7 +35,7 @@ const KIB: f64 = 1024.0;
 /// Paths that the first visit loads.
 const FIRST_VISIT_PATHS: [&str; 4] = ["/ui/now", "/ui/style.css", "/ui/app.js", "/ui/icon.svg"];
 /// Pages and filters of the dashboard.
-const PAGES: [&str; 16] = [
+const PAGES: [&str; 17] = [
     "/ui/now",
     "/ui/tasks",
     "/ui/tasks?show=failing",
@@ -49,6 +49,7 @@ const PAGES: [&str; 16] = [
     "/ui/runs?state=failed",
     "/ui/runs?sort=-ran",
     "/ui/workers",
+    "/ui/queues",
     "/ui/timeline",
     "/ui/timeline?q=heartbeat",
     "/ui/cluster",
