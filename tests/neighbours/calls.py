@@ -14,6 +14,8 @@ import typing
 
 TASK = {"schedule": {"every": "1h"}, "action": {"sample": "ok"}}
 PATH = {"task": "a", "run": "1:1", "calendar": "c", "namespace": "n", "secret": "s", "node": "7", "worker": "node1", "token": 999, "provider": "p"}
+PATH |= {"app": "shop", "queue": "q", "channel": "chat", "problem": "failing:999"}
+POLL = {"worker": "w", "instance": "7" * 32, "queues": ["q"], "slots": 1}
 # Method, path, body, query, and whether the node accepts it. A single node refuses changes of its members.
 OK, REFUSED = True, False
 CALLS = [
@@ -34,6 +36,7 @@ CALLS = [
     ("post", "/tasks/{task}/move", {"in": "2h"}, {}, OK),
     ("post", "/tasks/{task}/pause", {"note": "why"}, {}, OK),
     ("post", "/tasks/{task}/resume", None, {}, OK),
+    ("post", "/tasks/{task}/cancel", None, {}, OK),
     ("put", "/calendars/{calendar}", {"days": ["2030-01-01"], "tz": "UTC"}, {}, OK),
     ("get", "/calendars/{calendar}", None, {}, OK),
     ("put", "/namespaces/{namespace}", {"tasks_max": 5}, {}, OK),
@@ -41,6 +44,16 @@ CALLS = [
     ("put", "/sso/{provider}", {"issuer": "none", "client_id": "c", "rules": [{"claims": {"a": "b"}, "role": "viewer"}]}, {}, REFUSED),
     ("get", "/sso", None, {}, OK),
     ("delete", "/sso/{provider}", None, {}, REFUSED),
+    ("put", "/apps/{app}/tasks", [{**TASK, "name": "shop.a"}], {"version": "1"}, OK),
+    ("post", "/tasks", {"action": {"queue": "q", "payload": {"width": 640}}}, {}, OK),
+    *[("post", "/poll", {**POLL, "seq": seq}, {}, OK) for seq in (1, 2)],
+    ("get", "/queues", None, {}, OK),
+    *[("post", f"/queues/{{queue}}/{verb}", None, {}, OK) for verb in ("retry", "dismiss")],
+    ("post", "/channels/{channel}/test", None, {}, REFUSED),
+    ("put", "/channels/{channel}", {"address": "https://chat.example.org/hook"}, {}, OK),
+    ("get", "/channels", None, {}, OK),
+    ("delete", "/channels/{channel}", None, {}, OK),
+    ("delete", "/problems/{problem}", None, {}, REFUSED),
     ("post", "/tokens", {"name": "t", "role": "viewer"}, {}, OK),
     ("patch", "/config", {"tries": 2}, {}, OK),
     ("post", "/workers/{worker}/drain", {}, {}, OK),

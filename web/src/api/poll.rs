@@ -181,6 +181,7 @@ struct AttemptToStart {
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
     queue: String,
+    /// A payload that is JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Value>")]
     payload: Option<Box<RawValue>>,
