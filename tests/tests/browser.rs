@@ -171,6 +171,14 @@ fn new_user_hears_of_a_failure_and_mends_it_in_the_browser() -> Result<()> {
 }
 
 #[test]
+fn people_sign_on_with_django_oauth_toolkit() -> Result<()> {
+    if is_installed(".tools/python/bin/python", "micromamba")? {
+        run_browser_test(1, SHORT_TIMEOUT, "sign-on-django.mjs");
+    }
+    Ok(())
+}
+
+#[test]
 fn wrong_answers_of_a_provider_sign_nobody_on() {
     run_browser_test(1, SHORT_TIMEOUT, "sign-on-attacks.mjs");
 }
