@@ -18,6 +18,7 @@ use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{LABELS_MAX, SESSION_ATTEMPT_TOKENS_MAX};
 use sched_core::run::truncate_reason;
 use sched_core::session::{HeldAttemptAction, JournalPosition};
+use sched_core::text::truncate_for_message;
 use sched_core::{NodeId, validate};
 use sched_proto::convert::worker::{
     attempt_from_wire, attempt_to_wire, journal_position_from_wire, result_from_wire, session_open_from_wire,
@@ -191,7 +192,10 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<F
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
     }
-    let (worker, theirs) = (truncate_reason(&hello.worker), truncate_reason(&hello.cluster));
+    let (worker, theirs) = (
+        truncate_for_message(&hello.worker),
+        truncate_for_message(&hello.cluster),
+    );
     shared.counters.workers_refused.add(1);
     tracing::warn!(worker, cluster = theirs, "worker of another cluster refused");
     let reason = format!(
