@@ -171,7 +171,8 @@ where
 }
 
 /// Passes encoded messages on. With it, tonic's client is compiled once, instead of once for each of seventy calls.
-struct BytesCodec;
+#[derive(Debug)]
+pub struct BytesCodec;
 
 impl Codec for BytesCodec {
     type Encode = Bytes;

@@ -1,18 +1,18 @@
 //! One service for all calls: it passes encoded messages to the scripts of a test.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
 use sched_core::call::Call;
 use sched_proto::convert::{failure, failure_from_status, not_leader, status_from_failure};
+use sched_proto::rpc::BytesCodec;
 use sched_proto::{metadata, v1};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tonic::body::Body;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -106,7 +106,7 @@ impl Node {
             return Ok(Status::unimplemented("unknown method").into_http());
         };
         let service = tower::service_fn(move |request| self.clone().respond(call, request));
-        Ok(tonic::server::Grpc::new(RawCodec).streaming(service, request).await)
+        Ok(tonic::server::Grpc::new(BytesCodec).streaming(service, request).await)
     }
 
     async fn respond(
@@ -175,42 +175,5 @@ impl Node {
             return Err(status_from_failure(&not_leader(state.leader_address().as_deref())));
         }
         state.execute(call, request)
-    }
-}
-
-/// Leaves messages as they are encoded.
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 }
