@@ -176,13 +176,17 @@ fn find_faults(status: &StatusReply) -> Vec<(String, String)> {
         .map(|(_, name, text)| (name.to_owned(), text.to_owned()))
         .collect();
     for node in &status.nodes {
-        let id = node.id;
+        let name = if node.name.is_empty() {
+            node.id.to_string()
+        } else {
+            node.name.clone()
+        };
         let mut add = |kind: &str, text| problems.push((format!("{kind}:{}", node.name), text));
         if status.confirmed && !node.reachable {
-            add("down", format!("Node {id} does not answer."));
+            add("down", format!("Node {name} does not answer."));
         }
         if node.disk_low {
-            add("disk", format!("Free some space: low disk on node {id}."));
+            add("disk", format!("Free some space: low disk on node {name}."));
         }
         if let Some(ms) = node.clock_ahead_ms.filter(|ms| ms.unsigned_abs() > CLOCK_SKEW_MS_MAX) {
             let (length, direction) = (
@@ -191,13 +195,13 @@ fn find_faults(status: &StatusReply) -> Vec<(String, String)> {
             );
             add(
                 "clock",
-                format!("Set the time: the clock of node {id} is {length} {direction}."),
+                format!("Set the time: the clock of node {name} is {length} {direction}."),
             );
         }
         if let Some(fault) = &node.worker_fault {
             add(
                 "worker",
-                format!("Worker {} of node {id} takes no runs: {}", fault.worker, fault.reason),
+                format!("Worker {} of node {name} takes no runs: {}", fault.worker, fault.reason),
             );
         }
     }
@@ -212,7 +216,7 @@ mod tests {
     #[test]
     fn each_fault_of_the_cluster_is_one_problem() {
         let node = Node {
-            id: 7,
+            name: "c".to_owned(),
             reachable: true,
             clock_ahead_ms: Some(3),
             ..Node::default()
@@ -231,8 +235,8 @@ mod tests {
             (|status| status.clocks_apart = true, "clocks disagree"),
             (|status| status.refuses_work = true, "new work is refused"),
             (|status| status.slots = 0, "No worker"),
-            (|status| status.nodes[0].reachable = false, "Node 7 does not answer"),
-            (|status| status.nodes[0].disk_low = true, "low disk on node 7"),
+            (|status| status.nodes[0].reachable = false, "Node c does not answer"),
+            (|status| status.nodes[0].disk_low = true, "low disk on node c"),
             (|status| status.nodes[0].clock_ahead_ms = Some(-60_000), "behind"),
             (
                 |status| status.nodes[0].worker_fault = Some(WorkerFault::default()),

@@ -214,7 +214,9 @@ async fn check_leadership_stable(cluster: &Cluster, right: usize) -> Result<()> 
 async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<()> {
     eventually("the clock is reported", EVENT_TIMEOUT, async || {
         let status = cluster.cli_ok(&["status"]).await?;
-        let said = format!("the clock of node {id} is 1095 days {way}");
+        let row = status.lines().rfind(|line| line.contains(id)).context("no such node")?;
+        let name = row.split(' ').next().unwrap_or_default();
+        let said = format!("the clock of node {name} is 1095 days {way}");
         ensure!(status.contains("ALARM") && status.contains(&said), "{status}");
         let leader = &cluster.nodes[cluster.leader().await?];
         let (_, page) = leader.get("/metrics").await?;
