@@ -40,6 +40,7 @@ use jiff::tz::TimeZone;
 use sched_client::zones::SystemZones;
 use sched_client::{Client, ClientError, Options, Page, Submission, v1, with_trace};
 use sched_core::ids::{RunId, TaskId, TaskRef};
+use sched_core::queue::JOB_LABEL;
 use sched_core::schedule::{Calendars, Zones as _, parse_duration};
 use sched_core::text::closest_match;
 use sched_core::trace::TraceContext;
@@ -213,6 +214,9 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
             hint = suggest_namespace(cluster, name).await;
         }
         if hint.is_none() {
+            hint = suggest_calls_of_job(cluster, name).await;
+        }
+        if hint.is_none() {
             hint = suggest_similar_name(cluster, name).await;
         }
         if let Some(hint) = hint {
@@ -241,6 +245,19 @@ async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<Strin
         flags.push("…".to_owned());
     }
     (!flags.is_empty()).then(|| format!("it exists in another namespace: add {}", flags.join(" or ")))
+}
+
+/// Recognises `QUEUE/JOB`, which lists show in place of a name.
+async fn suggest_calls_of_job(cluster: &CommandContext, title: &str) -> Option<String> {
+    let (_, job) = title.split_once('/')?;
+    let request = v1::ListTasksRequest {
+        labels: [(JOB_LABEL.to_owned(), job.to_owned())].into(),
+        limit: 1,
+        ..Default::default()
+    };
+    let tasks = cluster.client.call(request).await.ok()?.tasks;
+    let command = format!("schedcli list --label {JOB_LABEL}={}", tokens::shell_quote(job));
+    (!tasks.is_empty()).then(|| format!("each call of this job is a task: use an id from `{command}`"))
 }
 
 async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<String> {

@@ -228,6 +228,7 @@ const EXTRA_FIELDS: [(&str, &[&str]); 2] = [
     (
         "action",
         &[
+            "payload",
             "dir",
             "env",
             "secret_env",

@@ -274,6 +274,21 @@ async fn errors_suggest_similar_verb_or_task_name() {
 }
 
 #[tokio::test]
+async fn title_of_a_job_leads_to_its_whole_payload() {
+    let cluster = start_node().await;
+    let payload = format!("[{}7]", "1,".repeat(100));
+    run_ok(
+        &cluster,
+        &format!("enqueue --queue shop --label job=add --payload {payload}"),
+    )
+    .await;
+    assert_fails(&cluster, "get shop/add", 4, &["`schedcli list --label job=add`"]).await;
+    let id = &run_json(&cluster, "list --label job=add -o json").await[0]["id"];
+    let ran = run(&cluster, &format!("get {id}")).await;
+    assert!(ran.stdout.contains(&payload), "{ran:?}");
+}
+
+#[tokio::test]
 async fn get_masks_passwords_and_shows_run_count_limit() {
     let cluster = Fixture::start();
     let flags = "enqueue --name x --every 5m --count 7 --http https://ann:pass@x.org/ --header Authorization:abc";
