@@ -15,5 +15,12 @@ pub(super) async fn run_config_command(cluster: &CommandContext, verb: &ConfigVe
         ConfigVerb::Unset { keys } => client.set_config(&[], keys).await?,
     };
     let settings: Vec<_> = settings.into_iter().map(SettingView::from).collect();
-    cluster.print(&settings, |settings| view::format_settings_table(settings))
+    let is_named = |setting: &&SettingView| match verb {
+        ConfigVerb::List => true,
+        ConfigVerb::Set { settings } => settings.iter().any(|(key, _)| *key == setting.key),
+        ConfigVerb::Unset { keys } => keys.contains(&setting.key),
+    };
+    cluster.print(&settings, |settings| {
+        view::format_settings_table(settings.iter().filter(is_named))
+    })
 }

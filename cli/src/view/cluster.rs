@@ -34,7 +34,11 @@ fn format_counts(counts: &[(Option<u64>, &str)]) -> Option<String> {
 
 /// Shows the status of the cluster.
 pub(crate) fn format_cluster_status(status: &StatusView) -> String {
-    let leader = status.leader.as_deref().unwrap_or("none");
+    let name_of = |id: &str| {
+        let node = status.nodes.iter().find(|node| node.id == id && !node.name.is_empty());
+        node.map_or(id, |node| &node.name).to_owned()
+    };
+    let leader = name_of(status.leader.as_deref().unwrap_or("none"));
     let state = match status.confirmed {
         true => status.state.clone(),
         false => format!("{}: no tasks are started", status.state),
@@ -85,7 +89,9 @@ pub(crate) fn format_cluster_status(status: &StatusView) -> String {
             "answered by",
             Some(format!(
                 "node {}, version {}, zone data {}",
-                status.node, status.version, status.zone_data
+                name_of(&status.node),
+                status.version,
+                status.zone_data
             )),
         ),
     ]);

@@ -4,7 +4,7 @@ use crate::table::Table;
 use sched_document::view::SettingView;
 
 /// Lists settings.
-pub(crate) fn format_settings_table(settings: &[SettingView]) -> String {
+pub(crate) fn format_settings_table<'a>(settings: impl Iterator<Item = &'a SettingView>) -> String {
     let mut table = Table::new(&["KEY", "VALUE", "BUILT IN", "SET"]);
     for setting in settings {
         let set = if setting.set { "yes" } else { "no" };
