@@ -193,7 +193,9 @@ class Session {
     this.#shared.contactAt = sentAt;
     if (this.#held.size > 0) this.#send({ kind: "offer", offers });
 
-    if (this.#warnedAt !== undefined) warn(`worker ${this.#options.name} has contact with the cluster`);
+    if (!this.#hasConnected || this.#warnedAt !== undefined) {
+      warn(`worker ${this.#options.name} is connected, and serves ${this.#options.queues.join(", ")}`);
+    }
     if (!this.#hasConnected) void this.#syncPeriodicTasks();
     this.#hasConnected = true;
     this.#warnedAt = undefined;

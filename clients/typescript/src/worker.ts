@@ -16,7 +16,7 @@ import { type Ending, type FromSession, type Offer, type SessionOptions, SharedS
 import type { TransportOptions } from "./transport.js";
 
 /** During a deployment, a newer worker may know the job by then. */
-const UNKNOWN_JOB_DELAY = "10s";
+const UNKNOWN_JOB_DELAY = "5s";
 /** Keeps reasons and progress messages below the node's 4 KiB. */
 const TEXT_CHARACTERS_MAX = 1000;
 /** Unchanged progress is passed on no more often, so a tight loop can report it. */
