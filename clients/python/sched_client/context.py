@@ -69,7 +69,8 @@ def current() -> Context:
     return CURRENT.get() or local_context("0:0")
 
 
-def local_context(run: str) -> Context:
+def local_context(run: str, try_number: int = 1) -> Context:
     """Returns the context of a job that runs without a cluster."""
     now_ms = 1000 * datetime.now(UTC).timestamp()
-    return Context({"run": run, "attempt": run, "attempt_number": 1, "try_number": 1, "scheduled_at_ms": now_ms}, "", lambda *_: None)
+    start = {"run": run, "attempt": run, "attempt_number": try_number, "try_number": try_number, "scheduled_at_ms": now_ms}
+    return Context(start, "", lambda *_: None)

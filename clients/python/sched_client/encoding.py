@@ -31,6 +31,8 @@ _CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", ser_json_
 def format_duration(value: Duration) -> str:
     if isinstance(value, str):
         return value
+    if not isinstance(value, (timedelta, int, float)):
+        raise TypeError(f'{value!r} is not a duration; expected a text such as "90s", a timedelta, or seconds')
     return f"{round(1000 * (value.total_seconds() if isinstance(value, timedelta) else value))}ms"
 
 

@@ -56,8 +56,8 @@ class JobOptions(TypedDict, total=False):
 class CallOptions(TypedDict, total=False):
     """Options of :meth:`Job.options`, as in the README."""
 
-    delay: Duration
-    at: datetime
+    delay: Duration | None
+    at: datetime | None
     key: str | int | UUID
     if_exists: Literal["keep", "replace"]
     priority: int
@@ -111,10 +111,11 @@ class Job(Generic[P, R, D]):
         """Returns a copy of the job whose calls have these options."""
         _check_names(options, CallOptions)
         options = self._call_options | options
-        if "delay" in options and "at" in options:
+        at = options.get("at")
+        if at is not None and options.get("delay") is not None:
             raise ValueError("expected either delay or at")
-        if "at" in options and not (isinstance(options["at"], datetime) and options["at"].tzinfo):
-            raise ValueError(f"at: {options['at']!r}; expected a datetime with a time zone")
+        if at is not None and not (isinstance(at, datetime) and at.tzinfo):
+            raise ValueError(f"at: {at!r}; expected a datetime with a time zone")
         if not isinstance(options.get("key", ""), (str, int, UUID)):
             raise TypeError(f"key: {options['key']!r}; expected a text, an integer or a UUID")
         if "if_exists" in options and "key" not in options:
@@ -133,10 +134,10 @@ class Job(Generic[P, R, D]):
             "policy": policy,
             **_pick(options, "request_id"),
         }
-        if "delay" in options:
-            document["schedule"] = {"in": format_duration(options["delay"])}
-        if "at" in options:
-            document.update(schedule={"at": options["at"]}, late_ok=True)
+        if (delay := options.get("delay")) is not None:
+            document["schedule"] = {"in": format_duration(delay)}
+        if (at := options.get("at")) is not None:
+            document.update(schedule={"at": at}, late_ok=True)
         if "key" in options:
             # A name has no comma, and does not end in a colon and digits.
             document["name"] = f"{self.app.name}:{self.name}[{str(options['key']).replace('%', '%25').replace(',', '%2C')}]"

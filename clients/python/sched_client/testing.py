@@ -40,12 +40,12 @@ class Queue:
         self._inline = inline
         self._runs: dict[int, Record] = {}
 
-    def run(self) -> None:
+    def run(self, *, try_number: int = 1) -> None:
         """Runs the waiting calls in their order, and those that they enqueue. Raises what a job raises."""
         for id, call in enumerate(self.calls, 1):
             if id not in self._runs:
                 run = self._runs[id] = Record(state="FAILED", reason="it has not returned")
-                run.update(result=contextvars.copy_context().run(_execute, id, call), state="FINISHED")
+                run.update(result=contextvars.copy_context().run(_execute, id, call, try_number), state="FINISHED")
 
     def enqueue(self, document: Mapping[str, Any]) -> Accepted:
         self.calls.append(Call(self._app.jobs[document["labels"]["job"]], document))
@@ -69,8 +69,8 @@ class Queue:
         self._runs.setdefault(task, Record(state="TERMINATED"))
 
 
-def _execute(id: int, call: Call[Any]) -> Any:
-    CURRENT.set(local_context(f"{id}:1"))
+def _execute(id: int, call: Call[Any], try_number: int) -> Any:
+    CURRENT.set(local_context(f"{id}:1", try_number))
     value = call.job._bind(call.document["action"]["payload"]["args"])()
     if inspect.iscoroutine(value):
         # The test's thread may already run an event loop.

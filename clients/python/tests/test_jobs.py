@@ -119,10 +119,23 @@ def test_mistakes_in_options_are_refused() -> None:
         (lambda: divide.options(at=datetime(2027, 1, 1)), "time zone"),
         (lambda: divide.options(if_exists="keep"), "needs a key"),
         (lambda: divide.options(key=None), "key: None"),
+        (lambda: app.job(time_limit=None)(print), "None is not a duration"),
         (lambda: app.job(print), "with parentheses"),
     ):
         with pytest.raises((TypeError, ValueError), match=message):
             mistake()
+
+
+def test_a_delay_or_time_of_none_means_now() -> None:
+    assert divide.options(delay=5).options(delay=None, at=None).prepare(1, 2) == divide.prepare(1, 2)
+
+
+def test_captured_calls_can_run_as_a_later_try() -> None:
+    job = App("tries").job()(lambda: current().try_number)
+    with testing.capture(job.app) as queue:
+        handle = job.enqueue()
+        queue.run(try_number=2)
+        assert handle.result() == 2
 
 
 def test_an_id_is_the_same_key_as_its_text() -> None:
