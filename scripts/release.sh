@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the programs that users run, in target/release. With PGO=1, as in the release workflow, `schednode` gets
-# profile-guided optimisation, which takes several times as long:
+# profile-guided optimisation, which takes about twice as long:
 #
 #   1. instrument   compile it with counters
 #   2. train        run the benchmarks on it, and merge the counters into a profile
@@ -10,7 +10,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 HOST=$(rustc -vV | sed -n 's/^host: //p')
 WORK=$PWD/target/pgo
-BUILT=$WORK/$HOST/pgo/schednode
+BUILT=$WORK/$HOST/release/schednode
 # Its version must be that of the compiler's LLVM.
 PROFDATA=${LLVM_PROFDATA:-$(rustc --print sysroot)/lib/rustlib/$HOST/bin/llvm-profdata}
 # Code that no part runs is optimised for size, so the parts cover every kind of work, not only the fastest.
@@ -23,7 +23,7 @@ die() { printf 'release: %s\n' "$*" >&2; exit 1; }
 # Value profiles are off: a process that is killed does not write them, and llvm-profdata 22 then refuses its whole file as truncated.
 compile() {
     local flags; flags=$(printf '"%s",' "$@" -Cllvm-args=-disable-vp)
-    cargo build --locked --profile pgo -p schednode --bin schednode --target "$HOST" --target-dir "$WORK" \
+    cargo build --locked --release -p schednode --bin schednode --target "$HOST" --target-dir "$WORK" \
         --config "target.$HOST.rustflags=[$flags]"
 }
 
