@@ -29,7 +29,7 @@ demo: build ## run three nodes and real tasks on this machine, and kill the lead
 test: build ## run the tests, in minutes; ALL=1 adds the thorough ones, as in CI
 	@scripts/test.sh
 
-prove: build ## run the long tests within MINUTES=60; more time covers more faults and seeds; most fault tests need root
+prove: setup ## run the long tests within MINUTES=60; more time covers more faults and seeds; most fault tests need root
 	@scripts/setup.sh test prove
 	scripts/prove.sh
 
@@ -51,30 +51,30 @@ golden: build ## rewrite the expected output of golden tests; review the diff
 	cargo test --locked --workspace --lib -- openapi settings_doc_page calls_and_fields_are_only_added
 	git --no-pager diff --stat
 
-sim: build ## run the simulation: SEEDS=N seeds, beginning with SEED=S; LOG=1 prints the events
+sim: setup ## run the simulation: SEEDS=N seeds, beginning with SEED=S; LOG=1 prints the events
 	@SIM_SEED=$${SEED:-1} SIM_SEEDS=$${SEEDS:-1} $${LOG:+env SIM_LOG=1} cargo test --locked --profile prove --workspace --test simulation -- --exact invariants_hold_for_all_seeds --nocapture
 
 fuzz: build ## fuzz one parser: TARGET=rule SECONDS=60
 	@scripts/fuzz.sh "$(TARGET)" "$(or $(SECONDS),60)"
 
-bench: build ## measure the release build: docs/benchmarks.md; AGAINST=DIR compares it with another checkout
+bench: setup ## measure the release build: docs/benchmarks.md; AGAINST=DIR compares it with another checkout
 	@scripts/setup.sh client
 	$(PROGRAMS)
 	$(RELEASE)
 	$(if $(BENCH),,$(JOBS))
 	$(if $(LOADS),,SCHED_TEST_BINARIES=$(CURDIR)/target/release target/$(PROFILE)/bench $(BENCH) $(if $(AGAINST),--against $(AGAINST)/target/release))
 
-bench-peers: build ## the same loads beside four other job queues; LOADS="backlog steady" names some
+bench-peers: setup ## the same loads beside four other job queues; LOADS="backlog steady" names some
 	@scripts/setup.sh client peers
 	$(RELEASE)
 	$(JOBS) --peers
 
-chaos: build ## run a cluster under real faults: MINUTES=60, MIXES=…, SECONDS of load per mix; needs root
+chaos: setup ## run a cluster under real faults: MINUTES=60, MIXES=…, SECONDS of load per mix; needs root
 	@scripts/setup.sh prove
 	$(PROGRAMS)
 	target/$(PROFILE)/chaos --minutes "$${MINUTES:-60}" $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(if $(MIXES),--mixes $(MIXES))
 
-soak: build ## run a cluster under kills and frequent snapshots, and report what grows: MINUTES=30
+soak: setup ## run a cluster under kills and frequent snapshots, and report what grows: MINUTES=30
 	@$(PROGRAMS)
 	target/$(PROFILE)/soak --minutes "$${MINUTES:-30}"
 
