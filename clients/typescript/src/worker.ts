@@ -131,7 +131,7 @@ export class Worker {
     } catch (error) {
       Object.assign(ending, describeError(error));
       if (ending.outcome === "failed" && !context.signal.aborted) {
-        captureOutput(write, () => console.error("sched: try %d of run %s has failed:", context.tryNumber, context.run, error));
+        captureOutput(write, () => console.error("sched: try %d of run %s has failed:", context.tryNumber, context.run, formatError(error)));
       }
     }
     ending.ended_at_ms = Date.now();
@@ -176,6 +176,13 @@ function readOptions(app: App, options: WorkerOptions): Omit<SessionOptions, "tr
     graceMs: toMilliseconds("grace", grace),
     onStuck,
   };
+}
+
+/** Leaves out the frames of this library and of Node.js. Alerts quote the last lines of the output, and those would fill them. */
+function formatError(error: unknown): string {
+  const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(join(__dirname, "/")) || /[ (]node:/.test(line));
+  const lines = inspect(error).split("\n");
+  return lines.filter((line) => !isForeign(line)).join("\n");
 }
 
 function describeError(error: unknown): Omit<Ending, "attempt"> {

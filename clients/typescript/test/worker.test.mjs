@@ -100,6 +100,14 @@ test("odd errors and progress do not end the worker", async (t) => {
   for (const handle of await app.declare("throw").enqueueMany([0, 1, 2, 3, 4])) await assert.rejects(handle.result(), /^JobFailed/);
 });
 
+test("the output of a failed job ends with the application's own frame", async (t) => {
+  const app = new App("frames", connection);
+  startProgram(t, app, `app.job("throw", function handler() { throw new Error("bad config"); }); app.work();`);
+  const handle = await app.declare("throw", { tries: 1 }).enqueue();
+  await assert.rejects(handle.result());
+  assert.match((await readRun(app, handle)).output_tail, /bad config\n +at .*handler .*\n$/);
+});
+
 test("results and output beyond the size of a request all arrive", async (t) => {
   const app = new App("large", connection);
   const code = `const waiting = [];
