@@ -87,7 +87,7 @@ pub(crate) struct CreateToken {
     /// For workers whose names begin with one of these prefixes
     #[arg(long, value_name = "PREFIX,…", value_delimiter = ',')]
     pub(crate) workers: Vec<String>,
-    /// Lifetime of the token after the login, or never for no expiry [default: 90d; for workers never; for nodes 1h]
+    /// Lifetime of the token after the login, or never for no expiry [default: 90d; for apps and workers never; for nodes 1h]
     #[arg(long, value_name = "D|never")]
     pub(crate) expires: Option<String>,
     /// Maximum number of calls per second [default: no limit]

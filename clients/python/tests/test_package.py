@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from clusters import BINARIES, REPOSITORY
 
-from sched_client import Client, tasks, testing
+from sched_client import Client, errors, tasks, testing
 
 PACKAGE = REPOSITORY / "clients/python"
 TOOLS = REPOSITORY / ".tools"
@@ -63,6 +63,18 @@ def test_the_tutorial_runs(client: Client, tmp_path: Path, page: str, result: st
     (commands,) = (block for block in blocks("sh", REPOSITORY / page) if "jobs:app &" in block)
     commands = re.sub(r".*pip install.*\n", "", commands).replace("python ", f"'{sys.executable}' ")
     assert result in run("bash", "-ec", f"trap 'kill $!; wait' EXIT\n{commands}", cwd=tmp_path).splitlines()
+
+
+@pytest.mark.parametrize(("page", "name"), [("docs/python.md", "shop"), ("docs/typescript.md", "signup")])
+def test_the_token_of_the_tutorial_allows_only_jobs(client: Client, page: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (commands,) = (block for block in blocks("sh", REPOSITORY / page) if "token create" in block)
+    with testing.node(), monkeypatch.context() as patch:
+        patch.setenv("SCHED_TOKEN", re.findall(r"sched_[\w.-]+", run("bash", "-ec", commands.replace("sudo ", "")))[0])
+        with Client(namespace=name) as own, Client() as other:
+            own.enqueue({"action": {"queue": name}})
+            for caller in (own, other):
+                with pytest.raises(errors.SchedError, match="namespace"):
+                    caller.enqueue({"action": {"command": ["true"]}})
 
 
 def test_the_session_of_indico_works_as_printed(client: Client) -> None:
