@@ -5,8 +5,8 @@ mod manifest;
 use crate::StorageOptions;
 use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, ErrorKind, InfoLogger,
-    LogLevel, LruCacheOptions, Options,
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompactionStyle, DBCompressionType, DBRecoveryMode,
+    ErrorKind, InfoLogger, LogLevel, LruCacheOptions, Options,
 };
 use sched_core::tables::Table;
 use std::collections::BTreeSet;
@@ -168,6 +168,11 @@ impl DbFactory {
         if !TABLES_WITHOUT_EARLY_COMPACTION.map(Table::name).contains(&name) {
             o.add_compact_on_deletion_collector_factory(TOMBSTONE_WINDOW, TOMBSTONES_IN_WINDOW, 0.5);
         }
+        if name == Table::Audit.name() {
+            // For a year it only grows at its end. Level compaction in RocksDB 11.8 never merges files that do not overlap, so each
+            // snapshot would leave another small one.
+            o.set_compaction_style(DBCompactionStyle::Universal);
+        }
         if name == Table::Requests.name() {
             o.set_memtable_prefix_bloom_ratio(REQUESTS_BLOOM_FILTER_SIZE_RATIO);
             o.set_memtable_whole_key_filtering(true);
@@ -276,5 +281,35 @@ fn convert_open_error(folder: &Path, e: &rocksdb::Error, remedy: &'static str) -
             problem: message,
         },
         _ => StorageError::damaged(&file_in_error_message(folder, &message), message, remedy),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rocksdb::WaitForCompactOptions;
+
+    #[test]
+    fn files_of_the_audit_log_do_not_grow_with_the_number_of_snapshots() {
+        const SNAPSHOTS: usize = 20;
+        let folder = tempfile::tempdir().unwrap();
+        let factory = DbFactory::new(StorageOptions::default());
+        let db = factory.open_state(folder.path(), true, REMEDY_REJOIN).unwrap();
+        let files_after_appends = |table: Table| {
+            let family = db.cf_handle(table.name()).unwrap();
+            for line in 0..SNAPSHOTS {
+                db.put_cf(&family, line.to_be_bytes(), "line").unwrap();
+                db.flush_cf(&family).unwrap();
+                db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
+            }
+            let files = db.live_files().unwrap();
+            files
+                .iter()
+                .filter(|file| file.column_family_name == table.name())
+                .count()
+        };
+        assert!(files_after_appends(Table::Audit) <= LEVEL0_COMPACTION_TRIGGER as usize);
+        // With level compaction. Other tables rely on updates and retention to make their files overlap.
+        assert_eq!(files_after_appends(Table::Tasks), SNAPSHOTS);
     }
 }
