@@ -31,7 +31,7 @@ use tokio::time::Instant;
 const CONCURRENT_CHANGES_MAX: usize = 64;
 /// Maximum number of items in one step: one page of a list.
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
-/// How long changes are tried again while the cluster elects a leader.
+/// How long calls are tried again while the cluster elects a leader.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Above this number of items, the user confirms by typing the number.
@@ -262,10 +262,11 @@ impl Action {
         if let (ActionKind::Backfill, [_, from, to]) = (entry.0, named.as_slice()) {
             fields = fields.with("from", from).with("to", to);
         }
+        let until = Instant::now() + RETRY_TIMEOUT;
         let (items, cursor) = match (is_all, entry.2) {
             (_, Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
-            (true, Task) => find_matching_tasks(visit, form).await?,
-            (true, _) => find_matching_runs(visit, form).await?,
+            (true, Task) => retry_until(until, || find_matching_tasks(visit, form)).await?,
+            (true, _) => retry_until(until, || find_matching_runs(visit, form)).await?,
             // Names of workers can contain spaces.
             (false, Worker) => (vec![named.join(" ")], String::new()),
             (false, _) => match named.first() {
@@ -282,7 +283,7 @@ impl Action {
             cursor,
             fields,
             key,
-            until: Instant::now() + RETRY_TIMEOUT,
+            until,
         }))
     }
 
@@ -297,7 +298,8 @@ impl Action {
 
     async fn execute(&self, visit: &PageRequest) -> Outcome {
         let one = |item: String| async move {
-            let outcome = self.execute_item_with_retry(visit, &item).await;
+            // The key makes sure that it happens once.
+            let outcome = retry_until(self.until, || self.execute_item(visit, &item)).await;
             (item, outcome)
         };
         let mut outcomes = stream::iter(self.items.clone())
@@ -315,19 +317,6 @@ impl Action {
         }
         outcome.skipped.sort();
         outcome
-    }
-
-    /// Changes one item, and retries until the outcome is known. The key makes sure that it happens once.
-    async fn execute_item_with_retry(&self, visit: &PageRequest, item: &str) -> Result<String, Problem> {
-        loop {
-            match self.execute_item(visit, item).await {
-                Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < self.until => {
-                    let asked = Duration::from_millis(problem.failure.retry_after_ms);
-                    tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;
-                }
-                outcome => return outcome,
-            }
-        }
     }
 
     /// Makes one call. Returns what happened, in words.
@@ -516,6 +505,22 @@ fn split_namespace(item: &str) -> (String, String) {
         .into_owned()
         .next()
         .unwrap_or_default()
+}
+
+/// Repeats a call while the cluster cannot answer it, up to a deadline.
+async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
+    until: Instant,
+    call: impl Fn() -> F,
+) -> Result<T, Problem> {
+    loop {
+        match call().await {
+            Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < until => {
+                let asked = Duration::from_millis(problem.failure.retry_after_ms);
+                tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;
+            }
+            outcome => return outcome,
+        }
+    }
 }
 
 /// Finds the tasks of a page's filter, as it was when the page was rendered.
