@@ -1,4 +1,4 @@
-# `make demo` shows the scheduler at work, `make test` runs the tests, `make prove` runs the long tests within a time limit.
+# `make demo` shows the scheduler at work, `make test` runs the tests, `make prove` runs the long tests.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -29,7 +29,7 @@ demo: build ## run three nodes and real tasks on this machine, and kill the lead
 test: build ## run the tests, in minutes; ALL=1 adds the thorough ones, as in CI
 	@scripts/test.sh
 
-prove: setup ## run the long tests within MINUTES=60; more time covers more faults and seeds; most fault tests need root
+prove: setup ## run the long tests, for hours; random ones share MINUTES=40; ONLY="systemd faults" selects some; most need root
 	@scripts/setup.sh test prove
 	scripts/prove.sh
 

@@ -1,29 +1,23 @@
 #!/usr/bin/env bash
-# Runs the long tests within MINUTES (60). Tests of fixed length come first. The others share the remaining time and cover more if they
-# have more. Each prints how much it covered; docs/contributing/proof.md explains the results. ONLY="deploy faults" compiles, and runs only these.
+# Runs the long tests. Those of fixed length come first. The others share MINUTES (40), and cover more if they have more.
+# Each prints how much it covered; docs/contributing/proof.md explains the results. ONLY="deploy faults" compiles, and runs only these.
 # PROFILE=release tests the programs that users run, which lack the assertions of the default profile.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 
-end=$((SECONDS + ${MINUTES:-60} * 60))
 PROFILE=${PROFILE:-prove}
 failed=()
-late=()
 
 prove() {
     local name=$1 start=$SECONDS; shift
     [[ -z "${ONLY:-}" || " compile $ONLY " == *" $name "* ]] || return 0
-    if [ "$SECONDS" -ge "$end" ]; then
-        late+=("$name")
-        return
-    fi
-    printf '\n== prove: %s, %d min left\n' "$name" $(((end - SECONDS) / 60))
+    printf '\n== prove: %s\n' "$name"
     if "$@"; then printf 'prove: %-10s ok, %d s\n' "$name" $((SECONDS - start))
     else printf 'prove: %-10s FAILED, %d s\n' "$name" $((SECONDS - start)); failed+=("$name"); fi
 }
 
-# Prints a percentage of the remaining time, in seconds.
-share() { local left=$((end - SECONDS)); echo $(((left > 100 ? left : 100) * $1 / 100)); }
+# Prints a percentage of MINUTES, in seconds.
+share() { echo $((${MINUTES:-40} * 60 * $1 / 100)); }
 
 # Optimised builds of the whole workspace, as in the Makefile. PROVE tells tests to be thorough.
 export PROVE=1
@@ -43,7 +37,7 @@ faults() {
         echo "NOT RUN: real faults need root"
         return
     fi
-    "target/$PROFILE/chaos" --minutes $(($(share 100) / 60))
+    "target/$PROFILE/chaos" --minutes $(($(share 50) / 60))
 }
 
 prove compile compile
@@ -68,10 +62,9 @@ KILLS=$(($(share 10) / 7 + 1)) prove measured alone --test measured
 # Seven parsers, two at a time. The seed is fixed, as in the simulation, so a new failure is caused by a change of the code.
 SEED=${SEED:-1} FUZZ_SECONDS=$(($(share 8) * 2 / 7 + 1)) prove fuzz built test --test replay -- --nocapture --test-threads 2
 PROPERTY_SECONDS=$(share 8) prove properties alone --test properties
-SIM_SECONDS=$(share 15) prove simulation alone --test simulation
+SIM_SECONDS=$(share 14) prove simulation alone --test simulation
 prove faults faults
 
-[ ${#late[@]} = 0 ] || echo "prove: NOT RUN, because no time was left: ${late[*]}" >&2
 if [ ${#failed[@]} -gt 0 ]; then
     echo "prove: ${failed[*]} failed" >&2
     exit 1
