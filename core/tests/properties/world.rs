@@ -729,6 +729,13 @@ impl World {
                 Phase::Blocked => run.rate_timer,
                 _ => None,
             });
+            // A unique task that was run by hand gets a successor before its own time has come.
+            let tasks = &self.state.tasks;
+            let predecessors = tasks.iter().filter(|(id, task)| {
+                let mut later = tasks.range(**id + 1..);
+                task.is_unique() && later.any(|(_, other)| other.name == task.name && other.state == "RUNNING")
+            });
+            let delays = delays.chain(predecessors.filter_map(|(_, task)| task.next));
             let end = delays.max().unwrap_or(self.now).max(self.now);
             // The leader stalls only once. Each stall makes catch-up runs, whose delays would hold up a backfill for ever.
             for _ in (0..STOPS_MAX).filter(|_| has_stalled) {
