@@ -273,7 +273,11 @@ impl Client {
             _ => (None, None),
         };
         if every_ms.is_some() {
-            duration_ms = duration_ms.min(1_500);
+            // Recurring work must leave slots for the backlog of a fault, also with three tries or on three workers.
+            let factors = policy
+                .iter()
+                .filter(|param| matches!(param.key.as_str(), "tries" | "each_worker"));
+            duration_ms = duration_ms.min(factors.fold(1_500, |ms, _| ms / 3));
             policy.extend([Param::new("overlap", "allow"), Param::new("missed", "all:1000")]);
         }
         let manual = matches!(form, Form::Manual(_));
