@@ -131,7 +131,9 @@ export class Worker {
     } catch (error) {
       Object.assign(ending, describeError(error));
       if (ending.outcome === "failed" && !context.signal.aborted) {
-        captureOutput(write, () => console.error("sched: try %d of run %s has failed:", context.tryNumber, context.run, formatError(error)));
+        captureOutput(write, () =>
+          console.error("sched: try %d of run %s has failed:", context.tryNumber, context.run, formatError(error)),
+        );
       }
     }
     ending.ended_at_ms = Date.now();
