@@ -746,8 +746,8 @@ impl World {
                 self.tick();
             }
             (self.now, has_stalled) = (end, true);
-            // The pace of catch-up runs is no standstill: a backfill waits for all of them.
-            let is_paced = |run: &Run| run.is_catch_up && matches!(run.phase, Phase::Delayed(_));
+            // Catch-up runs that wait one after the other are no standstill: a backfill waits for all of them.
+            let is_paced = |run: &Run| run.is_catch_up && matches!(run.phase, Phase::Delayed(_) | Phase::Needing(_));
             if !before.runs.values().any(is_paced) {
                 idle_rounds += 1;
             }
