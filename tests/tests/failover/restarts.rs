@@ -70,10 +70,16 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
                 "task {number} has not run: {run:?}"
             );
             let (_, earlier) = run.attempts.split_last().context("a run that ran has attempts")?;
-            for attempt in earlier {
+            // A worker without recent contact gives an attempt back before its start. The count below checks that it has not started.
+            let given_back = [AttemptEnd::Refused, AttemptEnd::Snoozed];
+            let earlier: Vec<_> = earlier
+                .iter()
+                .filter(|attempt| !given_back.contains(&attempt.ended()))
+                .collect();
+            for attempt in &earlier {
                 let flagged = [AttemptEnd::WorkerLost, AttemptEnd::ReportedLate].contains(&attempt.ended());
                 ensure!(
-                    attempt.ended() == AttemptEnd::Refused || (flagged && killed.contains(&attempt.worker)),
+                    flagged && killed.contains(&attempt.worker),
                     "task {number}: a second attempt that is not flagged: {run:?}"
                 );
             }
