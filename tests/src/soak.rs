@@ -113,9 +113,18 @@ impl SoakResult {
 /// A node ended or failed, or the cluster did not do its work.
 pub async fn soak(length: Duration) -> Result<SoakResult> {
     let mut cluster = Cluster::new(Plan::nodes(3).with_option("--snapshot-entries", SNAPSHOT_ENTRIES)).await?;
+    let result = load_and_kill(&mut cluster, length).await;
+    if result.is_err() {
+        eprintln!("{}", cluster.log_tails());
+        cluster.keep_folder_if_requested();
+    }
+    result
+}
+
+async fn load_and_kill(cluster: &mut Cluster, length: Duration) -> Result<SoakResult> {
     cluster.cli_ok(&["config", "set", RETENTION_SETTING]).await?;
-    submit_recurring_tasks(&cluster).await?;
-    let load = Load::start(&cluster)?;
+    submit_recurring_tasks(cluster).await?;
+    let load = Load::start(cluster)?;
     let mut soaked = SoakResult::default();
     let start = Instant::now();
     let mut looks = interval(SAMPLE_INTERVAL);
@@ -123,7 +132,7 @@ pub async fn soak(length: Duration) -> Result<SoakResult> {
     let mut next_kill = start + KILL_EVERY;
     while start.elapsed() < length {
         looks.tick().await;
-        soaked.looks.push(sample_resources(&cluster, start)?);
+        soaked.looks.push(sample_resources(cluster, start)?);
         if Instant::now() >= next_kill {
             let victim = 1 + usize::try_from(soaked.kills % 2)?;
             cluster.kill9(victim).await?;
