@@ -41,6 +41,8 @@ pub async fn connect(address: &str, cluster: Fingerprint) -> std::io::Result<Tls
     let config = config(cluster).map_err(std::io::Error::other)?;
     let name = ServerName::try_from(CLUSTER_TLS_SERVER_NAME).map_err(std::io::Error::other)?;
     let stream = TcpStream::connect(address).await?;
+    // As curl and Prometheus do. Otherwise the request waits 40 ms for the delayed ACK of the handshake's last message.
+    stream.set_nodelay(true)?;
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
 
