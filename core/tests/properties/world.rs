@@ -667,6 +667,18 @@ impl World {
         }
     }
 
+    /// Works until no run is ready.
+    fn work_off(&mut self) {
+        for _ in 0..ROUNDS_MAX {
+            self.work();
+            self.tick();
+            let can_start = |run: &Run| run.phase == Phase::Ready && !run.workers.is_empty();
+            if !self.state.runs.values().any(can_start) {
+                return;
+            }
+        }
+    }
+
     /// Removes all obstacles, and gives the runs that exist workers and time for as long as some of them change.
     fn let_everything_end(&mut self) {
         self.timing = Timing::Plain;
@@ -743,7 +755,8 @@ impl World {
                     break;
                 };
                 self.now = self.now.max(due);
-                self.tick();
+                // Workers go on meanwhile. Otherwise a task would always have a regular run, to which its backfill yields.
+                self.work_off();
             }
             (self.now, has_stalled) = (end, true);
             // Catch-up runs that wait one after the other are no standstill: a backfill waits for all of them.
