@@ -32,7 +32,7 @@ const CONCURRENT_CHANGES_MAX: usize = 64;
 /// Maximum number of items in one step: one page of a list.
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
 /// How long calls are tried again while the cluster elects a leader.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Above this number of items, the user confirms by typing the number.
 const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
@@ -508,12 +508,12 @@ fn split_namespace(item: &str) -> (String, String) {
 }
 
 /// Repeats a call while the cluster cannot answer it, up to a deadline.
-async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
+pub(super) async fn retry_until<T, E: Into<Problem>, F: Future<Output = Result<T, E>>>(
     until: Instant,
     call: impl Fn() -> F,
 ) -> Result<T, Problem> {
     loop {
-        match call().await {
+        match call().await.map_err(E::into) {
             Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < until => {
                 let asked = Duration::from_millis(problem.failure.retry_after_ms);
                 tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;

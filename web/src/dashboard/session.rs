@@ -7,6 +7,7 @@
 //! A form carries a random key and its HMAC under the caller's token. So a page of another site cannot make one, and a form that is sent twice
 //! is carried out once. The key is new in each page, which also keeps the compressed page from revealing anything.
 
+use super::actions::{RETRY_TIMEOUT, retry_until};
 use super::assets::{self, respond};
 use super::fields::Fields;
 use super::visit::{confirm_quorum, read_form, render_template};
@@ -23,20 +24,15 @@ use data_encoding::HEXLOWER;
 use ring::hmac;
 use sched_core::hash;
 use sched_core::limits::SESSION_LIFETIME_MS;
-use sched_proto::convert::is_retryable;
 use sched_proto::rpc::Stub;
 use sched_proto::v1::{CallerKey, FailureKind, LoginRequest, LogoutRequest, RequestKey, request_key};
 use sched_trust::{Secret, Token};
-use std::time::Duration;
-use tonic::Status;
+use tokio::time::Instant;
 
 /// The cookie with the token. The prefix ties it to this host and to TLS.
 const SESSION_COOKIE: &str = "__Host-sched";
 /// The same behind a proxy that removes a path. Browsers accept the other prefix only for a whole host.
 const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
-/// How often a login or logout is tried when its outcome is unknown.
-const TRIES_MAX: u32 = 5;
-const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the value of a cookie.
 pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -245,25 +241,11 @@ async fn exchange_login_token_for_session(
     };
     let parts = &*parts;
     // The same key: the token is used once.
-    let reply = retry_unknown_outcome(|| {
+    let reply = retry_until(Instant::now() + RETRY_TIMEOUT, || {
         Stub::new(InProcessTransport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
     });
     let id = reply.await?.into_inner().token.map_or(0, |token| token.id);
     Ok(Token::new(one_time.cluster, id, secret))
-}
-
-/// Repeats a call until its outcome is known, up to [`TRIES_MAX`] times.
-async fn retry_unknown_outcome<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> Result<T, Problem> {
-    let mut tries = 1;
-    loop {
-        match call().await.map_err(Problem::from) {
-            Err(problem) if is_retryable(problem.failure.kind()) && tries < TRIES_MAX => {
-                tries += 1;
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            outcome => return outcome,
-        }
-    }
 }
 
 /// Ends a session on all nodes. This browser forgets it in any case.
@@ -294,7 +276,7 @@ async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Proble
     let request = LogoutRequest {
         request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())),
     };
-    let reply = retry_unknown_outcome(|| {
+    let reply = retry_until(Instant::now() + RETRY_TIMEOUT, || {
         Stub::new(InProcessTransport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
     });
     match reply.await {
