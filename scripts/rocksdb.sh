@@ -14,10 +14,14 @@ CXX=${CXX:-$(command -v clang++ || echo g++)}
 
 die() { printf 'rocksdb: %s\n' "$*" >&2; exit 1; }
 
-# Enough parts to keep the processors busy, but few, because each one parses the headers.
+# Enough parts to keep two processors busy, but no more, because each one parses the headers.
+PARTS=2
+# Sources that are never optimised: features that a node does not use, and code that runs once for each start or snapshot.
+COLD='^rocksdb/(utilities|tools|test_util|trace_replay|options|table/(plain|cuckoo)|db/(blob|wide))/'
+COLD+='|clock_cache|secondary|follower|readonly|experimental|encryption|mock_env|tracer|ingestion|import_column|compaction_service|repair|dumper'
 case ${1:-} in
-    debug) LEVEL=0 PARTS=2 ;;
-    optimised) LEVEL=2 PARTS=4 ;;
+    debug) LEVEL=0 COLD='^$' ;;
+    optimised) LEVEL=s ;;
     *) die "expected debug or optimised" ;;
 esac
 FOLDER=$PWD/.tools/librocksdb/$1
@@ -37,7 +41,7 @@ crate=$(sources_of librocksdb-sys) lz4=$(sources_of lz4-sys)
 [ -n "$crate" ] && [ -n "$lz4" ] || die "cargo metadata has no librocksdb-sys or lz4-sys"
 
 flags=(
-    "-O$LEVEL" -fPIC -ffunction-sections -fdata-sections -std=c++20 -include cstdint -w
+    -fPIC -ffunction-sections -fdata-sections -std=c++20 -include cstdint -w
     -I"$crate/rocksdb/include" -I"$crate/rocksdb" -I"$crate" -I"$lz4/liblz4/lib"
     -DNDEBUG -DLZ4 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
     -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
@@ -51,10 +55,11 @@ if [ "$(cat "$FOLDER/key" 2>/dev/null)" != "$key" ]; then
     # Split the source list into parts of similar size. Keep its order, as RocksDB's own unity build does.
     { grep -v '^util/build_version.cc$' "$crate/rocksdb_lib_sources.txt" | sed 's|^|rocksdb/|'; echo build_version.cc; } |
         (cd "$crate" && xargs stat -c '%s %n') |
-        awk -v parts=$PARTS -v folder="$FOLDER/parts" '
-            { size[NR] = $1; name[NR] = $2; total += $1 }
+        awk -v parts=$PARTS -v cold="$COLD" -v folder="$FOLDER/parts" '
+            $2 ~ cold { printf "#include \"%s\"\n", $2 > (folder "/cold.cc"); next }
+            { size[++count] = $1; name[count] = $2; total += $1 }
             END {
-                for (n = 1; n <= NR; n++) {
+                for (n = 1; n <= count; n++) {
                     printf "#include \"%s\"\n", name[n] > sprintf("%s/%02d.cc", folder, int(done * parts / total))
                     done += size[n]
                 }
@@ -63,11 +68,20 @@ if [ "$(cat "$FOLDER/key" 2>/dev/null)" != "$key" ]; then
 fi
 
 cd "$FOLDER/parts"
-export CXX
-compile() { "$CXX" "${@:2}" -c "$1" -o "$1.part" && mv "$1.part" "${1%.cc}.o"; }
+export CXX LEVEL
+compile() {
+    [ "$1" != cold.cc ] || LEVEL=0
+    "$CXX" "-O$LEVEL" "${@:2}" -c "$1" -o "$1.part" && mv "$1.part" "${1%.cc}.o"
+}
 export -f compile
 for part in *.cc; do [ -e "${part%.cc}.o" ] || echo "$part"; done |
     xargs -r -P "$(nproc)" -I{} bash -c 'compile "$@"' _ {} "${flags[@]}"
 rm -f ../librocksdb.part
-ar crs ../librocksdb.part ./*.o
+objects=(./*.o)
+# A linker keeps the first copy of an inline function that it meets. One object with the cold part last makes that an optimised copy.
+if [ -e cold.o ]; then
+    ld -r -o ../all.o "${objects[@]}"
+    objects=(../all.o)
+fi
+ar crs ../librocksdb.part "${objects[@]}"
 mv ../librocksdb.part ../librocksdb.a
