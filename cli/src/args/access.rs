@@ -2,8 +2,9 @@
 
 use super::TimeZoneArgs;
 use crate::flags::parse_integer;
-use clap::builder::{PossibleValue, PossibleValuesParser};
+use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand, ValueEnum};
+use sched_core::access::ACTION_KINDS;
 use sched_document::request::InstantOrAge;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -159,13 +160,13 @@ pub(crate) enum NamespaceVerb {
 #[command(
     group(clap::ArgGroup::new("rule").multiple(true).required(true).args(["actions", "users", "http", "mail_domains", "images", "tasks_max", "running_max", "notify"])),
     after_help = "Lists also take the words any and none. New tasks must follow the rules, and so must each run of the old ones.\n\n\
-                  Example:\n  schedcli namespace set shop --actions http,queue --http public"
+                  Example:\n  schedcli namespace set shop --actions http,worker --http public"
 )]
 pub(crate) struct SetNamespace {
     /// The namespace
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
-    /// Kinds of actions
+    /// Kinds of actions; worker is a job in the queue of a program
     #[arg(long, value_name = "KIND,…", value_delimiter = ',', value_parser = action_kind_parser())]
     pub(crate) actions: Vec<String>,
     /// Users that commands may name; any does not include root
@@ -193,23 +194,8 @@ pub(crate) struct SetNamespace {
     pub(crate) notify: Vec<String>,
 }
 
-/// Returns the names of the kinds of actions. The API and its refusals have another name for `queue`, which is also accepted.
 fn action_kind_parser() -> PossibleValuesParser {
-    let words = [
-        "command",
-        "container",
-        "http",
-        "kubernetes",
-        "mail",
-        "queue",
-        "sample",
-        "any",
-        "none",
-    ];
-    PossibleValuesParser::new(words.map(|word| match word {
-        "queue" => PossibleValue::new(word).alias("worker"),
-        _ => PossibleValue::new(word),
-    }))
+    PossibleValuesParser::new(ACTION_KINDS.into_iter().chain(["any", "none"]))
 }
 
 #[derive(Subcommand, Debug)]

@@ -90,11 +90,8 @@ impl RulesChange {
     fn from_args(args: &SetNamespace) -> Result<Self, CliError> {
         validate_names("name", std::slice::from_ref(&args.name))?;
         validate_names("--notify", &args.notify)?;
-        // The command line calls it by its flag.
-        let kind = |kind: &String| kind.replace("queue", "worker");
-        let actions: Vec<String> = args.actions.iter().map(kind).collect();
         Ok(Self {
-            actions: parse_allow_list("--actions", &actions)?,
+            actions: parse_allow_list("--actions", &args.actions)?,
             users: parse_allow_list("--users", &args.users)?,
             http: match args.http.as_deref() {
                 None => None,

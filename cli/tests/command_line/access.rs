@@ -233,7 +233,7 @@ async fn unknown_name_suggests_only_namespaces_that_the_caller_may_see() {
 async fn namespace_set_keeps_omitted_rules() {
     let cluster = start_node().await;
     let set = async |arguments: &str| run_json(&cluster, &format!("-o json namespace set {arguments}")).await;
-    let first = set("shop --actions http,queue --http public").await;
+    let first = set("shop --actions http,worker --http public").await;
     assert_eq!(
         (&first["actions"], &first["http"]),
         (&json!(["http", "worker"]), &json!("public"))
