@@ -1241,7 +1241,15 @@ fn everything_ends(trace: &Trace) -> Verdict {
             .iter()
             .filter(|(key, _)| open.split(' ').any(|word| word == run_word(**key)))
         {
-            ensure!(run.has_ended(), "run {} stays {:?}", run_word(*key), run.phase);
+            // A backfill yields, also for ever: each new regular run can wait in vain for the last occurrence of a task that has ended.
+            let is_needing = |(_, other): (_, &Run)| !other.is_backfill && matches!(other.phase, Phase::Needing(_));
+            let yields = run.is_backfill && run.phase == Phase::Waiting && state.runs_of(key.0).any(is_needing);
+            ensure!(
+                run.has_ended() || yields,
+                "run {} stays {:?}",
+                run_word(*key),
+                run.phase
+            );
         }
         for (id, task) in state
             .tasks
