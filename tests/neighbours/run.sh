@@ -76,7 +76,8 @@ behind_proxy() {
     proxied /login -H "Origin: https://example.org:$port" --data-urlencode "token=$(schedcli token create ann --role viewer | grep -oE 'sched_[A-Za-z0-9_-]+')"
     [ "$(proxied /ui/tasks -o /dev/null -w '%{http_code}')" = 200 ] || die "no page after the login"
     proxied /v1/watch --no-buffer -H "Authorization: Bearer $token" >events 2>&1 &
-    eventually "an event passes the proxy" eval 'schedcli enqueue --name watched --sample ok; grep watched events'
+    # The stream may open after the first task has ended, and only a new name causes new events.
+    eventually "an event passes the proxy" eval 'schedcli enqueue --name "watched-$RANDOM" --sample ok; grep watched events'
     schedcli enqueue --name polled --queue q
     eventually "a worker gets its job" eval 'poll "[]" | jq -e ".start[0].attempt" >attempt'
     kill -KILL "${pid[1]}"
