@@ -11,7 +11,10 @@ say input cat
 say nice nice
 say loginuid cat /proc/$$/loginuid
 say oom_score_adj cat /proc/$$/oom_score_adj
-for field in SigIgn SigBlk NoNewPrivs Seccomp CapEff; do say $field status $field; done
+# Without signals 32 and 33, which belong to the C library. Commands of GNU Make 4.3 on glibc 2.36 start with them ignored, and if make has
+# started the lab, its cron inherits that.
+say SigIgn printf %x $((0x$(status SigIgn) & ~0x180000000))
+for field in SigBlk NoNewPrivs Seccomp CapEff; do say $field status $field; done
 sed 's/^/limit /; s/  */ /g' /proc/$$/limits
 env | grep -v '^PWD=\|^OLDPWD=' | sort | sed 's/^/env /'
 say sudo sudo -n id -un
