@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the programs that users run, in target/release. With PGO=1, as in the release workflow, `schednode` gets
-# profile-guided optimisation, which takes about twice as long:
+# profile-guided optimisation, which takes about three times as long:
 #
 #   1. instrument   compile it with counters
 #   2. train        run the benchmarks on it, and merge the counters into a profile
