@@ -23,8 +23,10 @@ pub const RUNS_PER_SECOND: f64 = 200.0;
 const STREAMS: usize = 8;
 /// Enqueues per second beside other work.
 pub const BACKGROUND_ENQUEUES_PER_SECOND: f64 = 200.0;
-/// How long enqueues are watched before and during backups.
-const BACKUP_MEASUREMENT_TIME: Duration = Duration::from_secs(5);
+/// How long enqueues are watched before and during backups, in each round.
+const BACKUP_MEASUREMENT_TIME: Duration = Duration::from_secs(3);
+/// Rounds of that. A single pause of the machine decides the 99th percentile of a round, but not the median of all.
+const BACKUP_ROUNDS: usize = 5;
 /// Longest time for a node to serve after a restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -126,43 +128,49 @@ pub struct BackupFigures {
     pub backup_seconds: f64,
     /// Time to make a new cluster from it.
     pub restore_seconds: f64,
-    /// 99th percentile of the latency of enqueues before the backups.
+    /// 99th percentile of the latency of enqueues before the backups: the median of the rounds.
     pub before_p99_ms: f64,
     /// The same while backups are made, one after the other.
     pub during_p99_ms: f64,
 }
 
-/// Makes backups for some seconds, and restores the last one.
+/// Watches enqueues without and with backups in turns, and restores the last backup.
 ///
 /// # Errors
 /// A backup or the restore fails, or a task was rejected.
 pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
-    let (file, new) = (cluster.file("measured.backup"), cluster.file("measured.restored"));
-    let path = file.to_str().context("the path is text")?;
-    let before = background_load(cluster, BACKUP_MEASUREMENT_TIME, CancellationToken::new()).await?;
-    let before = before.run("before a backup").await?;
-    let stop = CancellationToken::new();
-    let load = background_load(cluster, RESTART_TIMEOUT, stop.clone()).await?;
-    let load = tokio::spawn(async move { load.run("beside backups").await });
-    let (begin, mut backup_seconds) = (Instant::now(), 0.0_f64);
-    while begin.elapsed() < BACKUP_MEASUREMENT_TIME {
-        if file.exists() {
-            std::fs::remove_file(&file)?;
+    // The files stay until the cluster's folder goes: deleting one delays the syncs of the nodes more than making it.
+    let mut files = Vec::new();
+    let (mut before_p99_ms, mut during_p99_ms) = ([0.0; BACKUP_ROUNDS], [0.0; BACKUP_ROUNDS]);
+    let mut backup_seconds = 0.0_f64;
+    for round in 0..BACKUP_ROUNDS {
+        let before = background_load(cluster, BACKUP_MEASUREMENT_TIME, CancellationToken::new()).await?;
+        before_p99_ms[round] = before.run("before a backup").await?.latency.p99_ms;
+        let stop = CancellationToken::new();
+        let load = background_load(cluster, RESTART_TIMEOUT, stop.clone()).await?;
+        let load = tokio::spawn(async move { load.run("beside backups").await });
+        let begin = Instant::now();
+        while begin.elapsed() < BACKUP_MEASUREMENT_TIME {
+            let file = cluster.file(&format!("{}.backup", files.len()));
+            let path = file.to_str().context("the path is text")?;
+            let start = Instant::now();
+            cluster.cli_ok(&["cluster", "backup", path]).await?;
+            backup_seconds = backup_seconds.max(start.elapsed().as_secs_f64());
+            files.push(file);
         }
-        let start = Instant::now();
-        cluster.cli_ok(&["cluster", "backup", path]).await?;
-        backup_seconds = backup_seconds.max(start.elapsed().as_secs_f64());
+        stop.cancel();
+        let during = load.await??;
+        ensure!(during.errors == 0, "{during}");
+        during_p99_ms[round] = during.latency.p99_ms;
     }
-    stop.cancel();
-    let during = load.await??;
-    ensure!(during.errors == 0, "{during}");
+    let file = files.last().context("no backup was made")?;
     let start = Instant::now();
     let mut restore = Command::new(binaries::path("schednode")?);
     restore
         .arg("restore")
-        .arg(&file)
+        .arg(file)
         .arg("--data-dir")
-        .arg(&new)
+        .arg(cluster.file("restored"))
         .kill_on_drop(true);
     let restored = restore.output().await?;
     ensure!(
@@ -171,15 +179,16 @@ pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
         String::from_utf8_lossy(&restored.stderr)
     );
     let restore_seconds = start.elapsed().as_secs_f64();
-    let bytes = std::fs::metadata(&file)?.len();
-    std::fs::remove_file(&file)?;
-    std::fs::remove_dir_all(&new)?;
+    let median = |mut rounds: [f64; BACKUP_ROUNDS]| {
+        rounds.sort_by(f64::total_cmp);
+        rounds[BACKUP_ROUNDS / 2]
+    };
     Ok(BackupFigures {
-        bytes,
+        bytes: std::fs::metadata(file)?.len(),
         backup_seconds,
         restore_seconds,
-        before_p99_ms: before.latency.p99_ms,
-        during_p99_ms: during.latency.p99_ms,
+        before_p99_ms: median(before_p99_ms),
+        during_p99_ms: median(during_p99_ms),
     })
 }
 

@@ -1,4 +1,4 @@
-//! Backups of a long queue are quick, and hardly slow down others. `make bench` measures a million tasks.
+//! Backups of a long queue are quick, and hardly slow down others.
 
 use anyhow::ensure;
 use sched_tests::{Plan, figures, scenario};
