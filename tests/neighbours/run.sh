@@ -76,8 +76,10 @@ behind_proxy() {
     proxied /login -H "Origin: https://example.org:$port" --data-urlencode "token=$(schedcli token create ann --role viewer | grep -oE 'sched_[A-Za-z0-9_-]+')"
     [ "$(proxied /ui/tasks -o /dev/null -w '%{http_code}')" = 200 ] || die "no page after the login"
     proxied /v1/watch --no-buffer -H "Authorization: Bearer $token" >events 2>&1 &
-    # The stream may open after the first task has ended, and only a new name causes new events.
-    eventually "an event passes the proxy" eval 'schedcli enqueue --name "watched-$RANDOM" --sample ok; grep watched events'
+    eventually "the stream opens" grep bookmark events
+    # Only one task: the events of many would fill the buffer of a proxy, and hide that it has one.
+    schedcli enqueue --name watched --sample ok
+    eventually "an event passes the proxy" grep watched events
     schedcli enqueue --name polled --queue q
     eventually "a worker gets its job" eval 'poll "[]" | jq -e ".start[0].attempt" >attempt'
     kill -KILL "${pid[1]}"
