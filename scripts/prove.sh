@@ -41,6 +41,9 @@ faults() {
 }
 
 prove compile compile
+# First, because only these need a machine that does nothing else.
+# Most tests have a fixed length. Only the number of kills depends on the time: a kill and the wait for the next one take 7 s.
+KILLS=$(($(share 10) / 7 + 1)) prove measured alone --test measured
 prove core built test --test schedule --test policies --test random --test storage
 prove model built test --test model --test checker -- --nocapture
 prove deploy alone --test deploy
@@ -57,8 +60,6 @@ prove mixed scripts/mixed.sh
 TARGET_DIR=target/$PROFILE prove api tests/api.sh --max-time "$(share 5)"
 # The number of revoked tokens depends on the time: each costs a leader, in about 8 s. The other attacks have a fixed length.
 REVOCATIONS=$(($(share 5) / 8 + 1)) prove security built test --test security -- --nocapture --test-threads 2
-# Most tests have a fixed length. Only the number of kills depends on the time: a kill and the wait for the next one take 7 s.
-KILLS=$(($(share 10) / 7 + 1)) prove measured alone --test measured
 # Seven parsers, two at a time. The seed is fixed, as in the simulation, so a new failure is caused by a change of the code.
 SEED=${SEED:-1} FUZZ_SECONDS=$(($(share 8) * 2 / 7 + 1)) prove fuzz built test --test replay -- --nocapture --test-threads 2
 PROPERTY_SECONDS=$(share 8) prove properties alone --test properties
