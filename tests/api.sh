@@ -33,6 +33,14 @@ plan_nodes 1
 start_node 1
 eventually "the node leads" all_reachable 1
 schedcli namespace set default --http none >/dev/null
+# The tasks and runs that tests/api.toml names.
+{
+    schedcli enqueue --name finished --sample ok
+    schedcli enqueue --name failed --sample fail
+    schedcli enqueue --name waiting --queue nobody
+    schedcli enqueue --name hourly --every 1h --sample ok
+    schedcli wait finished
+} >/dev/null
 TOKEN=$(schedcli token create api --role admin --program)
 export TOKEN HYPOTHESIS_STORAGE_DIRECTORY=$work/hypothesis PYTHONWARNINGS=ignore
 
