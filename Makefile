@@ -74,9 +74,9 @@ chaos: setup ## run a cluster under real faults: MINUTES=60, MIXES=…, SECONDS 
 	$(PROGRAMS)
 	target/$(PROFILE)/chaos --minutes "$${MINUTES:-60}" $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(if $(MIXES),--mixes $(MIXES))
 
-soak: setup ## run a cluster under kills and frequent snapshots, and report what grows: MINUTES=30
+soak: setup ## run a cluster under kills and frequent snapshots, and report what grows: MINUTES=100
 	@$(PROGRAMS)
-	target/$(PROFILE)/soak --minutes "$${MINUTES:-30}"
+	target/$(PROFILE)/soak --minutes "$${MINUTES:-100}"
 
 mixed: build ## run nodes of the last release and of this checkout in one cluster
 	@PROFILE=dev scripts/mixed.sh

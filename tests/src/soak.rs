@@ -34,8 +34,8 @@ const KILL_EVERY: Duration = Duration::from_secs(30);
 const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// Interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Length of the warm-up in tenths of the run. By then caches are full and history has its final length: in half an hour, memory stops
-/// growing after 14 minutes.
+/// Length of the warm-up in tenths of the run. By then caches are full and history has its final length: memory stops growing after
+/// 14 minutes.
 const WARM_UP_TENTHS: u32 = 5;
 /// Index of the node that is never killed.
 const OBSERVED_NODE: usize = 0;

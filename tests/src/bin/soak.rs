@@ -1,4 +1,4 @@
-//! Soak test: runs a cluster for a long time with kills and frequent snapshots (`make soak MINUTES=30`). Prints a table and writes
+//! Soak test: runs a cluster for a long time with kills and frequent snapshots (`make soak`). Prints a table and writes
 //! `target/soak.json`.
 #![forbid(unsafe_code)]
 
@@ -20,8 +20,8 @@ const DISK_RATIO_MAX: f64 = 3.0;
 /// Runs a cluster for a long time and looks for leaks.
 #[derive(Parser)]
 struct Flags {
-    /// Length of the run in minutes.
-    #[arg(long, default_value_t = 30)]
+    /// Length of the run in minutes. Memory wanders by some MiB, which a shorter run can take for growth.
+    #[arg(long, default_value_t = 100)]
     minutes: u64,
 }
 
