@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 /// Runs fault scenarios and checks their results.
 #[derive(Parser)]
 struct Flags {
-    /// Total time: runs scenarios in turn, as many as fit, at least one [default: each once].
-    #[arg(long)]
-    minutes: Option<u64>,
+    /// Total time: each scenario runs once, and then as many again as fit.
+    #[arg(long, default_value_t = 0)]
+    minutes: u64,
     /// Scenarios to run [default: all].
     #[arg(long, value_delimiter = ',')]
     mixes: Vec<String>,
@@ -72,28 +72,16 @@ fn outcome_file(folder: &Path, mix: &Mix, seed: u64) -> PathBuf {
     folder.join(format!("{}-{seed}.json", mix.name))
 }
 
-/// Runs scenarios in turn, each in its own sandbox: every one once, or as many as fit into the given time.
+/// Runs scenarios in turn, each in its own sandbox: every one once, and then as many as fit into the given time.
 fn run_scenarios(flags: &Flags) -> Result<bool> {
-    let (mut mixes, folder) = (select_mixes(&flags.mixes)?, output_folder()?);
-    let (start, limit) = (
-        Instant::now(),
-        flags.minutes.map(|minutes| Duration::from_secs(60 * minutes)),
-    );
+    let (mixes, folder) = (select_mixes(&flags.mixes)?, output_folder()?);
+    let (start, limit) = (Instant::now(), Duration::from_secs(60 * flags.minutes));
     let first_seed = flags.seed.unwrap_or_else(|| rand::random::<u32>().into());
-    if limit.is_some() {
-        // Start each run with another scenario, in case time is short.
-        let first = usize::try_from(first_seed % mixes.len() as u64)?;
-        mixes.rotate_left(first);
-    }
     let mut figures = Figures::default();
     let mut broken = Vec::new();
     let mut longest = Duration::ZERO;
     for (index, mix) in mixes.iter().cycle().enumerate() {
-        let enough = match limit {
-            Some(limit) => index > 0 && start.elapsed() + longest > limit,
-            None => index == mixes.len(),
-        };
-        if enough {
+        if index >= mixes.len() && start.elapsed() + longest > limit {
             break;
         }
         let (seed, begun) = (first_seed.wrapping_add((index / mixes.len()) as u64), Instant::now());
