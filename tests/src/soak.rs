@@ -1,7 +1,8 @@
 //! Soak test: a cluster under load for a long time, with frequent snapshots and kills. Measures what grows.
 //!
 //! One node is never killed, so growth in it is a leak. The two others are killed in turn, so that it leads, follows and sends snapshots.
-//! History is limited to a small number of tasks, so that the state stops growing early.
+//! History is limited to a small number of tasks, so that the state stops growing early. Only the audit log takes an hour and a half
+//! to reach its limit.
 
 use crate::{Cluster, Plan, procfs, tasks};
 use anyhow::{Context, Result, ensure};
@@ -34,9 +35,9 @@ const KILL_EVERY: Duration = Duration::from_secs(30);
 const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// Interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Length of the warm-up in tenths of the run. By then caches are full and history has its final length: memory stops growing after
-/// 14 minutes.
-const WARM_UP_TENTHS: u32 = 5;
+/// Length of the warm-up, unless that is more than half of the run. By then caches are full and history has its final length: memory stops
+/// growing after 14 minutes.
+const WARM_UP: Duration = Duration::from_secs(20 * 60);
 /// Index of the node that is never killed.
 const OBSERVED_NODE: usize = 0;
 
@@ -75,12 +76,12 @@ pub struct SoakResult {
 impl SoakResult {
     /// Returns the samples after the warm-up.
     pub fn samples_after_warm_up(&self) -> &[ResourceSample] {
-        let from = self.looks.len() * WARM_UP_TENTHS as usize / 10;
-        &self.looks[from..]
+        let from = self.looks.partition_point(|look| look.at_s < WARM_UP.as_secs_f64());
+        &self.looks[from.min(self.looks.len() / 2)..]
     }
 
-    /// Returns the growth of a value in percent of its mean per hour, and the standard error. It is the slope of a linear regression.
-    pub fn slope_percent_per_hour(&self, value: impl Fn(&ResourceSample) -> f64) -> (f64, f64) {
+    /// Returns the growth of a value in percent of its mean per hour. It is the slope of a linear regression.
+    pub fn slope_percent_per_hour(&self, value: impl Fn(&ResourceSample) -> f64) -> f64 {
         let looks = self.samples_after_warm_up();
         let count = looks.len() as f64;
         let mean = |of: &dyn Fn(&ResourceSample) -> f64| looks.iter().map(of).sum::<f64>() / count;
@@ -90,12 +91,7 @@ impl SoakResult {
             .iter()
             .map(|look| (look.at_s - time) * (value(look) - level))
             .sum();
-        let slope = both / along;
-        let off = |look: &ResourceSample| value(look) - level - slope * (look.at_s - time);
-        let squares: f64 = looks.iter().map(|look| off(look).powi(2)).sum();
-        let error = (squares / (count - 2.0) / along).sqrt();
-        let percent = |per_second: f64| per_second * 3600.0 / level * 100.0;
-        (percent(slope), percent(error))
+        both / along * 3600.0 / level * 100.0
     }
 
     /// Returns the lowest and highest value after the warm-up.
@@ -273,7 +269,7 @@ mod tests {
                 .collect(),
             ..SoakResult::default()
         };
-        let slope = |level| soaked(level).slope_percent_per_hour(|look| look.resident_mib).0;
+        let slope = |level| soaked(level).slope_percent_per_hour(|look| look.resident_mib);
         // From 100 to 200 MiB in half an hour; the mean after the warm-up is 175.
         assert!((slope(|n| 100.0 + f64::from(n) / 3.6) - 200.0 / 1.75).abs() < 1.0);
         assert!(slope(|n| 100.0 + f64::from(n % 2)).abs() < 0.1);

@@ -5,15 +5,16 @@
 use anyhow::{Context, Result};
 use clap::Parser;
 use sched_tests::binaries;
-use sched_tests::soak::{self, SoakResult};
+use sched_tests::soak::{self, ResourceSample, SoakResult};
 use sched_tests::wait::run_until_signal;
 use std::process::ExitCode;
 use std::time::Duration;
 
 /// Maximum growth of resident memory after the warm-up, in percent of its mean per hour.
 const RESIDENT_SLOPE_MAX: f64 = 2.0;
-/// Maximum range of the number of open files: connections come and go with the killed nodes.
-const FILES_RANGE_MAX: f64 = 40.0;
+/// The same for open files. Flushes and compactions move their number by a third, so its range says nothing about leaks. One file for each
+/// kill would be over 40 % an hour.
+const FILES_SLOPE_MAX: f64 = 10.0;
 /// Maximum ratio between the largest and smallest size of the data folder: logs are purged and tables compacted in steps.
 const DISK_RATIO_MAX: f64 = 3.0;
 
@@ -47,9 +48,16 @@ async fn run(flags: Flags) -> Result<ExitCode> {
 
 /// Prints the table and returns whether all limits were kept.
 fn print_table(soaked: &SoakResult) -> bool {
-    let (slope, error) = soaked.slope_percent_per_hour(|look| look.resident_mib);
-    let resident = soaked.range(|look| look.resident_mib);
-    let files = soaked.range(|look| look.files as f64);
+    let growth = |what, limit: f64, unit, value: fn(&ResourceSample) -> f64| {
+        let (slope, (least, most)) = (soaked.slope_percent_per_hour(value), soaked.range(value));
+        let measured = format!("{slope:.1} % an hour, {least:.0} to {most:.0} {unit}");
+        (
+            what,
+            format!("grows by at most {limit} % an hour"),
+            measured,
+            slope <= limit,
+        )
+    };
     let disk = soaked.range(|look| look.disk_mib);
     println!(
         "{} minutes, {} kills, {} snapshots; {} one-shots acknowledged, {} calls failed; {} runs kept as finished, {} as failed",
@@ -62,21 +70,13 @@ fn print_table(soaked: &SoakResult) -> bool {
         soaked.runs_failed,
     );
     let rows = [
-        (
+        growth(
             "resident memory of the node that is never killed",
-            format!("grows by at most {RESIDENT_SLOPE_MAX} % an hour"),
-            format!(
-                "{slope:.1} ± {error:.1} % an hour, {:.0} to {:.0} MiB",
-                resident.0, resident.1
-            ),
-            slope <= RESIDENT_SLOPE_MAX,
+            RESIDENT_SLOPE_MAX,
+            "MiB",
+            |look| look.resident_mib,
         ),
-        (
-            "its open files",
-            format!("within {FILES_RANGE_MAX}"),
-            format!("{:.0} to {:.0}", files.0, files.1),
-            files.1 - files.0 <= FILES_RANGE_MAX,
-        ),
+        growth("its open files", FILES_SLOPE_MAX, "files", |look| look.files as f64),
         (
             "its data folder",
             format!("at most {DISK_RATIO_MAX} times its least"),
