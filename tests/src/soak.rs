@@ -1,8 +1,8 @@
 //! Soak test: a cluster under load for a long time, with frequent snapshots and kills. Measures what grows.
 //!
 //! One node is never killed, so growth in it is a leak. The two others are killed in turn, so that it leads, follows and sends snapshots.
-//! History is limited to a small number of tasks, so that the state stops growing early. Only the audit log takes an hour and a half
-//! to reach its limit.
+//! History is limited to a small number of tasks, so that the state stops growing early. Only the audit log needs hours to reach
+//! its limit.
 
 use crate::{Cluster, Plan, procfs, tasks};
 use anyhow::{Context, Result, ensure};
