@@ -47,7 +47,6 @@ pub(crate) struct RocksLog {
 struct SharedLogOwner {
     log: Arc<Log>,
     writer: Option<JoinHandle<()>>,
-    _context: GroupContext,
 }
 
 /// State shared by the handles and the writer thread.
@@ -56,6 +55,8 @@ struct Log {
     state: Mutex<LogState>,
     wake: Condvar,
     counters: Counters,
+    /// Dropped after `disk`, so the data folder stays locked until the database is closed.
+    _context: GroupContext,
 }
 
 /// The log as callers see it, including writes that are still queued.
@@ -117,6 +118,7 @@ impl RocksLog {
             state: Mutex::new(state),
             wake: Condvar::new(),
             counters: Counters::default(),
+            _context: ctx.clone(),
         });
         let writer = Writer::new(Arc::clone(&log), witness);
         let spawned = thread::Builder::new()
@@ -127,7 +129,6 @@ impl RocksLog {
             handle: Arc::new(SharedLogOwner {
                 log,
                 writer: Some(writer),
-                _context: ctx.clone(),
             }),
         })
     }

@@ -266,21 +266,27 @@ fn a_panicking_callback_closes_the_log_and_fails_waiting_calls() {
     assert!(group.log.save_committed(None).is_err());
 }
 
+/// The writer thread then closes the database. A process must wait for that: RocksDB 11.8.1 can abort if it closes during `exit`.
 #[test]
-fn the_last_handle_can_be_dropped_in_a_callback() {
+fn folder_is_released_after_the_database_if_a_callback_drops_the_last_handle() {
     let tmp = temp_folder();
-    let (tell, told) = channel();
-    {
-        let (_dir, group) = open(tmp.path()).unwrap();
-        let log = group.log.clone();
-        group.log.append(
-            entries(0..1),
-            Box::new(move |_| {
-                drop(log);
-                tell.send(()).unwrap();
-            }),
-        );
-        // The callback's handle may or may not be the last one. Both cases must work.
-    }
-    told.recv().unwrap();
+    let (dir, group) = open(tmp.path()).unwrap();
+    let (tell, reopened) = channel();
+    let path = tmp.path().to_owned();
+    dir.on_release(move || {
+        let found = open(&path).and_then(|(_dir, group)| group.log.read(0, 1, usize::MAX));
+        tell.send(found).unwrap();
+    });
+    let (resume, resumed) = channel();
+    let last_handle = group.log.clone();
+    group.log.append(
+        entries(0..1),
+        Box::new(move |_| {
+            resumed.recv().unwrap();
+            drop(last_handle);
+        }),
+    );
+    drop((dir, group));
+    resume.send(()).unwrap();
+    assert_eq!(reopened.recv().unwrap().unwrap(), entries(0..1));
 }
