@@ -256,10 +256,10 @@ impl Load {
 mod tests {
     use super::*;
 
-    #[test]
-    fn slope_shows_growth_but_not_oscillation() {
-        let soaked = |level: fn(u32) -> f64| SoakResult {
-            looks: (0..360)
+    /// Returns a run with a sample every five seconds. `level` gives the memory of each.
+    fn run_of(minutes: u32, level: fn(u32) -> f64) -> SoakResult {
+        SoakResult {
+            looks: (0..minutes * 12)
                 .map(|n| ResourceSample {
                     at_s: f64::from(n) * 5.0,
                     resident_mib: level(n),
@@ -268,8 +268,18 @@ mod tests {
                 })
                 .collect(),
             ..SoakResult::default()
-        };
-        let slope = |level| soaked(level).slope_percent_per_hour(|look| look.resident_mib);
+        }
+    }
+
+    #[test]
+    fn warm_up_is_twenty_minutes_or_half_of_a_short_run() {
+        let minutes_judged = |minutes| run_of(minutes, f64::from).samples_after_warm_up().len() / 12;
+        assert_eq!([10, 30, 100].map(minutes_judged), [5, 15, 80]);
+    }
+
+    #[test]
+    fn slope_shows_growth_but_not_oscillation() {
+        let slope = |level| run_of(30, level).slope_percent_per_hour(|look| look.resident_mib);
         // From 100 to 200 MiB in half an hour; the mean after the warm-up is 175.
         assert!((slope(|n| 100.0 + f64::from(n) / 3.6) - 200.0 / 1.75).abs() < 1.0);
         assert!(slope(|n| 100.0 + f64::from(n % 2)).abs() < 0.1);
