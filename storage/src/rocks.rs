@@ -312,4 +312,27 @@ mod tests {
         // With level compaction. Other tables rely on updates and retention to make their files overlap.
         assert_eq!(files_after_appends(Table::Tasks), SNAPSHOTS);
     }
+
+    #[test]
+    fn audit_log_at_its_limit_stops_growing_on_disk() {
+        const LINES_PER_SNAPSHOT: u64 = 100;
+        const LINES_KEPT: u64 = 10 * LINES_PER_SNAPSHOT;
+        let folder = tempfile::tempdir().unwrap();
+        let factory = DbFactory::new(StorageOptions::default());
+        let db = factory.open_state(folder.path(), true, REMEDY_REJOIN).unwrap();
+        let family = db.cf_handle(Table::Audit.name()).unwrap();
+        for line in 0..10 * LINES_KEPT {
+            db.put_cf(&family, line.to_be_bytes(), "line").unwrap();
+            if let Some(oldest) = line.checked_sub(LINES_KEPT) {
+                db.delete_cf(&family, oldest.to_be_bytes()).unwrap();
+            }
+            if line % LINES_PER_SNAPSHOT == 0 {
+                db.flush_cf(&family).unwrap();
+                db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
+                // Includes deleted lines and their tombstones. Universal compaction aims at three times the live data.
+                let stored: u64 = db.live_files().unwrap().iter().map(|file| file.num_entries).sum();
+                assert!(stored <= 4 * LINES_KEPT, "{stored} entries after line {line}");
+            }
+        }
+    }
 }
