@@ -41,7 +41,7 @@ crate=$(sources_of librocksdb-sys) lz4=$(sources_of lz4-sys)
 [ -n "$crate" ] && [ -n "$lz4" ] || die "cargo metadata has no librocksdb-sys or lz4-sys"
 
 flags=(
-    -fPIC -ffunction-sections -fdata-sections -std=c++20 -include cstdint -w
+    -fPIC -ffunction-sections -fdata-sections -std=c++20 -include cstdint -include no_static_destructors.h -w
     -I"$crate/rocksdb/include" -I"$crate/rocksdb" -I"$crate" -I"$lz4/liblz4/lib"
     -DNDEBUG -DLZ4 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
     -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
@@ -52,6 +52,13 @@ flags=(
 if [ "$(cat "$FOLDER/key" 2>/dev/null)" != "$key" ]; then
     rm -rf "$FOLDER"
     mkdir -p "$FOLDER/parts"
+    # A node may exit while its threads use the static objects of RocksDB 11.8.1, so they must never be destroyed. Each part registers their
+    # destructors with a local function that ignores them. g++ 12 has no flag for this, and -fno-c++-static-destructors of clang 14 leaks
+    # thread-local objects too.
+    cat >"$FOLDER/parts/no_static_destructors.h" <<'END'
+[[gnu::used]] static int ignore_destructor(void (*)(void *), void *, void *) asm("__cxa_atexit");
+static int ignore_destructor(void (*)(void *), void *, void *) { return 0; }
+END
     # Split the source list into parts of similar size. Keep its order, as RocksDB's own unity build does.
     { grep -v '^util/build_version.cc$' "$crate/rocksdb_lib_sources.txt" | sed 's|^|rocksdb/|'; echo build_version.cc; } |
         (cd "$crate" && xargs stat -c '%s %n') |
@@ -84,4 +91,5 @@ if [ -e cold.o ]; then
     objects=(../all.o)
 fi
 ar crs ../librocksdb.part "${objects[@]}"
+if nm --undefined-only ../librocksdb.part | grep -w __cxa_atexit; then die "$CXX kept the static destructors; set CXX to another compiler"; fi
 mv ../librocksdb.part ../librocksdb.a

@@ -266,7 +266,6 @@ fn a_panicking_callback_closes_the_log_and_fails_waiting_calls() {
     assert!(group.log.save_committed(None).is_err());
 }
 
-/// The writer thread then closes the database. A process must wait for that: RocksDB 11.8.1 can abort if it closes during `exit`.
 #[test]
 fn folder_is_released_after_the_database_if_a_callback_drops_the_last_handle() {
     let tmp = temp_folder();
