@@ -1,16 +1,14 @@
 //! Backups of a long queue are quick, and hardly slow down others.
+//!
+//! `make bench` has the targets. The limits here catch a large regression.
 
 use anyhow::ensure;
 use sched_tests::{Plan, figures, scenario};
 use std::time::Duration;
 
-/// A tenth of the number for which the figures are promised.
 const TASKS: usize = 100_000;
-/// Promised are 10 s for a million tasks.
 const BACKUP_SECONDS_MAX: f64 = 5.0;
-/// Promised are 30 s for a million tasks.
 const RESTORE_SECONDS_MAX: f64 = 10.0;
-/// Promised is 1.5.
 const SLOWDOWN_FACTOR_MAX: f64 = 3.0;
 
 #[test]
