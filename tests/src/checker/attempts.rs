@@ -103,18 +103,11 @@ fn check_success(case: &TaskCase<'_>, found: &StoredRun, processes: &[&Process],
 
 /// If a process ends without completing its run, the next attempt must start in time.
 fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Report) {
-    // A dead worker is given up when the lease expires. The shortest one takes about as long as recovery after a heal.
-    let bound = case.history.bounds.heal_ms_max.max(case.history.bounds.start_ms_max);
-    let longer = case.task.lease_ms.saturating_sub(10_000).max(0);
-    let by = |ended: i64| {
-        let paused = ended.saturating_add(case.task.retry_delay_ms_max);
-        let since = paused.max(case.timeline.short_lease_start_ms(ended, bound, longer));
-        case.timeline.deadline_within(since, bound)
-    };
+    let by = |ended, unseen| case.allow_for_unseen_attempts(case.restart_deadline(ended), ended, unseen);
     let mut over = i64::MIN;
     for pair in seen.processes.windows(2) {
         over = over.max(end_time_ms(pair[0]));
-        let deadline = by(over);
+        let deadline = by(over, pair[1].attempt.saturating_sub(pair[0].attempt).saturating_sub(1));
         if pair[1].started_at_ms > deadline.at_ms {
             let detail = format!(
                 "no attempt ran since {over}; the next was expected by {} and started at {}",
@@ -135,7 +128,8 @@ fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Repo
         "ASSIGNED" | "RUNNING" => true,
         _ => false,
     };
-    let deadline = by(over);
+    let last_seen = seen.processes.last().map_or(0, |process| process.attempt);
+    let deadline = by(over, found.attempts.saturating_sub(last_seen));
     if open && deadline.at_ms < case.read_at_ms {
         let detail = format!(
             "no attempt runs since {over}; it is {} at {}, expected to be running or terminal by {}",

@@ -1,7 +1,7 @@
 //! Everything known about one task.
 
 use super::history::{History, Process, StoredRun, StoredTask, SubmittedTask};
-use super::timeline::Timeline;
+use super::timeline::{Deadline, Timeline};
 use std::collections::BTreeMap;
 
 /// A run, as seen by the recorder.
@@ -39,6 +39,32 @@ impl<'a> TaskCase<'a> {
     /// Returns the runs in the checked replica.
     pub(super) fn runs(&self) -> &'a [StoredRun] {
         self.found.map_or(&[], |found| &found.runs)
+    }
+
+    /// Returns the deadline for the next attempt, if one ended at this time without completing its run.
+    pub(super) fn restart_deadline(&self, ended_ms: i64) -> Deadline {
+        // A dead worker is given up when the lease expires. The shortest one takes about as long as recovery after a heal.
+        let bound = self.history.bounds.heal_ms_max.max(self.history.bounds.start_ms_max);
+        let longer = self.task.lease_ms.saturating_sub(10_000).max(0);
+        let paused = ended_ms.saturating_add(self.task.retry_delay_ms_max);
+        let since = paused.max(self.timeline.short_lease_start_ms(ended_ms, bound, longer));
+        self.timeline.deadline_within(since, bound)
+    }
+
+    /// Extends the deadline of a start that was due from `since_ms` on, for `unseen` attempts before it that have no process.
+    ///
+    /// A machine can die after an attempt was granted and before the recorder hears of it. The cluster must then wait for the lease. Each
+    /// such attempt needs a death of its own, before its deadline.
+    pub(super) fn allow_for_unseen_attempts(&self, mut deadline: Deadline, mut since_ms: i64, unseen: u32) -> Deadline {
+        for _ in 0..unseen {
+            let deaths = self.history.deaths.iter().map(|death| death.to_ms);
+            let Some(died) = deaths.filter(|at| since_ms < *at && *at <= deadline.at_ms).max() else {
+                break;
+            };
+            deadline.at_ms = deadline.at_ms.max(self.restart_deadline(died).at_ms);
+            since_ms = died;
+        }
+        deadline
     }
 }
 

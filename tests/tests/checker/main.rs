@@ -3,6 +3,7 @@
 mod calls;
 mod generate;
 mod mutate;
+mod unseen;
 
 use generate::{finished_run, queued_task};
 use mutate::Mutation;
