@@ -270,18 +270,7 @@ fn lease_ms(key: &str) -> i64 {
 fn submitted_task(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan: Plan) -> SubmittedTask {
     SubmittedTask {
         lease_ms: lease_ms(&key),
-        key,
-        asked_at_ms,
-        answer,
-        delivery,
-        plan,
-        watched: true,
-        success_codes: vec![0],
-        tries_max: 1,
-        may_skip: false,
-        retry_delay_ms_max: 0,
-        dequeued: None,
-        triggers: Vec::new(),
+        ..SubmittedTask::new(key, asked_at_ms, answer, delivery, plan)
     }
 }
 

@@ -110,6 +110,27 @@ pub struct SubmittedTask {
     pub triggers: Vec<RecordedCall>,
 }
 
+impl SubmittedTask {
+    /// Returns a watched task with one try and the shortest lease, which was neither triggered nor dequeued.
+    pub fn new(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan: Plan) -> Self {
+        Self {
+            key,
+            asked_at_ms,
+            answer,
+            delivery,
+            lease_ms: 10_000,
+            plan,
+            watched: true,
+            success_codes: vec![0],
+            tries_max: 1,
+            may_skip: false,
+            retry_delay_ms_max: 0,
+            dequeued: None,
+            triggers: Vec::new(),
+        }
+    }
+}
+
 fn yes() -> bool {
     true
 }

@@ -179,21 +179,7 @@ fn long_history_is_checked_in_seconds() {
     let (started, id) = (history.started_at_ms, 1_000_000);
     history.ended_at_ms = started + OCCURRENCES * 100 + 60_000;
     let accepted = |task| Answer::Accepted { task, at_ms: started };
-    let asked = |key: String, task, plan| SubmittedTask {
-        key,
-        asked_at_ms: started,
-        answer: accepted(task),
-        delivery: Delivery::AtLeastOnce,
-        lease_ms: 10_000,
-        plan,
-        watched: true,
-        success_codes: vec![0],
-        tries_max: 1,
-        may_skip: false,
-        retry_delay_ms_max: 0,
-        dequeued: None,
-        triggers: Vec::new(),
-    };
+    let asked = |key, task, plan| SubmittedTask::new(key, started, accepted(task), Delivery::AtLeastOnce, plan);
     let every = Plan::Every {
         first_ms: started + 100,
         every_ms: 100,

@@ -55,20 +55,11 @@ fn history(deaths_s: &[i64], starts: &[(u32, i64)], run: StoredRun, read_at_s: i
 }
 
 fn one_shot(key: &str) -> SubmittedTask {
+    let answer = Answer::Accepted { task: 1, at_ms: 0 };
+    let plan = Plan::Times(vec![DUE_S * 1000]);
     SubmittedTask {
-        key: key.to_owned(),
-        asked_at_ms: 0,
-        answer: Answer::Accepted { task: 1, at_ms: 0 },
-        delivery: Delivery::AtLeastOnce,
         lease_ms: LEASE_MS,
-        plan: Plan::Times(vec![DUE_S * 1000]),
-        watched: true,
-        success_codes: vec![0],
-        tries_max: 1,
-        may_skip: false,
-        retry_delay_ms_max: 0,
-        dequeued: None,
-        triggers: Vec::new(),
+        ..SubmittedTask::new(key.to_owned(), 0, answer, Delivery::AtLeastOnce, plan)
     }
 }
 
