@@ -103,7 +103,7 @@ fn check_success(case: &TaskCase<'_>, found: &StoredRun, processes: &[&Process],
 
 /// If a process ends without completing its run, the next attempt must start in time.
 fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Report) {
-    let by = |ended, unseen| case.allow_for_unseen_attempts(case.restart_deadline(ended), ended, unseen);
+    let by = |ended, unseen| case.allow_for_unseen_attempts(seen.found, case.restart_deadline(ended), ended, unseen);
     let mut over = i64::MIN;
     for pair in seen.processes.windows(2) {
         over = over.max(end_time_ms(pair[0]));

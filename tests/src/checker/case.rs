@@ -51,12 +51,20 @@ impl<'a> TaskCase<'a> {
         self.timeline.deadline_within(since, bound)
     }
 
-    /// Extends the deadline of a start that was due from `since_ms` on, for `unseen` attempts before it that have no process.
+    /// Extends the deadline of a start of `run` that was due from `since_ms` on, for `unseen` attempts before it that have no process.
     ///
     /// A machine can die after an attempt was granted and before the recorder hears of it. The cluster must then wait for the lease. Each
-    /// such attempt needs a death of its own, before its deadline.
-    pub(super) fn allow_for_unseen_attempts(&self, mut deadline: Deadline, mut since_ms: i64, unseen: u32) -> Deadline {
-        for _ in 0..unseen {
+    /// such attempt needs a death of its own before its deadline, and must count as a loss or as running. Attempts that were never granted
+    /// do not, nor do lost at-most-once attempts.
+    pub(super) fn allow_for_unseen_attempts(
+        &self,
+        run: Option<&StoredRun>,
+        mut deadline: Deadline,
+        mut since_ms: i64,
+        unseen: u32,
+    ) -> Deadline {
+        let granted = run.map_or(0, |run| run.losses.saturating_add(u32::from(run.state == "RUNNING")));
+        for _ in 0..unseen.min(granted) {
             let deaths = self.history.deaths.iter().map(|death| death.to_ms);
             let Some(died) = deaths.filter(|at| since_ms < *at && *at <= deadline.at_ms).max() else {
                 break;

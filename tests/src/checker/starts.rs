@@ -183,7 +183,7 @@ fn report_fit(case: &TaskCase<'_>, seen: &ObservedRun<'_>, fit: Fit, report: &mu
         Fit::Late(target) => {
             let unseen = seen.processes[0].attempt.saturating_sub(1);
             let Deadline { at_ms, healed_at_ms } =
-                case.allow_for_unseen_attempts(target.deadline, target.release_ms, unseen);
+                case.allow_for_unseen_attempts(seen.found, target.deadline, target.release_ms, unseen);
             if start <= at_ms {
                 return;
             }
@@ -251,7 +251,7 @@ fn check_unstarted_runs(case: &TaskCase<'_>, targets: &mut Vec<Target>, report: 
 
 fn report_unstarted_run(case: &TaskCase<'_>, target: &Target, found: &StoredRun, report: &mut Report) {
     let due = format_due_time(target);
-    let deadline = case.allow_for_unseen_attempts(target.deadline, target.release_ms, found.attempts);
+    let deadline = case.allow_for_unseen_attempts(Some(found), target.deadline, target.release_ms, found.attempts);
     let awaits_lease = deadline != target.deadline && case.read_at_ms <= deadline.at_ms;
     match found.state.as_str() {
         // The worker died between grant and process start, and the cluster reports the outcome as unknown.

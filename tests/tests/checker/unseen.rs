@@ -63,10 +63,12 @@ fn one_shot(key: &str) -> SubmittedTask {
     }
 }
 
+/// Returns a run whose earlier attempts were granted and lost.
 fn stored_run(state: &str, attempts: u32) -> StoredRun {
     StoredRun {
         state: state.to_owned(),
         attempts,
+        losses: attempts - 1,
         ..finished_run("1:1".to_owned(), DUE_S * 1000, false)
     }
 }
@@ -117,4 +119,17 @@ fn unseen_attempt_may_count_as_running_until_its_lease_ends() {
     assert_limit(205, |read_at_s| {
         history(&[100, 150], &[(1, 100)], stored_run("RUNNING", 2), read_at_s)
     });
+}
+
+#[test]
+fn attempt_that_was_never_granted_has_no_lease() {
+    let run = StoredRun {
+        losses: 0,
+        ..stored_run("FINISHED", 2)
+    };
+    assert_limit(115, |at_s| history(&[100], &[(2, at_s)], run.clone(), 1_000));
+    for state in ["PENDING", "ASSIGNED"] {
+        let report = check(&history(&[100], &[], stored_run(state, 1), 150));
+        assert_eq!(report.violations.len(), 1, "{report}");
+    }
 }
