@@ -108,8 +108,7 @@ impl ConsensusThread {
         })
     }
 
-    /// Begins to measure steps. Until the replica has started, no peer can wait for this thread, and the start is long: the histograms of
-    /// openraft (base2histogram 0.2) fill 26 MiB of tables when the first one is created, which takes 110 to 260 ms without optimisation.
+    /// Begins to measure steps. Until the replica has started, no peer can wait for this thread.
     pub(crate) async fn start_measuring(&self) {
         let holds = self.holds.clone();
         // On the thread itself, so that the step before has ended. Fails only while the runtime ends.

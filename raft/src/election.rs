@@ -169,9 +169,14 @@ impl ElectionTimers {
         state.silence = Some(Duration::ZERO);
     }
 
+    /// Returns this node's newest vote, even if it is still being written.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.current_state().vote
+    }
+
     /// Whether this node has accepted this leader, and has voted for no other since.
     pub(crate) fn is_following(&self, leader: &Vote) -> bool {
-        self.current_state().vote == Some(*leader)
+        self.vote() == Some(*leader)
     }
 
     /// Whether the lease of a leader runs.

@@ -346,7 +346,7 @@ type ChangeResult = Result<ClientWriteResponse<TypeConfig>, CoreError<TypeConfig
 /// Waits until this leader has committed an entry of its own term.
 ///
 /// Before that, an earlier leader's change may still be committed instead of this one's. If they leave joint consensus to opposite sides,
-/// two disjoint quorums commit entries. openraft 0.10.0-alpha.37 does not check this; 0.10.2 does.
+/// two disjoint quorums commit entries. openraft would refuse the change instead of waiting.
 async fn wait_for_first_commit(core: &RaftGroup) -> Result<(), RaftError> {
     let is_elected = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node.0 == core.node);
     let mut roles = core.roles.subscribe();

@@ -8,7 +8,7 @@ use crate::fault::FirstFailureCell;
 use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 use bytes::Bytes;
-use futures::{FutureExt, Stream, stream};
+use futures::FutureExt;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
@@ -117,25 +117,6 @@ impl RaftLogReader<TypeConfig> for Log {
             entries.extend(some);
         }
         Ok(entries)
-    }
-
-    /// Reads entries on demand, so that a long range to apply after a restart is never in memory at once.
-    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
-        &mut self,
-        range: RB,
-    ) -> impl Stream<Item = Result<LogEntry, io::Error>> + OptionalSend {
-        let start = (self.clone(), self.clamp(&range), VecDeque::new());
-        stream::unfold(start, |(log, (mut from, to), mut read)| async move {
-            if read.is_empty() && from < to {
-                match log.read_batch(from, to).await {
-                    Ok(entries) => read = entries.into(),
-                    Err(error) => return Some((Err(error), (log, (to, to), read))),
-                }
-                from = read.back().map_or(to, |last: &LogEntry| last.id().index() + 1);
-            }
-            let entry = read.pop_front()?;
-            Some((Ok(entry), (log, (from, to), read)))
-        })
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

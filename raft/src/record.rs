@@ -64,7 +64,7 @@ enum BodyV1 {
 /// Version 1 of a membership.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct MembershipV1 {
-    /// The voters; two sets during a joint consensus.
+    /// The voters; several sets during a joint consensus.
     configs: Vec<Vec<u64>>,
     /// All members, voters and learners.
     nodes: Vec<(u64, MemberInfo)>,
@@ -286,6 +286,9 @@ fn membership_from_v1(membership: MembershipV1) -> Result<Membership, RecordErro
             "{members} members exceed the limit of {MEMBERS_MAX}"
         )));
     }
+    if membership.configs.iter().any(Vec::is_empty) {
+        return Err(RecordError::Membership("a set of voters is empty".to_owned()));
+    }
     let configs: Vec<BTreeSet<u64>> = membership.configs.into_iter().map(BTreeSet::from_iter).collect();
     let nodes = BTreeMap::from_iter(membership.nodes);
     // Only foreign bytes can contain voters without addresses. openraft would panic on them later.
@@ -391,13 +394,12 @@ mod tests {
     }
 
     #[test]
-    fn changed_log_id_is_encoded_again() {
-        use openraft::entry::RaftEntry;
-        let mut entry = LogEntry::new(log_id(1, 1), EntryPayload::Blank);
-        let first = entry.record();
-        entry.set_log_id(log_id(2, 9));
-        assert_ne!(entry.record(), first);
-        assert_eq!(decode_entry(entry.record()).unwrap().id(), log_id(2, 9));
+    fn empty_set_of_voters_is_rejected() {
+        let membership = MembershipV1 {
+            configs: vec![vec![1], Vec::new()],
+            nodes: vec![(1, addresses(1))],
+        };
+        assert!(membership_from_v1(membership).is_err());
     }
 
     #[test]

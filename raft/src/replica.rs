@@ -326,7 +326,7 @@ impl Replica {
     pub async fn shutdown(&self) {
         self.core.queue.close();
         self.core.stop.cancel();
-        if let Err(error) = self.core.raft.shutdown().await {
+        if let Err(error) = self.core.raft.try_shutdown().await {
             tracing::error!(node = self.core.node, %error, "consensus did not shut down cleanly");
         }
         self.core.tasks.close();
@@ -422,11 +422,13 @@ async fn build_core(
     );
     let machine = machine.map_err(|e| start_error(&e))?;
     let peers = Peers::new(node, GROUP, identity.cluster, options.network.clone());
+    let stop = CancellationToken::new();
     let factory = ClientFactory {
         timers: timers.clone(),
         peers: peers.clone(),
         counters: board.counters.clone(),
         log_end: log.watch_last_index(),
+        stop: stop.clone(),
     };
     let config = build_openraft_config(&options)?;
     let raft = Raft::new(node, Arc::new(config), factory.clone(), log.clone(), machine);
@@ -460,7 +462,7 @@ async fn build_core(
         leader_contacts: AtomicU64::new(0),
         removed: CancellationToken::new(),
         returned: RestartedRemovedNodes::default(),
-        stop: CancellationToken::new(),
+        stop,
         tasks: TaskTracker::new(),
     };
     Ok((Arc::new(core), rounds))
@@ -472,6 +474,7 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         cluster_name: "sched".to_owned(),
         // `election.rs` has the timers. These three remain as the longest time for a heartbeat, for a vote, and without a quorum.
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: step * u64::from(TIMEOUT_FACTOR_MAX),
         election_timeout_min: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX),
         election_timeout_max: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX) + 1,
@@ -483,7 +486,7 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         // A follower gets a snapshot only if the log it needs was purged, not because it lags.
         replication_lag_threshold: u64::MAX,
         max_payload_entries: 256,
-        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         // A restarted node waits for the next election: it must not continue to lead under a lease that it has forgotten.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms * 2),

@@ -30,6 +30,8 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::impls::ChangeMembers<u64, MemberInfo>;
     type Payload = Payload;
     type Entry = LogEntry;
     type AsyncRuntime = Runtime;
@@ -65,7 +67,7 @@ pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, MemberInfo>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Payload = EntryPayload<EncodedCommands, u64, MemberInfo>;
+pub(crate) type Payload = EntryPayload<EncodedCommands, Membership>;
 pub(crate) type CommittedLeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
 
 /// Returns the openraft id of a log position.
@@ -160,13 +162,6 @@ impl RaftEntry for LogEntry {
 
     fn log_id_parts(&self) -> (&CommittedLeaderId, u64) {
         (&self.leader, self.index)
-    }
-
-    fn set_log_id(&mut self, new: LogId) {
-        self.leader = *new.committed_leader_id();
-        self.index = new.index();
-        // The record contains the position.
-        self.record = OnceLock::new();
     }
 
     fn get_membership(&self) -> Option<Membership> {

@@ -41,13 +41,20 @@ pub(crate) async fn publish_roles(core: Arc<RaftGroup>) {
             tracing::info!(term = role.term, leader = ?role.leader.map(|l| l.node.0), leading = role.leading, "role");
         }
         tokio::select! {
-            changed = server.changed() => if changed.is_err() { return },
+            changed = server.wait_until(|new| differs_beyond_contact(new, &metrics)) => if changed.is_err() { return },
             changed = applied.changed(), if role_may_change_on_apply(&metrics, &core) => if changed.is_err() { return },
             // A lost quorum causes no event, so a leader checks it periodically.
             () = tokio::time::sleep(election), if metrics.state == ServerState::Leader => {}
             () = core.stop.cancelled() => return,
         }
     }
+}
+
+/// Whether more has changed than the time of the leader's last message, which changes with every append.
+fn differs_beyond_contact(new: &RaftServerMetrics<TypeConfig>, old: &RaftServerMetrics<TypeConfig>) -> bool {
+    let mut new = new.clone();
+    new.last_leader_contact = old.last_leader_contact;
+    new != *old
 }
 
 /// Whether a quorum answered this leader recently. openraft keeps an isolated leader in office until it hears of another one; to everybody
@@ -120,7 +127,7 @@ pub(crate) async fn disconnect_removed_members(core: Arc<RaftGroup>) {
 
 /// Reports a fatal failure of consensus to the owner of the replica.
 pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
-    // These metrics change seldom, and their sender ends with the task of consensus.
+    // The sender of these metrics ends with the task of consensus.
     let mut server = core.raft.server_metrics();
     tokio::select! {
         () = async { while server.changed().await.is_ok() {} } => {}

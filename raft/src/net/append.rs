@@ -158,12 +158,7 @@ where
             let is_quiet = oldest.is_none() && wake_at <= Instant::now();
             let may_send = has_room && (has_entries || is_quiet) && self.input.is_some();
             tokio::select! {
-                reply = self.inbound.next() => {
-                    let reply = self.handle_reply(reply);
-                    if !self.reply_also_matches_next_append(&reply) {
-                        return Some(reply);
-                    }
-                }
+                reply = self.inbound.next() => return Some(self.handle_reply(reply)),
                 request = next_input(&mut self.input), if may_send => self.send(request),
                 changed = self.log_end.changed(), if !has_entries && !is_quiet => changed.ok()?,
                 () = tokio::time::sleep_until(wake_at), if !is_quiet => if oldest.is_some() {
@@ -179,14 +174,6 @@ where
         } else {
             COMMIT_DELAY_UNDER_STEADY_LOAD
         }
-    }
-
-    /// Whether an acknowledgement would also fit the next append, which then has no entries. The reply to that one replaces it.
-    ///
-    /// openraft 0.10.0-alpha.37 matches replies to appends by their last entry. It would take this one as proof that the follower still
-    /// accepted this leader when the next one was sent, and could answer a read although another node leads by then.
-    fn reply_also_matches_next_append(&self, reply: &Result<wire::StreamAppendResult, RpcError>) -> bool {
-        matches!((reply, self.in_flight.front()), (Ok(Ok(matched)), Some(next)) if *matched >= next.last)
     }
 
     fn send(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) {
@@ -364,15 +351,5 @@ mod tests {
         assert_eq!(scene.next_sent_entry_count(), None);
         tokio::time::advance(COMMIT_DELAY).await;
         assert_eq!(scene.next_sent_entry_count(), Some(0));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_old_reply_does_not_count_for_a_later_append_without_entries() {
-        let mut scene = Fixture::new();
-        // The log has an entry that openraft has not announced to its stream yet.
-        scene.log_end.send_replace(2);
-        scene.openraft.try_send(append(1, 1)).unwrap();
-        assert_eq!(scene.next_sent_entry_count(), Some(0));
-        assert_eq!((scene.acknowledge(1), scene.acknowledge(1)), (None, Some(1)));
     }
 }

@@ -10,10 +10,9 @@ use futures::{Stream, StreamExt as _, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::RPCOption;
-use openraft::raft::StreamAppendError;
+use openraft::raft::AppendError;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use sched_proto::peer::Route;
@@ -22,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 pub(crate) type RpcError = RPCError<TypeConfig>;
@@ -34,6 +34,8 @@ pub(crate) struct ClientFactory {
     pub(crate) counters: Arc<Counters>,
     /// Index of the last entry of this node's log.
     pub(crate) log_end: watch::Receiver<u64>,
+    /// Ends the streams of appends. openraft would wait for their replies, and keep the log open meanwhile.
+    pub(crate) stop: CancellationToken,
 }
 
 /// The network client for one member.
@@ -42,6 +44,7 @@ pub(crate) struct RaftClient {
     peers: Arc<Peers>,
     counters: Arc<Counters>,
     log_end: watch::Receiver<u64>,
+    stop: CancellationToken,
     target: u64,
     addresses: MemberInfo,
     heartbeat: bool,
@@ -55,6 +58,7 @@ impl ClientFactory {
             peers,
             counters,
             log_end: self.log_end.clone(),
+            stop: self.stop.clone(),
             target,
             addresses: addresses.clone(),
             heartbeat,
@@ -153,7 +157,9 @@ impl Peers {
     ) -> Result<wire::StreamAppendResult, RpcError> {
         match &result {
             Ok(matched) => self.acked.record(member, term, *matched),
-            Err(StreamAppendError::Conflict(lacking)) if self.acked.has_lost_acked_entry(member, term, *lacking) => {
+            Err(AppendError::Conflict { log_id: lacking, .. })
+                if self.acked.has_lost_acked_entry(member, term, *lacking) =>
+            {
                 let index = lacking.index();
                 tracing::error!(
                     member,
@@ -197,8 +203,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        Ok(self.append_once(request, option.hard_ttl()).await?.into())
+    ) -> Result<wire::StreamAppendResult, RpcError> {
+        self.append_once(request, option.hard_ttl()).await
     }
 
     /// Sends heartbeats as single calls on the control connection, and entries as one long stream on the log connection.
@@ -220,11 +226,13 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
                     seen.store(request.vote.leader_id().term, Ordering::Relaxed);
                 });
-                let exchange = append::open_stream(peer.log, route, input, self.log_end.clone(), limit).await?;
+                let open = append::open_stream(peer.log, route, input, self.log_end.clone(), limit);
+                let opened = self.stop.run_until_cancelled(open).await;
+                let exchange = opened.ok_or_else(|| unreachable_error("this node stops"))??;
                 let (peers, target) = (self.peers.clone(), self.target);
                 let replies =
                     exchange.map(move |reply| peers.check_append_result(target, term.load(Ordering::Relaxed), reply?));
-                let replies: BoxStream<'s, _> = Box::pin(replies);
+                let replies: BoxStream<'s, _> = Box::pin(replies.take_until(self.stop.cancelled()));
                 return Ok(replies);
             }
             if self.timers.is_withholding_heartbeats() {

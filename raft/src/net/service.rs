@@ -192,8 +192,8 @@ impl peer::peer_server::Peer for Service {
         let replies = core.stream_append(stream::iter([append])).await;
         let mut replies = std::pin::pin!(replies);
         let reply = match tokio::time::timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
-            // openraft answers after all earlier entries are synced. A heartbeat claims less: that this node has voted for no other leader,
-            // and has an entry that it acknowledged before.
+            // openraft does not answer while it truncates or purges the log. A heartbeat claims only that this node has voted for no other
+            // leader, and has an entry that it acknowledged before.
             Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
                 return Ok(Response::new(wire::encode_append_reply(&Ok(known))));
             }
@@ -211,14 +211,15 @@ impl peer::peer_server::Peer for Service {
         let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
         check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let is_transfer = request.transfer;
         let mut request = wire::decode_vote_request(&request)?;
-        if !request.leadership_transfer && core.timers.has_leader() {
+        if !is_transfer && core.timers.has_leader() {
             return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(
                 &core,
             ))));
         }
         // All that this changes is that openraft's own, longer lease does not count.
-        request.leadership_transfer = true;
+        request.leadership_transfer_from = core.timers.vote();
         let reply = core.raft.vote(request).await.map_err(|e| raft_error_status(&e))?;
         Ok(Response::new(wire::encode_vote_reply(&reply)))
     }

@@ -3,7 +3,7 @@
 use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, new_vote};
 use crate::types::{LogId, TypeConfig, Vote, log_id, log_id_term};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use sched_proto::peer;
 use sched_trust::KeyHash;
@@ -15,7 +15,7 @@ const _: () = assert!(ENTRY_RECORD_BYTES_MAX + 1024 * 1024 < super::MESSAGE_BYTE
 /// Maximum number of entries in one append: far more than openraft sends.
 const APPEND_ENTRIES_MAX: usize = 4096;
 
-pub(crate) type StreamAppendResult = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
+pub(crate) type StreamAppendResult = Result<Option<LogId>, AppendError<TypeConfig>>;
 pub(crate) type TransferLeaderResult = Result<(), TransferLeaderError<TypeConfig>>;
 
 /// Returns the key of the node that has answered.
@@ -122,8 +122,8 @@ pub(crate) fn encode_append_reply(result: &StreamAppendResult) -> peer::AppendRe
     use peer::append_reply::Outcome;
     let outcome = match result {
         Ok(last) => Outcome::Accepted(encode_accepted_log_id(last.as_ref())),
-        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(encode_log_id(at)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::Higher(encode_ballot(vote)),
+        Err(AppendError::Conflict { log_id, .. }) => Outcome::Conflict(encode_log_id(log_id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::Higher(encode_ballot(vote)),
     };
     peer::AppendReply { outcome: Some(outcome) }
 }
@@ -145,12 +145,12 @@ pub(crate) fn decode_append_reply(
             Ok(Ok(matched))
         }
         Outcome::Conflict(at) => match previous {
-            Some(previous) if previous == decode_log_id(&at) => Ok(Err(StreamAppendError::Conflict(previous))),
+            Some(log_id) if log_id == decode_log_id(&at) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
             _ => Err(Status::invalid_argument(
                 "the conflict is not at the requested position",
             )),
         },
-        Outcome::Higher(higher) => Ok(Err(StreamAppendError::HigherVote(decode_ballot(Some(&higher))?))),
+        Outcome::Higher(higher) => Ok(Err(AppendError::HigherVote(decode_ballot(Some(&higher))?))),
     }
 }
 
@@ -159,7 +159,7 @@ pub(crate) fn encode_vote_request(route: peer::Route, request: &VoteRequest<Type
         route: Some(route),
         ballot: Some(encode_ballot(&request.vote)),
         last: request.last_log_id.as_ref().map(encode_log_id),
-        transfer: request.leadership_transfer,
+        transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
@@ -171,9 +171,7 @@ pub(crate) fn decode_vote_request(request: &peer::VoteRequest) -> Result<VoteReq
             "a candidate must ask for itself, with an uncommitted ballot",
         ));
     }
-    let mut asked = VoteRequest::new(vote, request.last.as_ref().map(decode_log_id));
-    asked.leadership_transfer = request.transfer;
-    Ok(asked)
+    Ok(VoteRequest::new(vote, request.last.as_ref().map(decode_log_id)))
 }
 
 pub(crate) fn encode_vote_reply(response: &VoteResponse<TypeConfig>) -> peer::VoteReply {

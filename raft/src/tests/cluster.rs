@@ -145,6 +145,25 @@ async fn no_command_succeeds_without_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_quorum_begins_no_term() {
+    let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
+    let leader = cluster.leader().await;
+    cluster.stop_all().await;
+    let shortest_timeouts = |options: &mut crate::Options| {
+        options.heartbeat_ms = 1;
+        (options.election_timeout_ms_min, options.election_timeout_ms_max) = (3, 4);
+    };
+    let alone = cluster.nodes[leader].start(shortest_timeouts).await;
+    let mut roles = alone.core().roles.subscribe();
+    let term = roles.wait_for(|role| role.term > 0).await.unwrap().term;
+    // openraft 0.10.2 has an election timer that ignores `enable_tick`. With these options, it would fire every 48 ms.
+    let election = roles.wait_for(|role| role.term > term);
+    assert!(tokio::time::timeout(Duration::from_secs(1), election).await.is_err());
+    drop(alone);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_transfer_takes_less_than_a_second() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     for _ in 0..3 {
