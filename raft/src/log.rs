@@ -20,9 +20,12 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Maximum size of the entries in one message to a follower, and in one read for apply: far below the message limit of peers, and large
+/// Maximum size of the entries in one message to a follower, and in one read of the log: far below the message limit of peers, and large
 /// enough to make the cost per message negligible.
 pub(crate) const READ_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Size of committed entries that wait for apply, above which a follower takes no appends. openraft 0.10.2 keeps a thousand of them in
+/// memory, whatever their size. On a leader, the proposer limits them.
+pub(crate) const UNAPPLIED_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// Reads that start further than this from the end of the log probably miss the cache and wait for the disk, so they run on a blocking
 /// thread.
 const RECENT_ENTRIES: u64 = 1024;
@@ -111,6 +114,10 @@ impl RaftLogReader<TypeConfig> for Log {
         let (mut from, to) = self.clamp(&range);
         let mut entries: Vec<LogEntry> = Vec::new();
         while from < to {
+            if !entries.is_empty() {
+                // A long range must not delay heartbeats.
+                tokio::task::yield_now().await;
+            }
             let some = self.read_batch(from, to).await?;
             let Some(last) = some.last() else { break };
             from = last.id().index() + 1;

@@ -5,6 +5,7 @@ use super::{CALL_TIMEOUT, snapshot, wire};
 use crate::bootstrap::current_agreement;
 use crate::core::RaftGroup;
 use crate::error::ProposeError;
+use crate::log::UNAPPLIED_BYTES_MAX;
 use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
 use crate::role::Leader;
 use crate::transport::RemoteEnd;
@@ -192,7 +193,7 @@ impl peer::peer_server::Peer for Service {
         let replies = core.stream_append(stream::iter([append])).await;
         let mut replies = std::pin::pin!(replies);
         let reply = match tokio::time::timeout(HEARTBEAT_DISK_WAIT_MAX, replies.next()).await {
-            // openraft does not answer while it truncates or purges the log. A heartbeat claims only that this node has voted for no other
+            // openraft does not answer while it waits for the disk itself. A heartbeat claims only that this node has voted for no other
             // leader, and has an entry that it acknowledged before.
             Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
                 return Ok(Response::new(wire::encode_append_reply(&Ok(known))));
@@ -342,7 +343,24 @@ async fn next_append(
     core.leader_contacts.fetch_add(1, Ordering::Relaxed);
     let append = wire::decode_append_request(request)?;
     core.timers.record_leader_contact(&append.vote);
+    wait_for_apply(&core).await?;
     Ok(Some(append))
+}
+
+/// Waits until at most [`UNAPPLIED_BYTES_MAX`] are left to apply. Uncommitted entries do not count: they may need the next append.
+async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
+    let (sizes, mut applied) = (core.log.sizes(), core.board.applied.subscribe());
+    let committed = core.log_store.committed().map_or(0, |at| at.index);
+    let has_room =
+        applied.wait_for(|at| sizes.bytes_after(at.index) <= sizes.bytes_after(committed) + UNAPPLIED_BYTES_MAX);
+    match core
+        .stop
+        .run_until_cancelled(tokio::time::timeout(CALL_TIMEOUT, has_room))
+        .await
+    {
+        Some(Ok(Ok(_))) => Ok(()),
+        _ => Err(Status::unavailable("earlier entries are not applied yet")),
+    }
 }
 
 async fn receive_snapshot(

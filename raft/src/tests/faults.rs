@@ -1,6 +1,7 @@
 //! Invalid peers and failed nodes.
 
 use super::support::*;
+use crate::log::UNAPPLIED_BYTES_MAX;
 use crate::types::EncodedCommands;
 use sched_proto::peer;
 use sched_trust::NodeKey;
@@ -193,4 +194,40 @@ fn copy_tree(from: &std::path::Path, to: &std::path::Path) {
             std::fs::copy(&path, to.join(name)).unwrap();
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_that_cannot_apply_takes_a_bounded_part_of_the_log() {
+    const TASK_BYTES: usize = 60_000;
+    static APPLY_GATE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
+    let leader = cluster.replica(cluster.leader().await).clone();
+    let mut node = Node::new();
+    let join_with_gate = |options: &mut crate::Options| {
+        options.join = vec![cluster.nodes[0].address.to_string()];
+        // Entries of this size are applied on a blocking thread.
+        options.apply = |view, at, entry| {
+            drop(futures::executor::block_on(tokio::task::unconstrained(
+                APPLY_GATE.lock(),
+            )));
+            sched_core::apply::apply_entry(view, at, entry)
+        };
+    };
+    let follower = node.start(join_with_gate).await;
+    wait_for_task(&follower, submit_one(&leader).await.unwrap()).await;
+
+    let gate = APPLY_GATE.lock().await;
+    for _ in 0..4 * UNAPPLIED_BYTES_MAX / TASK_BYTES as u64 {
+        propose_one(&leader, submit_item(new_request_key(), TASK_BYTES))
+            .await
+            .unwrap();
+    }
+    let taken = follower.core().log.sizes().bytes_after(0);
+    drop(gate);
+    // Beyond the limit, it may have the appends that were in flight.
+    assert!(taken < 3 * UNAPPLIED_BYTES_MAX, "{taken} bytes");
+    wait_applied(&follower, leader.core().board.applied().index).await;
+    drop((leader, follower));
+    node.stop().await;
+    cluster.stop_all().await;
 }
