@@ -113,7 +113,7 @@ pub struct Settings {
     pub disk_reserve: Option<String>,
 
     /// Memory for the caches and write buffers of tables and log, for example 512M or 2G. Only a node under load or with a long queue uses all
-    /// of it; everything else needs some tens of MiB. Default: an eighth of the memory of the machine or container, at most 160M.
+    /// of it. The node needs further memory beside it. Default: an eighth of the memory of the machine or container, at most 160M.
     #[arg(long, env = "SCHED_MEMORY", value_name = "SIZE")]
     pub memory: Option<String>,
 
