@@ -148,6 +148,7 @@ pub fn isolate_environment(command: &mut Command, home: &Path) {
     for (variable, folder) in XDG_FOLDERS {
         command.env(variable, home.join(folder));
     }
+    command.env("TZ", "UTC");
 }
 
 /// Variables with the base folders of a user, and these folders in the home folder.

@@ -27,6 +27,9 @@ on b 'pg_ctlcluster $(pg_lsclusters --no-header | cut -d " " -f 1,2) start
     cd /; su postgres -c "createdb shop && psql --quiet shop -c \"create table orders as select 4711 as id\""
     install -d -o postgres /var/backups/postgres
     echo "30 2 * * * pg_dump shop >/var/backups/postgres/shop.sql" | crontab -u postgres -'
+on b 'timedatectl set-timezone Asia/Tokyo'
+refusal=$(on b '! TZ=Europe/Lisbon sudo schedcli import crontab 2>&1') || die "the import takes the zone of a login"
+[[ $refusal = *Europe/Lisbon*Asia/Tokyo* ]] || die "$refusal"
 
 mapfile -t lines < <(sed -n 's/^\([abc]\)\$ /\1 /p' docs/cron.md)
 [[ ${#lines[@]} -gt 0 && ${#lines[@]} -le $COMMANDS_MAX ]] || die "the page has ${#lines[@]} commands"
@@ -46,6 +49,7 @@ done
 on a 'schedcli run a.logrotate --wait'
 same "the rotated log" entry "$(on a 'cat /var/log/shop.log.1')"
 dump=$(on c 'schedcli --output json list --label taken-over=b' | grep -o 'b\.postgres-pg_dump[^"]*' | sed -n 1p)
+same "the time of the dump" '02:30 JST' "$(on c 'schedcli list' | grep -F "$dump" | grep -o '02:30 [A-Z]*')"
 on c "schedcli run $dump --wait"
 same "the dump" 'postgres 644 1' "$(on b 'cd /var/backups/postgres; echo $(stat --format "%U %a" shop.sql) $(grep -cx 4711 shop.sql)')"
 on b 'schedcli run clean --wait'

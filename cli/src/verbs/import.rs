@@ -156,6 +156,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     let zone = match &args.tz {
         Some(zone) => find_zone(&zones, zone).map(|_| zone.clone())?,
         None if args.system == SourceSystem::Kubernetes => "UTC".to_owned(),
+        None if args.take_over || args.paths.is_empty() => daemon_zone_name()?,
         None => system_zone_name()?,
     };
     let context = Context {
@@ -244,16 +245,27 @@ fn detect_cron_dialect() -> Result<Dialect, CliError> {
     Err(CliError::Usage(what.to_owned()))
 }
 
+/// Returns the zone of `TZ`, or else of this machine. It never guesses, because jobs would start hours off.
 pub(super) fn system_zone_name() -> Result<String, CliError> {
-    let zone = jiff::tz::TimeZone::system();
-    match zone.iana_name() {
-        // Without a setting, the machine has UTC.
-        _ if zone.is_unknown() => Ok("UTC".to_owned()),
-        Some("Etc/UTC") => Ok("UTC".to_owned()),
-        Some(name) => Ok(name.to_owned()),
-        None => Err(CliError::Usage(
-            "--tz: the time zone of this machine has no name; give one, for example UTC".to_owned(),
+    let is_set = std::env::var_os("TZ").is_some() || Path::new("/etc/localtime").exists();
+    match jiff::tz::TimeZone::system().iana_name() {
+        None if is_set => Err(CliError::Usage(
+            "--tz: the time zone of this machine has no known name; give one, for example Europe/Zurich".to_owned(),
         )),
+        None | Some("Etc/UTC") => Ok("UTC".to_owned()),
+        Some(name) => Ok(name.to_owned()),
+    }
+}
+
+/// The same for this machine's cron and systemd, which do not see the `TZ` of a login. `sudo` keeps it.
+fn daemon_zone_name() -> Result<String, CliError> {
+    let zone = system_zone_name()?;
+    match std::fs::read_link(crate::machine::resolve("etc/localtime")) {
+        Ok(link) if std::env::var_os("TZ").is_some() && !link.ends_with(&zone) => Err(CliError::Usage(format!(
+            "--tz: TZ is {zone}, but /etc/localtime is {}; give the zone in which the jobs run",
+            link.display()
+        ))),
+        _ => Ok(zone),
     }
 }
 

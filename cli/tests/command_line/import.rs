@@ -1,6 +1,8 @@
 //! `import` and `next --from`: the plan, the documents, and what is refused.
 
-use crate::support::{assert_contains_all, assert_fails_without_cluster, run_at, run_without_cluster};
+use crate::support::{
+    assert_contains_all, assert_fails_without_cluster, command, run_at, run_to_completion, run_without_cluster,
+};
 
 const CRONTAB: &[u8] =
     b"MAILTO=ops@example.org\n# Nightly\n30 2 */2 * MON /usr/bin/backup --full\n@reboot /usr/bin/mount\n";
@@ -43,6 +45,19 @@ async fn import_writes_documents_that_can_be_enqueued() {
         (&task["description"], tasks.as_array().map(Vec::len)),
         (&"Nightly".into(), Some(1))
     );
+}
+
+#[tokio::test]
+async fn import_takes_the_local_zone_and_never_guesses() {
+    let import_in = |zone| {
+        let mut import = command("127.0.0.1:1", "import crontab - --from debian --user ann -o json");
+        import.env("TZ", zone);
+        run_to_completion(import, CRONTAB)
+    };
+    assert_eq!(import_in("Asia/Tokyo").await.json()[0]["schedule"]["tz"], "Asia/Tokyo");
+    for zone in ["Mars/Olympus", "CET-1CEST,M3.5.0,M10.5.0/3"] {
+        import_in(zone).await.expect_failure(2, &["--tz", "no known name"]);
+    }
 }
 
 #[tokio::test]

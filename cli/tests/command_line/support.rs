@@ -74,6 +74,7 @@ pub(crate) fn command(endpoints: &str, line: &str) -> Command {
         .env("XDG_CONFIG_HOME", "/nonexistent")
         .env("XDG_STATE_HOME", "/nonexistent")
         .env("USER", "ann")
+        .env("TZ", "UTC")
         // The width of help texts.
         .env("COLUMNS", "100")
         .args(split_command_line(line))
