@@ -3,11 +3,11 @@
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::NewRun;
 use crate::command::{FireItem, Reply};
-use crate::ids::RunId;
+use crate::ids::{RunId, TaskId};
 use crate::limits;
-use crate::run::RunOrigin;
+use crate::run::{RunOrigin, RunState};
 use crate::tables::{BacklogPeriod, SchedulerMetadata, View};
-use crate::task::{NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
+use crate::task::{MissedRunPolicy, NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 pub(super) fn fire_due_tasks<V: View>(
@@ -116,6 +116,7 @@ fn fire_task<V: View>(
     }
     ctx.end_waits_before_firing(id, &mut status, &item.runs)?;
     let busy_before = status.has_regular_live_run();
+    let unserved = find_unserved_run(ctx, id, &status)?;
     for at in &item.runs {
         let is_held_up = status.is_held_up_by_backfill(*at);
         status.last_scheduled = Some(*at);
@@ -137,7 +138,7 @@ fn fire_task<V: View>(
         }
         let is_spared = is_held_up || new.origin.yields();
         status.held_up_at = status.held_up_at.filter(|_| is_spared);
-        if let Some(reason) = reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared) {
+        if let Some(reason) = reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared, unserved) {
             ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
             ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
             continue;
@@ -155,11 +156,39 @@ fn fire_task<V: View>(
     Ok(())
 }
 
+/// Returns a run that has waited too long for a worker, if the task has cron's policies: overlaps, and no catching up.
+///
+/// Nothing else keeps such runs from piling up while their machine is down, and from starting together when it returns.
+fn find_unserved_run<V: View>(
+    ctx: &ApplyContext<'_, V>,
+    id: TaskId,
+    status: &TaskStatus,
+) -> Result<Option<u64>, HandlerError> {
+    let is_like_cron = status.kind == ScheduleKind::Periodic
+        && status.policy.task_overlap() == OverlapPolicy::Allow
+        && status.policy.missed == MissedRunPolicy::Skip;
+    if !is_like_cron {
+        return Ok(None);
+    }
+    let now = ctx.meta.backlog_start_or_now(ctx.now());
+    // Runs start in their order, so only the newest ones need to be read.
+    for number in status.regular_runs(&status.live).rev() {
+        let run = ctx.find_run(RunId::new(id, number))?;
+        let Some(run) = run.filter(|run| run.state == RunState::Ready && !run.has_started()) else {
+            break;
+        };
+        if now.millis_since(run.scheduled_at) >= limits::MISSED_THRESHOLD_MS {
+            return Ok(Some(number));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns why an occurrence gets no run.
 ///
 /// Only a run from before this step may cause skips (`may_drop`). Catch-up runs of one step, and occurrences that came due without a
 /// leader, wait for each other instead. Catch-up runs wait regardless of the policy.
-fn reason_to_skip(status: &TaskStatus, origin: &RunOrigin, may_drop: bool) -> Option<String> {
+fn reason_to_skip(status: &TaskStatus, origin: &RunOrigin, may_drop: bool, unserved: Option<u64>) -> Option<String> {
     let alive = status.count_unfinished_runs(origin);
     if alive >= limits::LIVE_RUNS_MAX {
         return Some(format!("the task has {alive} unfinished runs, which is the maximum"));
@@ -170,6 +199,9 @@ fn reason_to_skip(status: &TaskStatus, origin: &RunOrigin, may_drop: bool) -> Op
         OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_some() => {
             Some("one run is already waiting, and the overlap policy is queue-one".to_owned())
         }
+        OverlapPolicy::Allow => unserved.map(|run| {
+            format!("run {run} still waits for a worker; it may overlap, but the missed-run policy is skip")
+        }),
         _ => None,
     }
 }

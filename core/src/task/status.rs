@@ -190,7 +190,7 @@ impl TaskStatus {
     }
 
     /// Returns those of the task's runs that do not yield.
-    pub fn regular_runs<'a>(&'a self, numbers: &'a [u64]) -> impl Iterator<Item = u64> + 'a {
+    pub fn regular_runs<'a>(&'a self, numbers: &'a [u64]) -> impl DoubleEndedIterator<Item = u64> + 'a {
         let numbers = numbers.iter().copied();
         numbers.filter(|number| self.yielding.binary_search(number).is_err())
     }
