@@ -211,7 +211,7 @@ fn script_differences(line: &str) -> Vec<String> {
     let last_work = steps.iter().rposition(Step::is_work).unwrap_or(0);
     let hides = |(index, step): &(usize, &Step)| match step.operator.as_str() {
         "&&" | "" => false,
-        ";" => *index < last_work || steps[index + 1].words.first().is_some_and(|word| word == "exit"),
+        ";" => *index < last_work || steps[index + 1].words == ["exit", "0"],
         _ => true,
     };
     let mut found = Vec::new();
@@ -239,7 +239,7 @@ fn script_differences(line: &str) -> Vec<String> {
         found.push("if its test is false, the exit code is 1: cron ignores that, and here the run fails".to_owned());
     }
     if steps.iter().any(Step::fails_if_locked) && !has_alternative {
-        let what = "if its lock is held, flock ends with 1: cron ignores that, and here the run fails; add -E 0";
+        let what = "if its lock is held, flock ends with 1: cron ignores that, and here the run fails; use overlap: skip, or add -E 0";
         found.push(what.to_owned());
     }
     if let Some(program) = steps.iter().find_map(Step::detaching_program) {
@@ -349,6 +349,8 @@ mod tests {
             ("dump || true", "`||`"),
             ("dump; send", "`;`"),
             ("dump; exit 0", "`;`"),
+            ("dump; exit $?", ""),
+            ("test -e a || { echo no; exit 1; }", ""),
             ("(dump) &", "`&`"),
             ("[ -x a ] && a", "its test"),
             ("mountpoint -q /mnt && a", "its test"),
