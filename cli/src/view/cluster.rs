@@ -8,6 +8,7 @@ use sched_document::view::{ClusterCheckView, LatenessView, NodeView, SpoolView, 
 /// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.
 fn format_lateness(buckets: &[LatenessView]) -> Option<String> {
     let all: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
+    let last_bound = buckets.iter().filter_map(|bucket| bucket.late_ms_max).max()?;
     let within = |share: u64| {
         let mut left = (all * share).div_ceil(100);
         let found = buckets.iter().find(|bucket| {
@@ -16,7 +17,7 @@ fn format_lateness(buckets: &[LatenessView]) -> Option<String> {
         });
         match found.and_then(|bucket| bucket.late_ms_max) {
             Some(ms) => format!("within {ms} ms"),
-            None => "later than all bounds".to_owned(),
+            None => format!("after more than {last_bound} ms"),
         }
     };
     let (half, most) = (within(50), within(99));
