@@ -3,7 +3,7 @@
 # The machine reaches no other by itself. FOLDER contains its files in `root`, and the output of its console in `console`.
 #
 #   lab.sh missing [emulate]            prints what this host lacks
-#   lab.sh create FOLDER [HOST_NAME]    unpacks a new system; the first call builds it in .tools/, which takes minutes
+#   lab.sh create FOLDER [HOST_NAME]    unpacks a new system in an existing folder; the first call builds it in .tools/, which takes minutes
 #   lab.sh boot FOLDER                  starts it as a container
 #   lab.sh connect FOLDER FOLDER…       joins running containers in a network of their own, under their host names
 #   lab.sh exec FOLDER COMMAND…         runs a command in the container, as root
