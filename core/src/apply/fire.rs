@@ -174,7 +174,8 @@ fn find_unserved_run<V: View>(
     // Runs start in their order, so only the newest ones need to be read.
     for number in status.regular_runs(&status.live).rev() {
         let run = ctx.find_run(RunId::new(id, number))?;
-        let Some(run) = run.filter(|run| run.state == RunState::Ready && !run.has_started()) else {
+        // An attempt that went to a dead worker is no try.
+        let Some(run) = run.filter(|run| run.state == RunState::Ready && run.tries == 0) else {
             break;
         };
         if now.millis_since(run.scheduled_at) >= limits::MISSED_THRESHOLD_MS {
