@@ -260,13 +260,16 @@ pub(super) fn system_zone_name() -> Result<String, CliError> {
 /// The same for this machine's cron and systemd, which do not see the `TZ` of a login. `sudo` keeps it.
 fn daemon_zone_name() -> Result<String, CliError> {
     let zone = system_zone_name()?;
-    match std::fs::read_link(crate::machine::resolve("etc/localtime")) {
-        Ok(link) if std::env::var_os("TZ").is_some() && !link.ends_with(&zone) => Err(CliError::Usage(format!(
-            "--tz: TZ is {zone}, but /etc/localtime is {}; give the zone in which the jobs run",
-            link.display()
-        ))),
-        _ => Ok(zone),
+    let localtime = crate::machine::resolve("etc/localtime");
+    let may_differ = std::env::var_os("TZ").is_some() && localtime.exists();
+    let file = std::fs::read_link(&localtime).unwrap_or(localtime);
+    if may_differ && !file.ends_with(&zone) {
+        return Err(CliError::Usage(format!(
+            "--tz: TZ is {zone}, but this machine uses {}; give the zone in which the jobs run",
+            file.display()
+        )));
     }
+    Ok(zone)
 }
 
 /// Writes the plan for people.
