@@ -64,7 +64,8 @@ deb() {
         dh_installdeb
         dh_gencontrol
         dh_md5sums
-        dh_builddeb --destdir "$OUT" -- -Zxz -z3 ${FAST:+-Znone} >/dev/null
+        # With xz, the package is a tenth smaller, and this script takes four times as long.
+        dh_builddeb --destdir "$OUT" -- -Zzstd -z9 ${FAST:+-Znone} >/dev/null
     )
 }
 
