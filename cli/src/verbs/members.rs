@@ -86,7 +86,7 @@ async fn wait_for_node(cluster: &CommandContext, word: &str, patience: Duration)
     let end = Instant::now() + patience;
     let mut said = false;
     loop {
-        let nodes = cluster.client.call(v1::NodesRequest {}).await?.nodes;
+        let nodes = cluster.client.confirmed_status().await?.nodes;
         let is_it = |node: &&Node| [&node.name, &node.client_address, &node.peer_address].contains(&&word.to_owned());
         let mut found = nodes.iter().filter(is_it);
         match (found.next(), found.next()) {
@@ -119,7 +119,7 @@ async fn transfer_leadership(cluster: &CommandContext, patience: Duration) -> Re
 }
 
 async fn find_leader(client: &Client) -> Result<u64, ClientError> {
-    let nodes = client.call(v1::NodesRequest {}).await?.nodes;
+    let nodes = client.confirmed_status().await?.nodes;
     let leader = nodes.iter().find(|node| node.role() == NodeRole::Leader);
     leader.map(|node| node.id).ok_or_else(|| {
         let problem = "no node leads; an election may be in progress";

@@ -266,7 +266,7 @@ fn required_labels(task: &TaskSpec) -> Vec<&str> {
 
 /// Returns the id of the cluster, if it starts runs and carries out changes at once.
 async fn running_cluster_id(cluster: &CommandContext) -> Result<String, CliError> {
-    let status = cluster.client.call(v1::StatusRequest {}).await?;
+    let status = cluster.client.confirmed_status().await?;
     if status.state() != v1::SchedulerState::Running {
         return Err(refuse("the scheduler is shut down; run `schedcli start` first"));
     }

@@ -31,7 +31,7 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
     // First, so that no token is created and then not shown.
     let (trust, nodes) = (
         client.call(v1::GetTrustRequest {}).await?,
-        client.call(v1::NodesRequest {}).await?.nodes,
+        client.confirmed_status().await?.nodes,
     );
     let mut token = client.create_token(request).await?;
     // While some nodes lack the newest key, only the fingerprint that this client knows fits all of them.

@@ -12,7 +12,7 @@ use prost::Message as _;
 use sched_core::call::{Call, ExpectedCallDuration};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::{Timestamp, validate};
-use sched_proto::convert::to_wire;
+use sched_proto::convert::{failure, status_from_failure, to_wire};
 use sched_proto::limits::{PAGE_ITEMS_MAX, WAIT_MS_MAX};
 use sched_proto::rpc::{PagedRpc, UnaryRpc};
 use sched_proto::v1;
@@ -319,7 +319,27 @@ impl Client {
         }
     }
 
-    /// Describes the cluster.
+    /// Describes the cluster as a quorum confirms it. Use this, not [`status`](Self::status), to decide on a change.
+    ///
+    /// # Errors
+    ///
+    /// When no node with a quorum responds.
+    pub async fn confirmed_status(&self) -> Result<v1::StatusReply, ClientError> {
+        let send = |node: &Connection| {
+            let reply = node.stub().unary(tonic::Request::new(v1::StatusRequest {}));
+            async move {
+                let reply = reply.await?;
+                if reply.get_ref().confirmed {
+                    return Ok(reply);
+                }
+                let problem = "no quorum confirmed that this node is up to date";
+                Err(status_from_failure(&failure(v1::FailureKind::NoQuorum, problem)))
+            }
+        };
+        self.caller.call(self.limits(Call::Status), send).await
+    }
+
+    /// Describes the cluster. A node without a quorum answers too, with what it knows.
     pub async fn status(&self) -> Result<v1::StatusReply, ClientError> {
         self.call(v1::StatusRequest {}).await
     }

@@ -52,6 +52,35 @@ fn dead_node_is_replaced() {
 }
 
 #[test]
+fn changes_do_not_rely_on_a_node_without_a_quorum() {
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
+        let (leader, members) = (cluster.leader().await?, cluster.endpoints().join(","));
+        // It answers clients, and never finds the cluster.
+        let (stray, absent) = (cluster.add(&[])?, cluster.add(&[])?);
+        let nowhere = cluster.nodes[absent].peer.clone();
+        cluster.nodes[stray].set_arguments(vec!["--join".to_owned(), nowhere]);
+        cluster.start(stray)?;
+        let status = eventually("the node answers", Duration::from_secs(30), async || {
+            cluster.nodes[stray].status().await
+        })
+        .await?;
+        ensure!(!status.confirmed, "{status:?}");
+
+        let name = &cluster.nodes[leader].name;
+        let alone = cluster
+            .cli_at(stray, &["cluster", "demote", name, "--deadline=5s"])
+            .await?;
+        alone.expect_failure(3, &["no quorum confirmed"])?;
+        let stray_first = format!("--endpoint={},{members}", cluster.nodes[stray].client);
+        cluster.cli_ok(&[&stray_first, "cluster", "hand-over"]).await?;
+        ensure!(cluster.leader().await? != leader, "{name} still leads");
+        cluster.cli_ok(&[&stray_first, "cluster", "demote", name]).await?;
+        ensure!(role(cluster, cluster.nodes[leader].id()?).await? == "LEARNER");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_running_leader_is_replaced_and_exits() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (old, new) = (cluster.leader().await?, cluster.add(&[])?);
