@@ -4,6 +4,7 @@ use crate::chaos::world::World;
 use crate::checker::{EvidenceKind, FaultKind};
 use crate::eventually;
 use anyhow::{Context, Result, ensure};
+use sched_proto::v1::{Node, NodeRole};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -29,18 +30,13 @@ pub(super) async fn replace_random_member(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// Reads the id of a node. It is a string, because most JSON readers lose digits of large numbers.
-fn parse_node_id(node: &Value) -> Option<u64> {
-    node["id"].as_str()?.parse().ok()
-}
-
 /// Returns the id of a member.
 ///
 /// # Errors
 /// The node is not a member.
 pub(super) async fn member_id(world: &World, index: usize) -> Result<u64> {
     eventually("the number of a member", CHANGE_LIMIT, async || {
-        parse_node_id(&member(world, index).await?.0).context("no id")
+        member_at(world, index, None).await
     })
     .await
 }
@@ -53,27 +49,20 @@ pub(super) async fn replace(world: &mut World, old_id: u64, new: usize) -> Resul
     world.cluster.start(new)?;
     // A wiped node may have the same address as its former self.
     let new_id = eventually("the newcomer is taken in", CHANGE_LIMIT, async || {
-        let nodes = world.cluster.json(&["cluster", "nodes"]).await?;
-        let rows = nodes.as_array().context("no list of nodes")?;
-        let at = |row: &&Value| {
-            row["client_address"] == *world.cluster.nodes[new].client && parse_node_id(row) != Some(old_id)
-        };
-        rows.iter()
-            .find(at)
-            .and_then(parse_node_id)
-            .with_context(|| format!("not yet: {nodes}"))
+        member_at(world, new, Some(old_id)).await
     })
     .await?;
-    let (old_id, new_id) = (old_id.to_string(), new_id.to_string());
+    let (leaves, votes) = (old_id.to_string(), new_id.to_string());
     eventually("the newcomer votes", CHANGE_LIMIT, async || {
-        world
-            .cluster
-            .json(&["cluster", "replace", &old_id, &new_id, "--deadline=5s"])
-            .await?;
-        let nodes = world.cluster.json(&["cluster", "nodes"]).await?;
-        ensure!(!nodes.to_string().contains(&old_id), "{nodes}");
-        let (node, nodes) = member(world, new).await?;
-        ensure!(node["role"] != "LEARNER", "{nodes}");
+        let replace = ["cluster", "replace", &leaves, &votes, "--deadline=5s"];
+        let nodes = world.cluster.json(&replace).await?;
+        let members = world.cluster.client()?.confirmed_status().await?.nodes;
+        let role = |id| members.iter().find(|node| node.id == id).map(Node::role);
+        ensure!(role(old_id).is_none(), "{members:?}");
+        ensure!(
+            role(new_id).is_some_and(|role| role != NodeRole::Learner),
+            "{members:?}"
+        );
         Ok(nodes)
     })
     .await
@@ -93,14 +82,11 @@ pub(super) fn wipe_node(world: &mut World, node: usize, members: &[usize]) -> Re
     Ok(())
 }
 
-/// Returns a node's entry in the list of nodes, and the whole list.
-async fn member(world: &World, index: usize) -> Result<(Value, Value)> {
+/// Returns the id of the member at a node's address. It needs a quorum, because a newcomer lists former members while it replays the log.
+async fn member_at(world: &World, index: usize, except: Option<u64>) -> Result<u64> {
     let address = &world.cluster.nodes[index].client;
-    let nodes = world.cluster.json(&["cluster", "nodes"]).await?;
-    let rows = nodes.as_array().context("no list of nodes")?;
-    let node = rows.iter().find(|node| node["client_address"] == **address);
-    let node = node
-        .with_context(|| format!("no member at {address}: {nodes}"))?
-        .clone();
-    Ok((node, nodes))
+    let nodes = world.cluster.client()?.confirmed_status().await?.nodes;
+    let is_it = |node: &&Node| node.client_address == *address && Some(node.id) != except;
+    let id = nodes.iter().find(is_it).map(|node| node.id);
+    id.with_context(|| format!("no member at {address}: {nodes:?}"))
 }
