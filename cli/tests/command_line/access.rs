@@ -1,6 +1,6 @@
 //! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
-use crate::fixture::{Fixture, audit_lines, full_cluster};
+use crate::fixture::{Fixture, audit_lines, full_cluster, full_status, set_confirmed_nodes};
 use crate::support::{Endpoints, User, assert_fails, run, run_json, run_ok, run_with_input, start_node};
 use sched_client::v1;
 use sched_core::call::Call;
@@ -106,6 +106,7 @@ async fn context_of_another_cluster_gets_login_advice() {
 #[tokio::test]
 async fn token_create_prints_ready_to_run_command() {
     let cluster = full_cluster().await;
+    set_confirmed_nodes(&cluster, full_status().nodes);
     let nodes = "node-1:7400,node-2:7400,node-3:7400";
     for (arguments, begins, ends) in [
         (
@@ -141,6 +142,7 @@ async fn token_create_prints_ready_to_run_command() {
 #[tokio::test]
 async fn token_limits_and_lifetime_depend_on_role() {
     let cluster = full_cluster().await;
+    set_confirmed_nodes(&cluster, full_status().nodes);
     let request_token = async |arguments: &str| {
         create_token(&cluster, arguments).await;
         let mut requests = cluster.executed_requests::<v1::CreateTokenRequest>();

@@ -620,3 +620,12 @@ fn gone_worker() -> v1::Worker {
         ..v1::Worker::default()
     }
 }
+
+/// Gives the cluster these members and a quorum, which [`full_status`] lacks.
+pub(crate) fn set_confirmed_nodes(cluster: &Fixture, nodes: Vec<v1::Node>) {
+    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply {
+        nodes,
+        confirmed: true,
+        ..full_status()
+    });
+}

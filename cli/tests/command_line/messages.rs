@@ -1,6 +1,6 @@
 //! What is said when something is wrong, and with which exit code.
 
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, set_confirmed_nodes};
 use crate::support::{assert_fails, run, run_at, run_json, run_ok, run_without_cluster, start_node};
 use crate::wrong_values::{InvalidValueCase, invalid_value_cases};
 use sched_client::v1;
@@ -17,12 +17,12 @@ async fn promote_reports_unknown_node_while_waiting_for_it_to_join() {
         name: name.to_owned(),
         ..v1::Node::default()
     };
-    let set_nodes = |nodes| cluster.set_fixed_reply::<v1::NodesRequest>(v1::NodesReply { nodes, confirmed: true });
+    let set_nodes = |nodes| set_confirmed_nodes(&cluster, nodes);
     set_nodes(vec![node(1, "n1")]);
     let promoting = run(&cluster, "cluster promote n2");
     let joining = async {
         // At 300 ms each, these take longer than the deadline of other verbs.
-        cluster.wait_for_calls(Call::Nodes, 20).await;
+        cluster.wait_for_calls(Call::Status, 20).await;
         set_nodes(vec![node(1, "n1"), node(2, "n2")]);
         std::future::pending().await
     };
