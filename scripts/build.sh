@@ -6,9 +6,13 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 [ "${1:-}" = --release ] && kind=optimised || kind=debug
 [ -e .tools/librocksdb/$kind/librocksdb.a ] || echo "build: the first build compiles RocksDB and about 400 crates, which takes several minutes" >&2
 
+# With jemalloc and huge pages, clang 14 takes a fifth less time for the same output. rustc has jemalloc built in, and gains less.
+export MALLOC_CONF=${MALLOC_CONF-thp:always,metadata_thp:always}
+jemalloc=$(compgen -G "/usr/lib/$(uname -m)-linux-gnu/libjemalloc.so.2" || true)
+
 # Cargo would start RocksDB late, and the largest crates would wait for it. A process group of its own lets the trap stop its compilers.
 set -m
-scripts/rocksdb.sh $kind </dev/null &
+LD_PRELOAD=${LD_PRELOAD:-$jemalloc} scripts/rocksdb.sh $kind </dev/null &
 set +m
 trap 'kill -- -$! 2>/dev/null || true' EXIT
 cargo build --locked "$@" -p schednode -p sched-worker -p sched-supervisor -p schedcli
