@@ -53,7 +53,7 @@ pub(super) async fn clear_spool(cluster: &CommandContext, args: &ClearSpool) -> 
 
 async fn confirm_clear_spool(cluster: &CommandContext) -> Result<bool, CliError> {
     require_terminal("clear-spool removes accepted operations for good")?;
-    let spooled = cluster.client.status().await?.spooled;
+    let spooled = cluster.client.confirmed_status().await?.spooled;
     ask_yes_no(&format!("Remove all {spooled} operations from the spool for good?"))
 }
 

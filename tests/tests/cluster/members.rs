@@ -2,7 +2,11 @@
 
 use crate::{SCENARIO_TIMEOUT, rows};
 use anyhow::{Context, Result, ensure};
+use sched_proto::v1::Node;
+use sched_proto::v1::NodeRole::{self, Follower, Learner};
+use sched_tests::cli::combined_output;
 use sched_tests::{Cluster, Plan, eventually, scenario};
+use std::fs::File;
 use std::time::Duration;
 
 #[test]
@@ -25,7 +29,10 @@ fn dead_node_is_replaced() {
             id(cluster, new).await
         })
         .await?;
-        ensure!(role(cluster, new_id).await? == "LEARNER", "a newcomer does not vote");
+        ensure!(
+            role(cluster, new_id).await? == Some(Learner),
+            "a newcomer does not vote"
+        );
         let swapped = cluster
             .cli(&["cluster", "replace", &new_id.to_string(), &dead_name])
             .await?;
@@ -36,8 +43,8 @@ fn dead_node_is_replaced() {
         cluster
             .json(&["cluster", "replace", &dead_name, &new_id.to_string()])
             .await?;
-        ensure!(role(cluster, new_id).await? == "FOLLOWER", "the new node votes");
-        ensure!(role(cluster, dead_id).await.is_err(), "the dead node is gone");
+        ensure!(role(cluster, new_id).await? == Some(Follower), "the new node votes");
+        ensure!(role(cluster, dead_id).await?.is_none(), "the dead node is gone");
         // Repeating the command, as after a lost answer, changes nothing.
         cluster
             .json(&["cluster", "replace", &dead_id.to_string(), &new_id.to_string()])
@@ -71,11 +78,15 @@ fn changes_do_not_rely_on_a_node_without_a_quorum() {
             .cli_at(stray, &["cluster", "demote", name, "--deadline=5s"])
             .await?;
         alone.expect_failure(3, &["no quorum confirmed"])?;
+        // It asks only at a terminal.
+        let mut clear_spool = cluster.command_at(stray, &["clear-spool", "--deadline=5s"])?;
+        let asked = combined_output(&clear_spool.stdin(File::open("/dev/ptmx")?).output().await?);
+        ensure!(asked.contains("no quorum confirmed"), "{asked}");
         let stray_first = format!("--endpoint={},{members}", cluster.nodes[stray].client);
         cluster.cli_ok(&[&stray_first, "cluster", "hand-over"]).await?;
         ensure!(cluster.leader().await? != leader, "{name} still leads");
         cluster.cli_ok(&[&stray_first, "cluster", "demote", name]).await?;
-        ensure!(role(cluster, cluster.nodes[leader].id()?).await? == "LEARNER");
+        ensure!(role(cluster, cluster.nodes[leader].id()?).await? == Some(Learner));
         Ok(())
     });
 }
@@ -106,7 +117,7 @@ fn new_node_can_be_promoted_by_name_right_after_start() {
         cluster.start(new)?;
         cluster.json(&["cluster", "promote", &name]).await?;
         ensure!(
-            role(cluster, id(cluster, new).await?).await? == "FOLLOWER",
+            role(cluster, id(cluster, new).await?).await? == Some(Follower),
             "the new node votes"
         );
         Ok(())
@@ -189,14 +200,17 @@ fn leadership_is_transferred_and_the_leader_can_be_removed() {
         let leaves = id(cluster, second).await?.to_string();
         cluster.json(&["cluster", "demote", &leaves]).await?;
         ensure!(cluster.leader().await? != second, "a node that does not vote leads");
-        ensure!(role(cluster, leaves.parse()?).await? == "LEARNER", "demoted");
+        ensure!(role(cluster, leaves.parse()?).await? == Some(Learner), "demoted");
         cluster.json(&["cluster", "promote", &leaves]).await?;
-        ensure!(role(cluster, leaves.parse()?).await? == "FOLLOWER", "promoted again");
+        ensure!(
+            role(cluster, leaves.parse()?).await? == Some(Follower),
+            "promoted again"
+        );
 
         let leader = cluster.leader().await?;
         let leaves = id(cluster, leader).await?.to_string();
         cluster.json(&["cluster", "remove", &leaves]).await?;
-        ensure!(role(cluster, leaves.parse()?).await.is_err(), "the leader left");
+        ensure!(role(cluster, leaves.parse()?).await?.is_none(), "the leader left");
         cluster.kill9(leader).await?;
         cluster.enqueue(&["--in", "1h", "--sample", "ok"]).await.map(drop)
     });
@@ -251,22 +265,13 @@ fn membership_change_that_loses_the_quorum_is_rejected() {
 /// Returns the id of a member.
 async fn id(cluster: &Cluster, index: usize) -> Result<u64> {
     let address = &cluster.nodes[index].client;
-    let nodes = cluster.json(&["cluster", "nodes"]).await?;
-    let node = rows(&nodes)?
-        .iter()
-        .find(|node| node["client_address"] == **address)
-        .with_context(|| format!("no member at {address}: {nodes}"))?;
-    node["id"]
-        .as_str()
-        .and_then(|id| id.parse().ok())
-        .with_context(|| format!("no id in {node}"))
+    let nodes = cluster.client()?.confirmed_status().await?.nodes;
+    let node = nodes.iter().find(|node| node.client_address == *address);
+    Ok(node.with_context(|| format!("no member at {address}: {nodes:?}"))?.id)
 }
 
-async fn role(cluster: &Cluster, node: u64) -> Result<String> {
-    let nodes = cluster.json(&["cluster", "nodes"]).await?;
-    let node = rows(&nodes)?
-        .iter()
-        .find(|member| member["id"] == *node.to_string())
-        .with_context(|| format!("node {node} is no member: {nodes}"))?;
-    node["role"].as_str().map(str::to_owned).context("no role")
+/// Returns the role of a node, or `None` if it is no member.
+async fn role(cluster: &Cluster, id: u64) -> Result<Option<NodeRole>> {
+    let nodes = cluster.client()?.confirmed_status().await?.nodes;
+    Ok(nodes.iter().find(|node| node.id == id).map(Node::role))
 }
