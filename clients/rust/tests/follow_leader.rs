@@ -276,9 +276,8 @@ async fn no_attempt_starts_just_before_the_deadline() {
 async fn server_that_is_not_a_node_fails_the_call_at_once() {
     let cluster = accepting_cluster(1);
     cluster.inject_node_faults(0, [Fault::Foreign(tonic::Code::Unimplemented)]);
-    let began = std::time::Instant::now();
     let error = client(&cluster).status().await.expect_err("no scheduler");
-    assert!(began.elapsed() < options().deadline / 2);
+    assert_eq!(cluster.received_calls(), [Call::Status]);
     assert!(error.to_string().contains("not the client port of a node"), "{error}");
 }
 
