@@ -107,19 +107,18 @@ enum EndCause {
 async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duration)> {
     let mut witnesses = Vec::new();
     let mut ids = Vec::new();
+    let mut processes = Vec::new();
     for number in 0..RUNS {
-        let witness = ProcessMonitor::new(cluster.file(&format!("{way:?}-{number}")))?;
+        let mut witness = ProcessMonitor::new(cluster.file(&format!("{way:?}-{number}")))?;
         let argv = witness.argv();
         let mut line = vec!["--delivery", "at-least-once", "--lease", "10s"];
         if way == EndCause::TimeLimit {
             line.extend(["--time-limit", "3s"]);
         }
         ids.push(cluster.enqueue_command(&line, &argv).await?);
-        witnesses.push(witness);
-    }
-    let mut processes = Vec::new();
-    for witness in &mut witnesses {
+        // Now, because the first run can reach its time limit before the last one is enqueued.
         processes.extend(witness.wait_until_all_started(EVENT_TIMEOUT).await?);
+        witnesses.push(witness);
     }
     let since = Instant::now();
     let within = match way {
