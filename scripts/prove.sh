@@ -29,8 +29,10 @@ compile() {
     scripts/rocksdb.sh optimised &&
         built build --bins && built test --no-run --test schedule --test policies --test random --test properties --test storage \
             --test model --test checker --test deploy --test failover --test browser --test measured --test security --test replay \
-            --test simulation
+            --test simulation --test cluster
 }
+
+measured() { alone --test browser --test cluster --test failover _promptly && alone --test measured; }
 
 faults() {
     if [ "$(id -u)" != 0 ] && [ "${CI:-}" != true ]; then
@@ -43,7 +45,7 @@ faults() {
 prove compile compile
 # First, because only these need a machine that does nothing else.
 # Most tests have a fixed length. Only the number of kills depends on the time: a kill and the wait for the next one take 7 s.
-KILLS=$(($(share 10) / 7 + 1)) prove measured alone --test measured
+KILLS=$(($(share 10) / 7 + 1)) prove measured measured
 prove core built test --test schedule --test policies --test random --test storage
 prove model built test --test model --test checker -- --nocapture
 prove deploy alone --test deploy

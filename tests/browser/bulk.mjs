@@ -1,6 +1,6 @@
 // "Retry 1,000" is clicked twice while the leader is killed: each run gets exactly one new round of attempts. And 16 MiB of output without a
 // line end leave the page usable.
-import { assert, ask, cli, enqueue, json, nodes, test, ui, until } from './support.mjs';
+import { assert, ask, cli, enqueue, json, measured, nodes, test, ui, until } from './support.mjs';
 
 const RUNS = 1000;
 
@@ -35,7 +35,6 @@ await test('bulk', async open => {
     await reader.goto(new URL(`/ui/runs/${id}:1`, reader.url()).href);
     return (await reader.locator('pre.output').count()) > 0;
   });
-  const begun = Date.now();
-  assert((await reader.evaluate(() => document.querySelector('pre.output').textContent.length)) < 400_000);
-  assert(Date.now() - begun < 1000, 'the tab responds');
+  const shown = await measured('the tab responds', 1000, () => reader.textContent('pre.output'));
+  assert(shown.length < 400_000);
 });

@@ -1,7 +1,11 @@
 // Pages follow the cluster, and do not disturb a user who works with them.
-import { assert, cli, enqueue, json, test, ui, until } from './support.mjs';
+import { appendFileSync } from 'node:fs';
+import { assert, cli, enqueue, measured, test, ui, until } from './support.mjs';
 
 const CHANGES = 100;
+
+// The wait ends after 30 s, so the refresh that an idle page gets every minute cannot replace a lost event.
+const waitForPaused = (page, task) => page.locator('tbody tr', { hasText: task }).filter({ hasText: /PAUSED/ }).waitFor();
 
 await test('live', async open => {
   for (let number = 0; number < 30; number += 1) await enqueue('--name', `task-${String(number).padStart(2, '0')}`, '--manual', '--sample', 'ok');
@@ -18,9 +22,8 @@ await test('live', async open => {
   await page.goto(`${base}/ui/tasks`);
   await page.waitForFunction(() => document.querySelector('#live').textContent === 'live');
 
-  // A change is visible within 2 s.
   await cli('pause', 'task-03');
-  await page.waitForFunction(() => /task-03[^]*?PAUSED/.test(document.querySelector('main').textContent), null, { timeout: 3000 });
+  await measured('a change is visible', 2000, () => waitForPaused(page, 'task-03'));
   await cli('resume', 'task-03');
 
   // 100 changes arrive while the user works.
@@ -49,27 +52,30 @@ await test('live', async open => {
   await page.locator('tbody tr:nth-child(8) input').uncheck();
   await page.waitForFunction(() => document.querySelector('#live').textContent === 'live');
 
-  // Twelve tabs load over HTTP/1.1, and are live.
+  // Twelve tabs load over HTTP/1.1, and are live. With a stream for each tab, the seventh would never get a connection.
   const tabs = [];
   for (let number = 0; number < 12; number += 1) {
     const tab = await context.newPage();
-    await tab.goto(`${base}/ui/tasks`, { timeout: 5000 });
+    await tab.goto(`${base}/ui/tasks`);
     tabs.push(tab);
   }
   await cli('pause', 'task-05');
   for (const tab of tabs) {
     await tab.bringToFront();
-    await until('a tab is live', () => tab.evaluate(() => /task-05[^]*?PAUSED/.test(document.querySelector('main').textContent)), 5);
+    await measured('a tab is live', 5000, () => waitForPaused(tab, 'task-05'));
+    await tab.close();
   }
 
   // The output of a run appears as it is written.
-  await enqueue('--name', 'talks', '--manual', '--', '/bin/sh', '-c', 'echo first; sleep 3; echo second; sleep 30');
+  const text = `${process.env.TEST_FOLDER}/text`;
+  appendFileSync(text, 'first\n');
+  const id = await enqueue('--name', 'talks', '--manual', '--', 'tail', '-f', text);
   await cli('run', 'talks');
-  const id = (await json('get', 'talks')).id;
   await page.bringToFront();
   await until('the page of the run', async () => {
     await page.goto(`${base}/ui/runs/${id}:1`);
-    return (await page.textContent('main')).includes('first');
+    return page.locator('pre.output', { hasText: 'first' }).isVisible();
   });
-  await page.waitForFunction(() => document.querySelector('pre.output').textContent.includes('second'), null, { timeout: 10_000 });
+  appendFileSync(text, 'second\n');
+  await measured('new output is visible', 10_000, () => page.locator('pre.output', { hasText: 'second' }).waitFor());
 });

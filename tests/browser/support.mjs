@@ -47,6 +47,18 @@ export async function until(what, look, seconds = 20) {
   }
 }
 
+/** Runs a step and returns its result. `make prove` has the machine to itself, and so also checks how long the step takes. */
+export async function measured(what, limitMs, step) {
+  const begun = Date.now();
+  const result = await step();
+  const tookMs = Date.now() - begun;
+  if (process.env.PROVE) {
+    console.log(`${what}: ${tookMs} ms`);
+    assert(tookMs < limitMs, `${what}: expected less than ${limitMs} ms`);
+  }
+  return result;
+}
+
 const proxies = [];
 
 /** Starts `schedcli ui` for a node and returns its link, which works once. */

@@ -37,6 +37,6 @@ pub use cluster::{Cluster, Plan};
 pub use fleet::Fleet;
 pub use node::{Node, Site};
 pub use recorder::{Recorder, Start};
-pub use scenario::scenario;
+pub use scenario::{check_delay, is_prove_run, scenario};
 pub use wait::{eventually, promptly};
 pub use worker::Worker;

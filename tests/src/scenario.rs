@@ -1,7 +1,7 @@
 //! Runs a test on a cluster.
 
 use crate::{Cluster, Plan};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
@@ -36,6 +36,23 @@ pub fn scenario(plan: Plan, limit: Duration, test: impl AsyncFnOnce(&mut Cluster
             start.elapsed().as_secs_f64()
         );
     });
+}
+
+/// Whether `make prove` runs this program.
+pub fn is_prove_run() -> bool {
+    std::env::var_os("PROVE").is_some()
+}
+
+/// Checks a delay in `make prove`, which runs the tests named `*_promptly` alone. Elsewhere, the delay depends on the other tests.
+///
+/// # Errors
+/// The delay is not below the limit.
+pub fn check_delay(what: &str, delay: Duration, limit: Duration) -> Result<()> {
+    if is_prove_run() {
+        println!("{what}: {delay:.2?}");
+        ensure!(delay < limit, "{what}: expected less than {limit:?}, got {delay:?}");
+    }
+    Ok(())
 }
 
 /// Checks that no node has computed for long on its thread of consensus. A node counts processor time, so a busy machine is no excuse.

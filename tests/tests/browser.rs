@@ -4,7 +4,7 @@
 //! else that it prints is shown when it fails. `scripts/setup.sh test` installs what they need.
 
 use anyhow::{Context, Result, bail, ensure};
-use sched_tests::{Cluster, Plan, binaries, figures, scenario, tasks};
+use sched_tests::{Cluster, Plan, binaries, figures, is_prove_run, scenario, tasks};
 use serde_json::json;
 use std::process::Stdio;
 use std::time::Duration;
@@ -17,11 +17,6 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(240);
 const LONG_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Nodes need no slots of their own for more than a few runs at once.
 const SLOTS: &str = "--slots=16";
-
-/// Whether `make prove` runs this program.
-fn is_prove_run() -> bool {
-    std::env::var_os("PROVE").is_some()
-}
 
 /// Whether a tool is there. Its absence is reported, and is an error in CI.
 fn is_installed(path: &str, installer: &str) -> Result<bool> {
@@ -136,7 +131,7 @@ fn jobs_are_shown_and_settled_by_queue() {
 }
 
 #[test]
-fn live_updates_do_not_disturb_user_interaction() {
+fn live_updates_leave_the_user_alone_and_arrive_promptly() {
     run_browser_test(1, SHORT_TIMEOUT, "live.mjs");
 }
 
@@ -189,7 +184,7 @@ fn dashboard_works_behind_a_proxy_that_strips_a_path_prefix() {
 }
 
 #[test]
-fn dashboard_shows_local_state_without_a_quorum() {
+fn dashboard_without_a_quorum_shows_local_state_promptly() {
     run_browser_test(3, SHORT_TIMEOUT, "quorum.mjs");
 }
 

@@ -2,7 +2,7 @@
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text, wait_for_explanation};
 use anyhow::{Context, ensure};
-use sched_tests::{Plan, eventually, scenario};
+use sched_tests::{Plan, eventually, is_prove_run, scenario};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -59,11 +59,7 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
 /// Each task checks that all its inputs are its own scheduled time, which is also its result. A third of the tries fail.
 #[test]
 fn diamond_pairs_runs_of_one_time_despite_failures_and_killed_leaders() {
-    let (every, kills) = if std::env::var_os("PROVE").is_some() {
-        ("5s", 12)
-    } else {
-        ("2s", 1)
-    };
+    let (every, kills) = if is_prove_run() { ("5s", 12) } else { ("2s", 1) };
     let step_limit = Duration::from_secs(90);
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT + step_limit * kills, async |cluster| {
         let log = cluster.file("diamond");

@@ -3,7 +3,7 @@
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context as _, ensure};
 use sched_proto::v1;
-use sched_tests::{Plan, Recorder, eventually, scenario};
+use sched_tests::{Plan, Recorder, check_delay, eventually, scenario};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -181,9 +181,9 @@ fn clean_stop_of_all_nodes_loses_nothing() {
 
 /// A stopped leader accepts connections and never answers. Reads that wait for it must not delay later ones.
 #[test]
-fn reads_at_followers_do_not_wait_for_a_stopped_leader() {
-    /// Time for an election on a busy machine. A read that waits for the old leader takes 5 s.
-    const READ_TIMEOUT: Duration = Duration::from_secs(3);
+fn followers_of_a_stopped_leader_answer_reads_promptly() {
+    /// Time for an election. A read that waits for the old leader takes 5 s.
+    const READ_DELAY_MAX: Duration = Duration::from_secs(3);
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let leader = cluster.leader().await?;
         let followers: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
@@ -202,7 +202,7 @@ fn reads_at_followers_do_not_wait_for_a_stopped_leader() {
         cluster.sigstop(leader)?;
         let stopped = Instant::now();
         for node in followers {
-            eventually("a read is answered", READ_TIMEOUT, async || {
+            eventually("a read is answered", EVENT_TIMEOUT, async || {
                 let asked = cluster.nodes[node]
                     .api()
                     .list_tasks(v1::ListTasksRequest::default())
@@ -210,7 +210,7 @@ fn reads_at_followers_do_not_wait_for_a_stopped_leader() {
                 Ok(asked.map(drop)?)
             })
             .await?;
-            ensure!(stopped.elapsed() < READ_TIMEOUT, "it took {:?}", stopped.elapsed());
+            check_delay("read at a follower", stopped.elapsed(), READ_DELAY_MAX)?;
         }
         cluster.sigcont(leader)
     });

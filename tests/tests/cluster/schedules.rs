@@ -4,29 +4,29 @@ use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, rows, text};
 use anyhow::{Context, Result, ensure};
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
 use sched_tests::tasks::{now_ms, rfc3339};
-use sched_tests::{Cluster, Plan, Recorder, eventually, scenario, tasks};
+use sched_tests::{Cluster, Plan, Recorder, check_delay, eventually, scenario, tasks};
 use serde_json::Value;
+use std::time::Duration;
 
 #[test]
-fn delayed_and_recurring_examples_work() {
+fn delayed_and_recurring_examples_start_promptly() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let id = cluster.enqueue(&["--in", "1s", "--sample", "ok"]).await?.to_string();
         cluster.cli_ok(&["wait", &id, "--timeout", "15s"]).await?;
         let run = &cluster.json(&["runs", &id]).await?[0];
         ensure!(run["state"] == "FINISHED", "{run}");
-        ensure!(
-            run["late_ms"].as_i64().is_some_and(|late| (0..1000).contains(&late)),
-            "{run}"
-        );
+        let late_ms = run["late_ms"].as_u64().with_context(|| format!("early: {run}"))?;
+        check_delay("lateness", Duration::from_millis(late_ms), Duration::from_secs(1))?;
 
         let script = "date >> out.txt";
         let rule = "FREQ=MINUTELY;BYSECOND=40";
+        let before = now_ms();
         let reply = cluster
             .json(&["enqueue", "--rrule", rule, "--", "/bin/sh", "-c", script])
             .await?;
         let next = tasks::parse_rfc3339_ms(text(&reply, "next_run")?)?;
         ensure!(
-            next % 60_000 == 40_000 && (0..=61_000).contains(&(next - tasks::now_ms())),
+            next % 60_000 == 40_000 && (before - 1000..=now_ms() + 60_000).contains(&next),
             "{reply}"
         );
         // Trigger the run instead of waiting a minute.

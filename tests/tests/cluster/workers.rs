@@ -3,7 +3,7 @@
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, text, wait_for_explanation};
 use anyhow::{Context, Result, ensure};
 use sched_client::{HandlerResult, Job, Worker};
-use sched_tests::{Cluster, Plan, eventually, keys, scenario};
+use sched_tests::{Cluster, Plan, check_delay, eventually, keys, scenario};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -205,7 +205,7 @@ fn job_continues_across_a_change_of_leader() {
 }
 
 #[test]
-fn run_of_a_dead_worker_restarts_on_another() {
+fn run_of_a_dead_worker_restarts_on_another_promptly() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (tx, mut begun) = mpsc::channel(8);
         let start = |name: &str| {
@@ -235,15 +235,7 @@ fn run_of_a_dead_worker_restarts_on_another() {
                 .context("no worker took it over")?
                 == Some(2)
         );
-        let took = killed.elapsed();
-        eprintln!(
-            "a run of a worker that was killed began elsewhere after {:.1} s",
-            took.as_secs_f64()
-        );
-        ensure!(
-            took <= FAILOVER_TIME_MAX,
-            "it began elsewhere after {took:?}, the promise is {FAILOVER_TIME_MAX:?}"
-        );
+        check_delay("start on another worker", killed.elapsed(), FAILOVER_TIME_MAX)?;
         let shown = wait_for_first_run(cluster, id, "FINISHED").await?;
         ensure!(
             shown["worker"] == "sdk-2" && shown["losses"] == 1 && shown["attempts"] == 2,

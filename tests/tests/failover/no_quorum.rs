@@ -2,14 +2,14 @@
 
 use anyhow::ensure;
 use sched_tests::cli::UNREACHABLE;
-use sched_tests::{Plan, Recorder, eventually, http, scenario, tasks};
+use sched_tests::{Plan, Recorder, check_delay, eventually, http, scenario, tasks};
 use std::time::{Duration, Instant};
 
 /// Longest time for a command to fail: the client's timeout of 5 s and the start of the program.
 const ANSWER_LIMIT: Duration = Duration::from_secs(7);
 
 #[test]
-fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
+fn without_quorum_nodes_stay_live_and_calls_fail_promptly() {
     scenario(Plan::nodes(3), Duration::from_secs(120), async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let survivor = cluster.leader().await?;
@@ -34,8 +34,7 @@ fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
         ] {
             let start = Instant::now();
             cluster.cli_fails(arguments, UNREACHABLE, &parts).await?;
-            let took = start.elapsed();
-            ensure!(took < ANSWER_LIMIT, "{arguments:?} took {took:?}");
+            check_delay(arguments[0], start.elapsed(), ANSWER_LIMIT)?;
         }
 
         let node = &cluster.nodes[survivor];

@@ -7,7 +7,7 @@ use sched_tests::chaos::{Clock, read};
 use sched_tests::checker::{
     self, Answer, Bounds, Delivery, Evidence, Fault, FaultKind, History, Process, SubmittedTask, Verdict,
 };
-use sched_tests::{Cluster, Plan, eventually, http, scenario};
+use sched_tests::{Cluster, Plan, eventually, http, is_prove_run, scenario};
 use sched_trust::Token;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -216,7 +216,7 @@ fn healed_fault(kind: FaultKind, applied_at_ms: i64, clock: &Clock, detail: Stri
 
 #[test]
 fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
-    let rounds = if std::env::var_os("PROVE").is_some() { 20 } else { 2 };
+    let rounds = if is_prove_run() { 20 } else { 2 };
     scenario(Plan::nodes(3), ROUND_TIMEOUT * (rounds + 1), async |cluster| {
         let (clock, processes, mut workers) = (Clock::start(), Arc::new(Mutex::new(Vec::new())), JoinSet::new());
         let (started_at_ms, mut tasks, mut faults) = (clock.now_ms(), Vec::new(), Vec::new());

@@ -4,16 +4,11 @@ use crate::{SCENARIO_TIMEOUT, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::load::{Arrival, Enqueue, Lateness, SubmitMode};
-use sched_tests::{Cluster, Plan, binaries, cli, eventually, scenario, tasks};
+use sched_tests::{Cluster, Plan, binaries, cli, eventually, is_prove_run, scenario, tasks};
 use sched_trust::{ClusterKey, Token, paths};
 use std::time::Duration;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
-
-/// Whether the test has the machine to itself. `make test` runs others beside it.
-fn is_prove_run() -> bool {
-    std::env::var_os("PROVE").is_some()
-}
 
 /// Calls and runs per second during a rotation.
 fn rate() -> f64 {
