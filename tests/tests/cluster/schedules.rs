@@ -26,7 +26,7 @@ fn delayed_and_recurring_examples_start_promptly() {
             .await?;
         let next = tasks::parse_rfc3339_ms(text(&reply, "next_run")?)?;
         ensure!(
-            next % 60_000 == 40_000 && (before - 1000..=now_ms() + 60_000).contains(&next),
+            next % 60_000 == 40_000 && (before..=now_ms() + 61_000).contains(&next),
             "{reply}"
         );
         // Trigger the run instead of waiting a minute.
