@@ -11,13 +11,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Interval between due times.
 pub const SUBMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between submitting a task and its due time: longer than an election, so that late submits do not delay starts.
 const LEAD_TIME: Duration = Duration::from_secs(5);
+/// Most tasks that have not started: those of the lead time, and of an outage of three seconds. Without a limit, the backlog grows without
+/// end on a machine that is too busy for the rate.
+const BACKLOG_MAX: u64 = 80;
 /// Longest time for all tasks to end: a lost worker's lease and a retry, on a busy machine.
 const TASKS_END_TIMEOUT: Duration = Duration::from_secs(60);
 /// Label with the number of the task.
@@ -25,7 +28,7 @@ const LABEL: &str = "feed";
 /// Concurrent calls while reading results.
 const CONCURRENT_READS: usize = 16;
 
-/// Submits a task every [`SUBMIT_INTERVAL`] until stopped.
+/// Submits a task every [`SUBMIT_INTERVAL`] until stopped, except while the cluster is behind.
 #[derive(Debug)]
 pub struct Feed {
     stop: watch::Sender<bool>,
@@ -80,7 +83,7 @@ impl Feed {
     /// # Errors
     /// A task was rejected, or its call was not answered in time.
     pub async fn stop(self) -> Result<BTreeMap<u64, u64>> {
-        self.stop.send(true).ok().context("the feed has ended by itself")?;
+        self.stop.send_replace(true);
         self.feeder.await?
     }
 }
@@ -92,16 +95,20 @@ async fn feed(
     delivery: fn(u64) -> &'static str,
     mut stopped: watch::Receiver<bool>,
 ) -> Result<BTreeMap<u64, u64>> {
-    let mut under_way = JoinSet::new();
+    let mut accepted = BTreeMap::new();
     let mut ticks = interval(SUBMIT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
     let base = tasks::now_ms() + i64::try_from(LEAD_TIME.as_millis())?;
-    for number in 0_u64.. {
+    for tick in 0_i64.. {
         tokio::select! {
             _ = ticks.tick() => {}
             _ = stopped.wait_for(|stopped| *stopped) => break,
         }
-        let due = base + i64::try_from(number)? * i64::try_from(SUBMIT_INTERVAL.as_millis())?;
+        let number = accepted.len() as u64;
+        let due = base + tick * i64::try_from(SUBMIT_INTERVAL.as_millis())?;
+        if due < tasks::now_ms() || number >= recorder.starts().len() as u64 + BACKLOG_MAX {
+            continue;
+        }
         let mut task = tasks::task(
             tasks::schedule_at(due),
             tasks::command(recorder.argv_with_script(&number.to_string(), more)),
@@ -112,14 +119,12 @@ async fn feed(
         ];
         task.labels.insert(LABEL.to_owned(), number.to_string());
         let submission = tasks::submission(task)?;
-        let client = client.clone();
-        // Submit concurrently: a call that waits for an election must not delay the next.
-        under_way.spawn(async move { client.submit(submission).await.map(|reply| (number, reply.id)) });
-    }
-    let mut accepted = BTreeMap::new();
-    while let Some(result) = under_way.join_next().await {
-        let (number, id) = result?.context("submitting a task within 30 s")?;
-        accepted.insert(number, id);
+        // One at a time: the retries of many calls would keep a slow cluster from recovering. The lead time covers an election.
+        let reply = client
+            .submit(submission)
+            .await
+            .context("submitting a task within 30 s")?;
+        accepted.insert(number, reply.id);
     }
     Ok(accepted)
 }
