@@ -38,7 +38,9 @@ test("the packed package", async (t) => {
   for (const version of existsSync(versions) || process.env.CI === "true" ? ["oldest", "newest"] : ["installed"]) {
     await t.test(`works with import and require on the ${version} Node.js`, async () => {
       const program = version === "installed" ? "node" : `"${join(versions, version, "bin/node")}"`;
-      assert.match(await run(`${program} hello.mjs 2>&1`), /^sched: worker \S+ is connected, and serves hello\n3$/);
+      // Node.js prints no warning. The worker reports a slow answer, which a busy machine can cause.
+      const expected = /^((sched: worker \S+ has no contact .*\n)*sched: worker \S+ is connected, and serves hello\n)+3$/;
+      assert.match(await run(`${program} hello.mjs 2>&1`), expected);
       const compare = `import("sched-client").then(({ GiveUp }) => console.log(GiveUp === require("sched-client").GiveUp))`;
       assert.equal(await run(`${program} -e 'require("sched-client/testing"); ${compare}'`), "true");
       // Each has its own OpenSSL.
