@@ -6,6 +6,9 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help setup build demo test prove lint verify fix golden sim fuzz bench bench-peers chaos soak mixed package image smoke book
 
+# The set-up creates this folder if the machine's Node.js is missing or too old.
+export PATH := $(CURDIR)/.tools/node/bin:$(PATH)
+
 # Optimised programs with assertions, in target/prove: for proofs and load generators. Always the whole workspace: a part of it selects
 # other features of the dependencies and compiles them again. PROFILE=release tests the programs that users run.
 PROFILE ?= prove

@@ -18,12 +18,16 @@
 # As root, or with sudo, packages are installed with the system's package manager. Otherwise libclang comes from PyPI
 # and goes into .tools/, and the deployment tests report what is missing.
 #
-# The tests need Python 3.12, Node.js 20 and ntfy, which Debian 13 has. With micromamba or conda, Python and ntfy come from conda-forge, and
-# the libraries are also tested on the oldest and newest versions of Python and Node.js that they support.
+# The libraries are tested on the oldest and newest versions of Python and Node.js that they support. These come from conda-forge, as do
+# the programs that Debian 12 lacks. The installer comes from PyPI, so the machine needs no conda.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 TOOLS=$PWD/.tools
+# As in the Makefile. The folder exists only if the machine's Node.js is missing or too old.
+export PATH=$TOOLS/node/bin:$PATH
+# The conda project's library for solving and installing environments.
+RATTLER=py-rattler==0.30.0
 # The last wheel with the library for both x86-64 and arm64.
 LIBCLANG_WHEEL=libclang==18.1.1
 # These two are in conda-forge, too.
@@ -60,10 +64,24 @@ as_root() {
 
 can_apt() { command -v apt-get >/dev/null && as_root true; }
 
-CONDA=$(command -v micromamba || command -v conda || true)
-
 # Installs packages of conda-forge: `conda_install FOLDER PACKAGE…`.
-conda_install() { [ -n "$CONDA" ] && "$CONDA" create -q -y -p "$1" --override-channels -c conda-forge "${@:2}" >&2; }
+conda_install() {
+    local folder=$TOOLS/rattler
+    if ! "$folder/bin/python" -c 'import rattler' 2>/dev/null; then
+        venv
+        { python3 -m venv --clear "$folder" && "$folder/bin/python" -m pip install --quiet --disable-pip-version-check "$RATTLER"; } >&2 ||
+            return 1
+    fi
+    "$folder/bin/python" - "$@" >&2 <<'EOF'
+import asyncio, sys, rattler
+
+async def install(folder, *packages):
+    records = await rattler.solve(["conda-forge"], packages, virtual_packages=rattler.VirtualPackage.detect())
+    await rattler.install(records, folder, show_progress=False)
+
+asyncio.run(install(*sys.argv[1:]))
+EOF
+}
 
 # Installs Debian packages. Updates the package lists only if the first attempt fails.
 apt_install() {
@@ -266,7 +284,7 @@ schemathesis() {
 # If this fails, the tests that need the programs report it.
 test_needs() {
     local missing=() program
-    for program in curl openssl jq npm; do command -v $program >/dev/null || missing+=("$program"); done
+    for program in curl openssl jq; do command -v $program >/dev/null || missing+=("$program"); done
     command -v ps >/dev/null || missing+=(procps)
     command -v chromium >/dev/null || command -v google-chrome >/dev/null || missing+=(chromium)
     [ ${#missing[@]} = 0 ] && return
@@ -277,6 +295,7 @@ test_needs() {
 browser() {
     local folder=$TOOLS/browser
     [ "$(cat "$folder/versions" 2>/dev/null)" = "${BROWSER[*]}" ] && return
+    nodejs
     say "installing ${BROWSER[*]} into .tools/browser"
     mkdir -p "$folder"
     echo '{ "private": true }' >"$folder/package.json"
@@ -287,7 +306,7 @@ browser() {
 # Builds the TypeScript client and its example, with the packages of their lock files.
 typescript() {
     local folder
-    command -v npm >/dev/null || { can_apt && apt_install nodejs npm; } || die "the TypeScript client needs Node.js 20 or later, and npm"
+    nodejs
     for folder in clients/typescript examples/node; do
         if ! cmp -s $folder/package-lock.json $folder/node_modules/.installed; then
             say "installing the packages of $folder"
@@ -297,28 +316,35 @@ typescript() {
     done
 }
 
-# If this fails, the tests of the TypeScript client report it.
-node_versions() {
-    local name version
-    [ -n "$CONDA" ] || return 0
-    for name in "${!NODE_VERSIONS[@]}"; do
-        version=${NODE_VERSIONS[$name]}
-        [ "$("$TOOLS/node/$name/bin/node" --version 2>/dev/null)" = "v$version" ] && continue
-        say "installing Node.js $version into .tools/node/$name"
-        conda_install "$TOOLS/node/$name" "nodejs=$version" || say "could not install it: the tests of the TypeScript client will report it"
-    done
+# Installs one of NODE_VERSIONS: `node_version oldest`.
+node_version() {
+    local folder=$TOOLS/node/$1 version=${NODE_VERSIONS[$1]}
+    [ "$("$folder/bin/node" --version 2>/dev/null)" = "v$version" ] && return
+    say "installing Node.js $version into .tools/node/$1"
+    conda_install "$folder" "nodejs=$version" || die "could not install it from conda-forge"
 }
 
-# If this fails, the test that needs it reports it.
+# Puts the newest Node.js into the PATH, unless the machine has npm and a version that the TypeScript client supports.
+nodejs() {
+    local version
+    version=$(node --version 2>/dev/null) && command -v npm >/dev/null && sort -CV <<<"v${NODE_VERSIONS[oldest]}"$'\n'"$version" && return
+    node_version newest
+    mkdir -p "$TOOLS/node/bin"
+    ln -sf ../newest/bin/{node,npm,npx} "$TOOLS/node/bin"
+    hash -r
+}
+
 receiver() {
-    if [ ! -x "$TOOLS/bin/ntfy" ] && conda_install "$TOOLS/conda/ntfy" "ntfy=$NTFY"; then install -D "$TOOLS"/{conda/ntfy/,}bin/ntfy; fi
-    extract_program ntfy ntfy
+    [ ! -x "$TOOLS/bin/ntfy" ] || return 0
+    say "installing ntfy $NTFY into .tools/"
+    conda_install "$TOOLS/conda/ntfy" "ntfy=$NTFY" || die "could not install it from conda-forge"
+    install -D "$TOOLS"/{conda/ntfy/,}bin/ntfy
 }
 
 # Installs the peers for `make bench-peers`. Their servers come from conda-forge, unless they are in the PATH.
 peers() {
     local folder=$TOOLS/peers
-    command -v npm >/dev/null || die "the peers need Node.js and npm"
+    nodejs
     if [ ! -d "$folder/node_modules/bullmq" ]; then
         say "installing ${PEERS[*]} into .tools/peers"
         mkdir -p "$folder"
@@ -330,8 +356,7 @@ peers() {
     local PATH=$folder/servers/bin:$PATH
     command -v valkey-server >/dev/null && command -v initdb >/dev/null && return
     say "installing Valkey and PostgreSQL into .tools/peers"
-    conda_install "$folder/servers" valkey-server postgresql ||
-        die "the peers need valkey-server and PostgreSQL's programs in the PATH, or micromamba to install them"
+    conda_install "$folder/servers" valkey-server postgresql || die "could not install them from conda-forge"
 }
 
 # Fetches the wheels with which a test installs the client on one Python: `python_wheels NAME PYTHON PYDANTIC`.
@@ -343,33 +368,31 @@ python_wheels() {
 
 # Creates a virtual environment with pinned dependencies for the Python client and its examples.
 python_client() {
-    local folder=$TOOLS/python wanted=clients/python/requirements.txt python=python3 oldest=$TOOLS/python/bin/python version
+    local folder=$TOOLS/python wanted=clients/python/requirements.txt oldest=$TOOLS/conda/python$PYTHON_OLDEST/bin/python python version
     # Recreate it in the same cases as above, and when the requirements change.
     cmp -s "$wanted" "$folder/requirements.txt" && "$folder/bin/python" -c 'import pytest' 2>/dev/null && return
     say "installing the Python client's dependencies into .tools/python"
-    if [ -n "$CONDA" ]; then
-        for version in $PYTHON_OLDEST $PYTHON_NEWEST; do
-            python=$TOOLS/conda/python$version/bin/python
-            "$python" -c '' 2>/dev/null || conda_install "$TOOLS/conda/python$version" "python=$version"
-        done
-        oldest=$TOOLS/conda/python$PYTHON_OLDEST/bin/python
-    fi
+    for version in $PYTHON_OLDEST $PYTHON_NEWEST; do
+        python=$TOOLS/conda/python$version/bin/python
+        "$python" -m pip --version >/dev/null 2>&1 || conda_install "$TOOLS/conda/python$version" "python=$version" pip ||
+            die "could not install Python $version from conda-forge"
+    done
     { "$python" -m venv --clear "$folder" && "$folder/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile -r "$wanted" &&
         python_wheels newest "$folder/bin/python" "$(grep ^pydantic== "$wanted")" && python_wheels oldest "$oldest" $PYDANTIC_OLDEST &&
-        cp "$wanted" "$folder/"; } >&2 || die "could not install them; they need Python 3.12 or later, micromamba or conda"
+        cp "$wanted" "$folder/"; } >&2 || die "could not install them"
 }
 
 for part in "${@:-build}"; do
     case $part in
         build) build ;;
-        lint) lint; venv; python_client; typescript ;;
-        test) test_needs; venv; dateutil; python_client; browser; receiver; typescript; node_versions ;;
+        lint) lint; python_client; typescript ;;
+        test) test_needs; venv; dateutil; python_client; browser; receiver; typescript; node_version oldest; node_version newest ;;
         prove) prove_needs; extract_program prometheus promtool; qemu; venv; helm; schemathesis; package ;;
         package) package ;;
         sbom) sbom ;;
         typescript) typescript ;;
         book) book ;;
-        client) venv; python_client; typescript ;;
+        client) python_client; typescript ;;
         peers) peers ;;
         *) die "unknown part '$part': expected build, lint, test, prove, package, sbom, typescript, book, client or peers" ;;
     esac

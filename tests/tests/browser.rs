@@ -19,11 +19,10 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(1800);
 const SLOTS: &str = "--slots=16";
 
 /// Whether a tool is there. Its absence is reported, and is an error in CI.
-fn is_installed(path: &str, installer: &str) -> Result<bool> {
+fn is_installed(path: &str) -> Result<bool> {
     let exists = binaries::repository().join(path).exists();
     if !exists {
-        let problem =
-            format!("NOT RUN: {path} is missing; install it with `scripts/setup.sh test`, which needs {installer}");
+        let problem = format!("NOT RUN: {path} is missing; install it with `scripts/setup.sh test`");
         ensure!(std::env::var("CI").as_deref() != Ok("true"), problem);
         eprintln!("{problem}");
     }
@@ -34,7 +33,7 @@ fn is_installed(path: &str, installer: &str) -> Result<bool> {
 async fn run(cluster: &mut Cluster, script: &str) -> Result<()> {
     let top = binaries::repository();
     let tools = top.join(".tools/browser");
-    if !is_installed(".tools/browser/node_modules/playwright-core", "Node.js and npm")? {
+    if !is_installed(".tools/browser/node_modules/playwright-core")? {
         return Ok(());
     }
     let mut command = Command::new("node");
@@ -152,7 +151,7 @@ fn people_sign_on_through_any_node_and_get_the_roles_of_their_groups() -> Result
 
 #[test]
 fn new_user_hears_of_a_failure_and_mends_it_in_the_browser() -> Result<()> {
-    if !is_installed(".tools/bin/ntfy", "Debian 13 or micromamba")? {
+    if !is_installed(".tools/bin/ntfy")? {
         return Ok(());
     }
     let sites = sched_tests::cluster::loopback_sites(1)?;
@@ -167,7 +166,7 @@ fn new_user_hears_of_a_failure_and_mends_it_in_the_browser() -> Result<()> {
 
 #[test]
 fn people_sign_on_with_django_oauth_toolkit() -> Result<()> {
-    if is_installed(".tools/python/bin/python", "Python 3.12 or micromamba")? {
+    if is_installed(".tools/python/bin/python")? {
         run_browser_test(1, SHORT_TIMEOUT, "sign-on-django.mjs");
     }
     Ok(())

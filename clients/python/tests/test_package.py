@@ -27,7 +27,6 @@ def run(*command: object, cwd: Path = PACKAGE, env: dict[str, str] | None = None
     return done.stdout
 
 
-# Without conda-forge, both versions are the Python of this machine.
 @pytest.mark.parametrize(("version", "form"), [("oldest", "sdist"), ("newest", "wheel")])
 def test_the_first_job_runs_from_an_empty_folder_without_a_compiler(tmp_path: Path, version: str, form: str) -> None:
     run(sys.executable, "-m", "build", "--no-isolation", f"--{form}", "--outdir", tmp_path / "dist")

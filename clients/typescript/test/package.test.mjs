@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { existsSync, readdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { readdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
@@ -33,11 +33,9 @@ test("the packed package", async (t) => {
     assert.deepEqual(readdirSync(join(folder, "node_modules/sched-client")).sort(), ["LICENSE", "README.md", "dist", "package.json"]);
   });
 
-  // Other versions come from conda-forge.
-  const versions = join(REPOSITORY, ".tools/node");
-  for (const version of existsSync(versions) || process.env.CI === "true" ? ["oldest", "newest"] : ["installed"]) {
+  for (const version of ["oldest", "newest"]) {
     await t.test(`works with import and require on the ${version} Node.js`, async () => {
-      const program = version === "installed" ? "node" : `"${join(versions, version, "bin/node")}"`;
+      const program = `"${join(REPOSITORY, ".tools/node", version, "bin/node")}"`;
       // Node.js prints no warning. The worker reports a slow answer, which a busy machine can cause.
       const expected = /^((sched: worker \S+ has no contact .*\n)*sched: worker \S+ is connected, and serves hello\n)+3$/;
       assert.match(await run(`${program} hello.mjs 2>&1`), expected);

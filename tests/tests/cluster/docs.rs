@@ -159,8 +159,9 @@ fn run_page_commands(page: &str, nodes: usize) {
             .map(|block| format!("echo '{BLOCK_SEPARATOR}'\n{}\n", block.commands))
             .collect();
         let typed = typed
-            // The programs are built already.
+            // The programs are built already, and this is one of the tests.
             .replace("\nmake demo ", "\n")
+            .replace("\nmake test ", "\n")
             // `schednode dev` keeps its terminal, and readers type the rest in another one.
             .replace("\ntarget/debug/schednode dev ", "\nschednode dev >dev.log 2>&1 &")
             .replace("127.0.0.1", &host)
