@@ -508,19 +508,15 @@ fn hostile_files_are_refused_within_limits() {
     assert!(problem.contains("at most 2000"), "{problem}");
 }
 
-/// The files lie beside the repository. Three other libraries agree on their closed times.
+/// libical, ical.js and recurring-ical-events agree on the closed times of these files.
 #[test]
 fn closed_times_of_test_calendars_match_other_libraries() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/cases/ics");
-    let Ok(files) = std::fs::read_dir(&folder) else {
-        eprintln!("not checked: {} is absent", folder.display());
-        return;
-    };
+    let files = std::fs::read_dir(Path::new(DATA_DIR).join("compared")).expect("a folder");
+    let mut paths: Vec<_> = files.map(|file| file.expect("an entry").path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "ics"));
+    assert_eq!(paths.len(), 17);
     let mut wrong = Vec::new();
-    for path in files.map(|file| file.expect("an entry").path()) {
-        if path.extension().is_none_or(|extension| extension != "ics") {
-            continue;
-        }
+    for path in paths {
         let case = std::fs::read_to_string(path.with_extension("expected.json")).expect("readable");
         let case: serde_json::Value = serde_json::from_str(&case).expect("JSON");
         let instant = |value: &serde_json::Value| timestamp(value.as_str().expect("an instant"));

@@ -1,13 +1,13 @@
 //! Every expression of a corpus runs at the instants at which the other systems ran it, or the import says what differs.
 //!
-//! The corpus lies beside the repository, and a small part of it in `tests/data`.
+//! The systems themselves gave the answers. `data/schedules-elsewhere.jsonl.gz` has one [`Row`] on each line, with the version that answered;
+//! its zones are those of 2026f. `data/expressions.txt` has further cases, written by hand.
 
 use flate2::read::GzDecoder;
 use sched_core::Timestamp;
 use sched_import::{Context, Dialect, TranslationError, translate_expression};
 use serde::Deserialize;
 use std::io::Read as _;
-use std::path::Path;
 use zones::BundledZones;
 
 mod zones;
@@ -166,11 +166,7 @@ fn sample_expressions_run_at_the_same_times_as_in_their_source() {
 
 #[test]
 fn corpus_expressions_run_at_the_same_times_as_in_their_source() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/oracles/schedules-elsewhere.jsonl.gz");
-    let Ok(file) = std::fs::File::open(&path) else {
-        eprintln!("not checked: {} is absent", path.display());
-        return;
-    };
+    let file = &include_bytes!("data/schedules-elsewhere.jsonl.gz")[..];
     let mut rows = String::new();
     GzDecoder::new(file).read_to_string(&mut rows).expect("readable");
     let row = |line: &str| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"));
