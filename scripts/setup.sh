@@ -73,11 +73,13 @@ conda_install() {
             return 1
     fi
     "$folder/bin/python" - "$@" >&2 <<'EOF'
-import asyncio, sys, rattler
+import asyncio, os, sys, rattler
 
 async def install(folder, *packages):
     records = await rattler.solve(["conda-forge"], packages, virtual_packages=rattler.VirtualPackage.detect())
     await rattler.install(records, folder, show_progress=False)
+    # With py-rattler 0.30.0, Python sometimes crashes at its exit, when all is installed.
+    os._exit(0)
 
 asyncio.run(install(*sys.argv[1:]))
 EOF
