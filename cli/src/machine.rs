@@ -7,7 +7,9 @@ use crate::args::{Import, SourceSystem};
 use crate::error::CliError;
 use crate::view::time::now;
 use sched_core::Timestamp;
-use sched_import::{Origin, TAKE_OVER_DROP_IN, is_active_line, mark_line, take_over_marker, unmark_line};
+use sched_import::{
+    Origin, TAKE_OVER_DROP_IN, has_active_line, has_marked_line, mark_line, take_over_marker, unmark_line,
+};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
@@ -18,7 +20,7 @@ use tempfile::NamedTempFile;
 
 /// The variable with a folder that stands for `/`.
 const ROOT_VARIABLE: &str = "SCHED_IMPORT_ROOT";
-const CRONTAB_PATHS: [&str; 5] = [
+pub(crate) const CRONTAB_PATHS: [&str; 5] = [
     "etc/crontab",
     "etc/cron.d",
     "var/spool/cron",
@@ -98,9 +100,9 @@ pub(crate) fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
 }
 
 /// Writes a hidden file beside `path`, with the owner and mode of `path` if that exists.
-fn write_draft(path: &Path, text: &str, mut mode: u32) -> io::Result<NamedTempFile> {
+fn write_draft(path: &Path, content: &[u8], mut mode: u32) -> io::Result<NamedTempFile> {
     let mut draft = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-    draft.write_all(text.as_bytes())?;
+    draft.write_all(content)?;
     if let Ok(old) = fs::metadata(path) {
         fchown(draft.as_file(), Some(old.uid()), Some(old.gid()))?;
         mode = old.mode() & 0o7777;
@@ -111,10 +113,10 @@ fn write_draft(path: &Path, text: &str, mut mode: u32) -> io::Result<NamedTempFi
 }
 
 /// Replaces a file in one step, or creates it with `mode`. The time of its folder changes, by which cron notices the crontabs of users.
-pub(crate) fn replace_file(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
+pub(crate) fn replace_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<(), CliError> {
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let replace = || -> io::Result<()> {
-        write_draft(&target, text, mode)?.persist(&target)?;
+        write_draft(&target, content.as_ref(), mode)?.persist(&target)?;
         File::open(target.parent().unwrap_or(&target))?.sync_all()
     };
     replace().map_err(file_error(path))
@@ -125,9 +127,9 @@ fn drop_in_folder(unit: &str) -> PathBuf {
 }
 
 /// Reads a crontab. One that was deleted is empty.
-fn read_crontab(path: &str) -> Result<String, CliError> {
-    match fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+fn read_crontab(path: &str) -> Result<Vec<u8>, CliError> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read.map_err(file_error(Path::new(path))),
     }
 }
@@ -182,7 +184,7 @@ pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
         if path.exists() {
             File::options().append(true).open(&path)?;
         }
-        write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), "", 0o600).map(drop)
+        write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), &[], 0o600).map(drop)
     };
     check().map_err(|error| CliError::File(format!("{}: {error}; run this as root", path.display())))
 }
@@ -200,8 +202,7 @@ pub(crate) async fn wait_for_quiet_time(origin: &Origin) {
 pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
     Ok(match origin {
         Origin::CronLine { path, command, .. } => {
-            let crontab = read_crontab(path)?;
-            is_switched_off(origin, task)? || crontab.lines().any(|line| is_active_line(line, command))
+            is_switched_off(origin, task)? || has_active_line(&read_crontab(path)?, command)
         }
         Origin::Timer { unit, .. } => TimerState::read(unit)?.is_loaded,
     })
@@ -210,7 +211,7 @@ pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
 /// Whether the original of a task has its marker or its drop-in.
 pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliError> {
     Ok(match origin {
-        Origin::CronLine { path, .. } => read_crontab(path)?.contains(&take_over_marker(task)),
+        Origin::CronLine { path, .. } => has_marked_line(&read_crontab(path)?, &take_over_marker(task)),
         Origin::Timer { unit, .. } => drop_in_folder(unit).join(TAKE_OVER_DROP_IN).exists(),
     })
 }

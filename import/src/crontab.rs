@@ -1,4 +1,6 @@
 //! Crontabs: of the system, with a user in each line, and of users.
+//!
+//! The place of a file, or the operator, says as whom its jobs run. Its content never does, because its author could then choose root.
 
 mod anacron;
 
@@ -14,43 +16,8 @@ use std::rc::Rc;
 const DEBIAN_COMMAND_BYTES_MAX: usize = 998;
 /// Lines that can share a task. The work grows with the square of their number.
 const SHARED_LINES_MAX: usize = 32;
-/// Words after a schedule that show that a crontab names users.
-const COMMON_USERS: [&str; 8] = [
-    "root", "www-data", "nobody", "apache", "daemon", "ubuntu", "admin", "deploy",
-];
-/// Words after a schedule that show that it names none.
-const COMMON_PROGRAMS: [&str; 30] = [
-    "bash",
-    "bundle",
-    "cat",
-    "cd",
-    "certbot",
-    "chronic",
-    "cronic",
-    "curl",
-    "date",
-    "docker",
-    "echo",
-    "env",
-    "export",
-    "find",
-    "flock",
-    "if",
-    "nice",
-    "npm",
-    "perl",
-    "php",
-    "python",
-    "python3",
-    "rm",
-    "rsync",
-    "run-parts",
-    "sh",
-    "sleep",
-    "sudo",
-    "test",
-    "wget",
-];
+/// Folders whose files are programs, which a line of `/etc/crontab` runs.
+const SCRIPT_FOLDERS: [&str; 4] = ["cron.hourly", "cron.daily", "cron.weekly", "cron.monthly"];
 /// Variables that change the mail of a cron.
 const MAIL_VARIABLES: [&str; 4] = ["MAILFROM", "MAILSUBJECT", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"];
 /// Parts of a command whose effect depends on other schedulers of the machine.
@@ -76,13 +43,64 @@ const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
 
 type Variables = BTreeMap<String, String>;
 
+/// What the path of a crontab says about its users.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CrontabPlace<'a> {
+    /// `etc/crontab` or a file in `cron.d`. Each line names a user.
+    System,
+    /// A file in a spool folder. It belongs to the user whose name it has.
+    Spool(&'a str),
+    /// Any other path.
+    Unknown,
+}
+
+impl<'a> CrontabPlace<'a> {
+    /// Returns the place of a path, which can be that of a copy.
+    pub fn of(path: &'a str) -> Self {
+        let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+        match parts[..] {
+            [.., "crontabs", user] | [.., "spool", "cron", user] | [.., "cron", "tabs", user] => Self::Spool(user),
+            [.., "etc", "crontab"] | [.., "cron.d", _] => Self::System,
+            _ => Self::Unknown,
+        }
+    }
+}
+
 /// Reads crontabs as the cron of `dialect` reads them, and files named `anacrontab` as anacron does.
-pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) -> Vec<Job> {
-    let jobs = files.iter().flat_map(|file| match file.name() {
-        "anacrontab" => anacron::read_jobs(file, context),
-        _ => Crontab::new(file, dialect, context).into_jobs(),
-    });
-    check_names(jobs.collect(), context)
+///
+/// # Errors
+/// Neither the path of a file nor the operator says whose it is.
+pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) -> Result<Vec<Job>, String> {
+    let mut jobs = Vec::new();
+    for file in files {
+        let whole_file = || JobDraft {
+            source: file.path.clone(),
+            name: file.name().to_owned(),
+            ..JobDraft::default()
+        };
+        let crontab = |owner| Crontab::new(file, owner, dialect, context).into_jobs();
+        jobs.extend(match (CrontabPlace::of(&file.path), file.owner.as_deref(), &file.refusal) {
+            (_, _, Some(why)) if file.text.is_empty() => vec![whole_file().into_invalid_job(why)],
+            _ if SCRIPT_FOLDERS.contains(&file.folder()) => {
+                vec![whole_file().into_skipped_job("is a script; import the line of a crontab that runs its folder")]
+            }
+            (CrontabPlace::Spool(_), ..) if file.has_user_column => {
+                return Err(format!("--user-column: {} is the crontab of one user, who could name any other", file.path));
+            }
+            (CrontabPlace::Spool(user), owner, _) => crontab(Some(owner.unwrap_or(user))),
+            (CrontabPlace::Unknown, owner, _) if file.name() == "anacrontab" => {
+                anacron::read_jobs(file, owner.unwrap_or("root"), context)
+            }
+            (CrontabPlace::Unknown, None, _) if !file.has_user_column => {
+                return Err(format!(
+                    "{}: its path does not say whose crontab it is; give --user NAME, or --user-column if each line names a user",
+                    file.path
+                ));
+            }
+            (_, owner, _) => crontab(owner),
+        });
+    }
+    Ok(check_names(jobs, context))
 }
 
 /// The line of a job, with what the lines above say.
@@ -130,18 +148,10 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     lines
 }
 
+/// Whether a word can be the name of an account, also in a directory service. A worker would take a number for a user id.
 fn is_user_name(word: &str) -> bool {
-    word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-        && word.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-}
-
-/// Guesses whether the lines of a file name users.
-fn guess_has_users(file: &File, lines: &[Line<'_>]) -> bool {
-    let words = || lines.iter().map(|line| split_words(line.rest, 1));
-    let is_program = |(word, rest): (&str, &str)| {
-        !is_user_name(word) || COMMON_PROGRAMS.contains(&word) || !rest.starts_with(|c: char| !"->|&".contains(c))
-    };
-    words().any(|(word, _)| COMMON_USERS.contains(&word)) || (file.name() == "crontab" && !words().any(is_program))
+    let is_allowed = |c: char| c.is_alphanumeric() || "._-@$\\".contains(c);
+    word.chars().all(is_allowed) && !word.starts_with('-') && !word.chars().all(|c| c.is_ascii_digit())
 }
 
 struct Crontab<'a> {
@@ -149,39 +159,16 @@ struct Crontab<'a> {
     dialect: Dialect,
     context: &'a Context<'a>,
     lines: Vec<Line<'a>>,
-    /// Whether a user stands before each command.
-    has_users: bool,
-    /// Whose crontab it is.
+    /// Whose crontab it is. `None` means that a user stands before each command.
     owner: Option<&'a str>,
     /// Differences of all its jobs.
     differences: Vec<String>,
 }
 
 impl<'a> Crontab<'a> {
-    fn new(file: &'a File, dialect: Dialect, context: &'a Context<'a>) -> Self {
+    fn new(file: &'a File, owner: Option<&'a str>, dialect: Dialect, context: &'a Context<'a>) -> Self {
         let lines = read_lines(&file.text, dialect);
-        let is_in_spool = matches!(file.folder(), "crontabs" | "cron" | "tabs");
-        let is_of_system = file.folder() == "cron.d" || file.path == "/etc/crontab";
-        let known = file.has_users.or((dialect == Dialect::Busybox).then_some(false));
-        let by_path = (is_of_system || file.folder() == "crontabs").then_some(is_of_system);
-        let has_users = known.or(by_path).unwrap_or_else(|| guess_has_users(file, &lines));
-        let name = file.name();
-        let names_owner = is_user_name(name) && !name.contains("cron") && (is_in_spool || !name.contains('.'));
-        let owner = file.owner.as_deref().or(names_owner.then_some(name));
         let mut differences = Vec::new();
-        let form = match (has_users, owner) {
-            (true, _) if known.or(by_path).is_some() => None,
-            (true, _) => Some("its file is read with a user in each line; --user NAME reads it as the crontab of a user".to_owned()),
-            (false, Some(_)) if file.has_users.is_some() || is_in_spool => None,
-            (false, Some(owner)) => Some(format!(
-                "its file is read as the crontab of {owner}; --user names another user, and --user-column reads one from each line"
-            )),
-            (false, None) => Some(
-                "its file is read as the crontab of an unknown user; --user names the user, and --user-column reads one from each line"
-                    .to_owned(),
-            ),
-        };
-        differences.extend(form);
         if file.has_bom {
             let what = "may not run there: its file starts with a byte order mark, which the cron reads as part of the first line";
             differences.push(what.to_owned());
@@ -207,14 +194,13 @@ impl<'a> Crontab<'a> {
             dialect,
             context,
             lines,
-            has_users,
             owner,
             differences,
         }
     }
 
     /// Why the cron does not read the file at all.
-    fn ignore_reason(&self) -> Option<&'static str> {
+    fn ignore_reason(&self) -> Option<&str> {
         let name = self.file.name();
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
         let is_copy = ["~", ".rpmsave", ".rpmorig", ".rpmnew"]
@@ -224,26 +210,17 @@ impl<'a> Crontab<'a> {
             Dialect::Debian if self.file.folder() == "cron.d" && !name.chars().all(is_plain) => Some(
                 "is in a file that the cron there ignores: its name has other characters than letters, digits, - and _",
             ),
-            Dialect::Debian => self.file.refusal,
+            Dialect::Busybox if self.owner.is_none() => {
+                Some("is in a file that the cron there ignores: it reads only the crontabs of users")
+            }
             Dialect::Cronie if name.starts_with(['.', '#']) || is_copy => {
                 Some("is in a file that the cron there ignores, because of its name")
             }
-            _ => None,
+            _ => self.file.refusal.as_deref(),
         }
     }
 
     fn into_jobs(self) -> Vec<Job> {
-        if matches!(
-            self.file.folder(),
-            "cron.hourly" | "cron.daily" | "cron.weekly" | "cron.monthly"
-        ) {
-            let draft = JobDraft {
-                source: self.file.path.clone(),
-                name: self.file.name().to_owned(),
-                ..JobDraft::default()
-            };
-            return vec![draft.into_skipped_job("is a script; import the line of a crontab that runs its folder")];
-        }
         // A line has no name, so what it does is its identity. Its schedule may change.
         let mut by_identity = BTreeMap::<String, Vec<&Line<'_>>>::new();
         for line in &self.lines {
@@ -271,17 +248,15 @@ impl<'a> Crontab<'a> {
 
     /// Returns the user of a line, which may be empty, and its command.
     fn split_user(&self, line: &Line<'a>) -> (&'a str, &'a str) {
-        match self.has_users {
-            true => split_words(line.rest, 1),
-            false => (self.owner.unwrap_or_default(), line.rest),
-        }
+        self.owner
+            .map_or_else(|| split_words(line.rest, 1), |owner| (owner, line.rest))
     }
 
     /// Converts the lines with the same user and command. They share one task with all their schedules, so that a new one renames none.
     fn convert_lines(&self, identity: &str, lines: &[&Line<'a>]) -> Vec<(usize, Job)> {
         let (command, _) = split_command_and_stdin(self.split_user(lines[0]).1, self.dialect);
         let file_name = match self.file.name() {
-            "-" | "" => self.owner.filter(|_| !self.has_users).unwrap_or("crontab"),
+            "-" | "" => self.owner.unwrap_or("crontab"),
             name => name,
         };
         let name = format!(
@@ -349,17 +324,18 @@ impl<'a> Crontab<'a> {
             path: self.file.path.clone(),
             numbers: twins.iter().map(|twin| twin.number).collect(),
             user: user.to_owned(),
-            command: text.trim_start().to_owned(),
+            command: text.trim().to_owned(),
         });
         let (command, stdin) = split_command_and_stdin(text.trim_start(), self.dialect);
-        let hint = "--user NAME reads a crontab whose lines name no user";
-        if self.has_users && !user.is_empty() && (!is_user_name(user) || command.is_empty()) {
+        if self.owner.is_some() && !is_user_name(user) {
             return draft.into_invalid_job(format!(
-                "needs a user and a command after its schedule, and has {user:?}; {hint}"
+                "is in the crontab of {user:?}, which is not the name of a user"
             ));
         }
-        if self.has_users && COMMON_PROGRAMS.contains(&user) {
-            draft.differences.push(format!("{user} is read as its user; {hint}"));
+        if self.owner.is_none() && !user.is_empty() && (!is_user_name(user) || command.is_empty()) {
+            return draft.into_invalid_job(format!(
+                "needs a user and a command after its schedule, and has {user:?}; --user NAME reads a crontab whose lines name no user"
+            ));
         }
         if command.is_empty() {
             return draft
@@ -464,17 +440,12 @@ fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDra
     draft.differences.extend(of_machine.map(|(_, what)| (*what).to_owned()));
     draft.differences.extend(shell::exit_code_differences(command));
     let dir = env.get("HOME").cloned();
-    // A named user starts in its home. Without an argument, `cd` goes to that of any other.
-    let command = match dir.is_none() && user.is_empty() {
-        true => format!("cd; {command}"),
-        false => command.to_owned(),
-    };
     let shell = env.get("SHELL").map_or("/bin/sh", String::as_str).to_owned();
     CommandAction {
-        argv: vec![shell, "-c".to_owned(), command],
+        argv: vec![shell, "-c".to_owned(), command.to_owned()],
         env,
         dir,
-        user: Some(user.to_owned()).filter(|user| !user.is_empty()),
+        user: Some(user.to_owned()),
         // Services that a job restarts stay.
         keep_processes: true,
         ..CommandAction::default()

@@ -28,13 +28,14 @@ mod shell;
 mod systemd;
 
 pub use compare::{Comparison, JobComparison, LogComparer};
-pub use crontab::import_crontabs;
+pub use crontab::{CrontabPlace, import_crontabs};
 pub use dialects::Dialect;
 pub use dkron::import_dkron;
 pub use expression::{Context, Expression, TranslationError};
 pub use kubernetes::{CronJobAction, import_kubernetes};
 pub use origin::{
-    Origin, TAKE_OVER_DROP_IN, is_active_line, mark_line, skip_taken_over_timers, take_over_marker, unmark_line,
+    Origin, TAKE_OVER_DROP_IN, has_active_line, has_marked_line, mark_line, skip_taken_over_timers, take_over_marker,
+    unmark_line,
 };
 pub use plan::{File, IMPORT_LABEL, Job};
 pub use quartz::import_quartz;

@@ -16,7 +16,7 @@ pub enum Origin {
         path: String,
         /// The numbers of the lines that share the task, from 1.
         numbers: Vec<usize>,
-        /// The user that runs the command; empty if unknown.
+        /// The user that runs the command.
         user: String,
         /// The command as it is written, with `%` and its input.
         command: String,
@@ -52,24 +52,39 @@ pub fn take_over_marker(task: &str) -> String {
     format!("# taken over by sched as {task}: ")
 }
 
-/// Whether a line of a crontab runs this command.
-pub fn is_active_line(line: &str, command: &str) -> bool {
+/// Returns the lines of a crontab, with their ends. They are bytes, because a comment may have any encoding.
+fn split_lines(crontab: &[u8]) -> impl Iterator<Item = &[u8]> {
+    crontab.split_inclusive(|byte| *byte == b'\n')
+}
+
+fn is_active_line(line: &[u8], command: &str) -> bool {
+    let line = String::from_utf8_lossy(line);
     !line.trim_start().starts_with('#') && line.contains(command)
 }
 
+/// Whether a line of a crontab runs this command.
+pub fn has_active_line(crontab: &[u8], command: &str) -> bool {
+    split_lines(crontab).any(|line| is_active_line(line, command))
+}
+
+/// Whether a line of a crontab has this marker.
+pub fn has_marked_line(crontab: &[u8], marker: &str) -> bool {
+    split_lines(crontab).any(|line| line.starts_with(marker.as_bytes()))
+}
+
 /// Returns a crontab with a marker before one line, or `None` if that line does not run the command.
-pub fn mark_line(crontab: &str, number: usize, command: &str, marker: &str) -> Option<String> {
-    let mut lines: Vec<&str> = crontab.split_inclusive('\n').collect();
+pub fn mark_line(crontab: &[u8], number: usize, command: &str, marker: &str) -> Option<Vec<u8>> {
+    let mut lines: Vec<&[u8]> = split_lines(crontab).collect();
     let place = number.checked_sub(1)?;
     lines.get(place).filter(|line| is_active_line(line, command))?;
-    lines.insert(place, marker);
+    lines.insert(place, marker.as_bytes());
     Some(lines.concat())
 }
 
 /// Returns a crontab without a marker, wherever its line is by now.
-pub fn unmark_line(crontab: &str, marker: &str) -> String {
-    let lines = crontab.split_inclusive('\n');
-    lines.map(|line| line.strip_prefix(marker).unwrap_or(line)).collect()
+pub fn unmark_line(crontab: &[u8], marker: &str) -> Vec<u8> {
+    let lines = split_lines(crontab).map(|line| line.strip_prefix(marker.as_bytes()).unwrap_or(line));
+    lines.flatten().copied().collect()
 }
 
 #[cfg(test)]
@@ -78,14 +93,18 @@ mod tests {
 
     #[test]
     fn one_of_two_equal_lines_is_marked_and_restored_after_other_edits() {
-        let crontab = "A=1\r\n  @daily backup\n  @daily backup";
+        let crontab = b"A=1\r\n  @daily backup\n  @daily backup";
         let marker = take_over_marker("web1.backup");
         let marked = mark_line(crontab, 3, "backup", &marker).expect("the line");
-        assert_eq!(marked, format!("A=1\r\n  @daily backup\n{marker}  @daily backup"));
-        assert_eq!(unmark_line(&marked, &take_over_marker("web1.back")), marked);
         assert_eq!(
-            unmark_line(&format!("B=2\n{marked}"), &marker),
-            format!("B=2\n{crontab}")
+            marked,
+            format!("A=1\r\n  @daily backup\n{marker}  @daily backup").as_bytes()
+        );
+        assert_eq!(unmark_line(&marked, &take_over_marker("web1.back")), marked);
+        let edit = &b"# caf\xe9\n"[..];
+        assert_eq!(
+            unmark_line(&[edit, &marked].concat(), &marker),
+            [edit, crontab].concat()
         );
     }
 
@@ -93,7 +112,7 @@ mod tests {
     fn line_that_has_changed_is_not_marked() {
         for number in 0..4 {
             assert_eq!(
-                mark_line("# @daily backup\n@daily other\n", number, "backup", "#"),
+                mark_line(b"# @daily backup\n@daily other\n", number, "backup", "#"),
                 None
             );
         }

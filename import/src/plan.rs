@@ -8,6 +8,7 @@ use sched_core::schedule::{Bounds, Jitter, Recurrence, Schedule, explain};
 use sched_core::task::{Policy, PolicySpec, TaskSpec};
 use sched_core::validate::validate_task_spec;
 use sched_proto::action::Action;
+use sched_proto::params::check_declarations;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -29,12 +30,12 @@ pub struct File {
     pub path: String,
     /// Its content. U+FFFD stands for bytes that are not UTF-8.
     pub text: String,
-    /// Owner of the crontab or unit. `None` means the one that its path names.
+    /// The user whose crontab or unit it is, as the operator states. `None` means the one that its path names.
     pub owner: Option<String>,
-    /// Whether each line of the crontab names a user. `None` means that path and content decide.
-    pub has_users: Option<bool>,
-    /// Why Debian's cron refuses its owner or mode. `None` for a copy, whose owner and mode say nothing.
-    pub refusal: Option<&'static str>,
+    /// Whether the operator states that each line of the crontab names a user.
+    pub has_user_column: bool,
+    /// Why none of its jobs is imported, for example because the cron there refuses its owner.
+    pub refusal: Option<String>,
     /// Whether a byte order mark was removed from its content.
     pub has_bom: bool,
 }
@@ -261,7 +262,8 @@ impl JobDraft {
             bounds: self.bounds.clone(),
             zone: None,
         };
-        let validate = |task: &TaskSpec| validate_task_spec(task, &Policy::default());
+        let validate =
+            |task: &TaskSpec| validate_task_spec(task, &Policy::default()).and_then(|_| check_declarations(task));
         // `123` cannot be the name of a task, but `123.timer` can.
         if let (Err(_), Some(Origin::Timer { unit, .. })) = (validate(&task), &self.origin) {
             task.name = Some(unit.clone());

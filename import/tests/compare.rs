@@ -21,7 +21,7 @@ fn file(path: &str, text: &str) -> File {
 }
 
 fn cron_jobs(crontab: &str) -> Vec<Job> {
-    import_crontabs(&[file("/etc/crontab", crontab)], Dialect::Debian, &context())
+    import_crontabs(&[file("/etc/crontab", crontab)], Dialect::Debian, &context()).expect("a known place")
 }
 
 fn timer_jobs(settings: &str) -> Vec<Job> {

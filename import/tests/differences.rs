@@ -25,7 +25,7 @@ fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<Job> {
         Some("json") => sched_import::import_dkron(&files, &context),
         Some("xml") => sched_import::import_quartz(&files, &context),
         Some("yaml") => sched_import::import_kubernetes(&files, CronJobAction::Container, &context),
-        _ => Ok(sched_import::import_crontabs(&files, Dialect::Debian, &context)),
+        _ => sched_import::import_crontabs(&files, Dialect::Debian, &context),
     };
     jobs.expect("readable")
 }
@@ -127,32 +127,50 @@ fn ignored_crontab_is_recognized_in_any_spelling_of_its_path() {
 #[test]
 fn units_of_users_do_not_run_as_root() {
     for (folder, more, expected) in [
-        ("etc/systemd/system", "ExecStartPre=%h/a", Some("root")),
-        ("copy/home/ann/.config/systemd/user", "", Some("ann")),
+        ("etc/systemd/system", "ExecStartPre=%h/a", Some(Some("root"))),
+        ("copy/home/ann/.config/systemd/user", "", Some(Some("ann"))),
         ("usr/lib/systemd/user", "", None),
         ("units", "ExecStartPre=%h/a", None),
-        ("units", "DynamicUser=yes", None),
+        ("units", "DynamicUser=yes", Some(None)),
     ] {
         let (timer, service) = (format!("{folder}/a.timer"), format!("{folder}/a.service"));
         let jobs = import(&[(&timer, TIMER), (&service, &format!("{SERVICE}{more}"))]);
-        assert_eq!(command(&jobs[0]).user.as_deref(), expected, "{folder} {more}");
+        let user = jobs[0].task.is_some().then(|| command(&jobs[0]).user);
+        assert_eq!(user.as_ref().map(Option::as_deref), expected, "{folder} {more}");
     }
 }
 
 #[test]
-fn form_of_a_crontab_is_recognized_and_guesses_are_reported() {
-    for (path, line, user, is_guess) in [
-        ("crontab", "cd /srv/shop && php app tick", None, true),
-        ("crontab", "/usr/bin/a b", None, true),
-        ("crontab", "shop php app tick", Some("shop"), true),
-        ("shop.cron", "root php app tick", Some("root"), true),
-        ("web1/postgres", "id", Some("postgres"), true),
-        ("crontabs/ann", "root a", Some("ann"), false),
-        ("/etc/crontab", "shop a", Some("shop"), false),
+fn path_of_a_crontab_decides_the_user_and_its_content_does_not() {
+    for (path, user) in [
+        ("crontabs/ann", "ann"),
+        ("/var/spool/cron/ann", "ann"),
+        ("/var/spool/cron/tabs/ann@corp.example", "ann@corp.example"),
+        ("crontabs/anacrontab", "anacrontab"),
+        ("crontabs/crontab", "crontab"),
+        ("/etc/crontab", "root"),
+        ("copy/cron.d/ann", "root"),
     ] {
-        let jobs = import(&[(path, &format!("* * * * * {line}\n"))]);
-        let found = (command(&jobs[0]).user, jobs[0].differences.concat().contains("--user"));
-        assert_eq!(found, (user.map(str::to_owned), is_guess), "{path}: {line}");
+        let jobs = import(&[(path, "* * * * * root a\n")]);
+        assert_eq!(command(&jobs[0]).user.as_deref(), Some(user), "{path}");
+    }
+    assert_reported(&[("crontabs/27", "* * * * * a\n")], "name user");
+}
+
+#[test]
+fn user_of_a_unit_comes_from_the_outermost_home() {
+    for (folder, user) in [
+        ("/home/ann/.config/systemd/user", Some("ann")),
+        ("/root/.config/systemd/user", Some("root")),
+        ("/home/ann/.config/systemd/system", Some("ann")),
+        ("/home/ann/root/.config/systemd/user", None),
+        ("/home/ann/home/root/.config/systemd/user", None),
+        ("/home/ann/.local/home/root/.config/systemd/user", Some("ann")),
+    ] {
+        let (timer, service) = (format!("{folder}/a.timer"), format!("{folder}/a.service"));
+        let job = import(&[(&timer, TIMER), (&service, SERVICE)]).remove(0);
+        let found = job.task.is_some().then(|| command(&job).user);
+        assert_eq!(found, user.map(|user| Some(user.to_owned())), "{folder}");
     }
 }
 
@@ -268,11 +286,13 @@ fn refused_crontab_has_no_task_and_a_bom_is_reported() {
         let file = File {
             path: "/etc/crontab".to_owned(),
             text: "@daily root a\n".to_owned(),
-            refusal,
+            refusal: refusal.map(str::to_owned),
             has_bom: true,
             ..File::default()
         };
-        let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context).remove(0);
+        let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context)
+            .expect("a known place")
+            .remove(0);
         assert_eq!(job.task.is_none(), refusal.is_some());
         assert!(
             [job.differences, job.left_out].concat().concat().contains(word),

@@ -114,12 +114,15 @@ fn context() -> Context<'static> {
 #[test]
 fn crontabs_become_tasks() {
     for (name, dialect) in [("debian", Dialect::Debian), ("busybox", Dialect::Busybox)] {
-        let jobs = import_crontabs(&read_fixture_files(name), dialect, &context());
+        let jobs = import_crontabs(&read_fixture_files(name), dialect, &context()).expect("known places");
         check_golden(name, &jobs);
     }
     let mut files = read_fixture_files("cronie");
     files[0].path = "/var/spool/cron/ann".to_owned();
-    check_golden("cronie", &import_crontabs(&files, Dialect::Cronie, &context()));
+    check_golden(
+        "cronie",
+        &import_crontabs(&files, Dialect::Cronie, &context()).expect("a known place"),
+    );
 }
 
 #[test]
@@ -130,7 +133,7 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
             text: lines.join("\n"),
             ..File::default()
         };
-        let jobs = import_crontabs(&[file], Dialect::Debian, &context());
+        let jobs = import_crontabs(&[file], Dialect::Debian, &context()).expect("a known place");
         jobs.into_iter().map(|job| job.name).collect()
     };
     let lines = [

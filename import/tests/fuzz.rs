@@ -83,6 +83,8 @@ fn fuzz_jobs() {
         let files = [File {
             path: path.to_owned(),
             text: text.to_owned(),
+            has_user_column: path == "crontab",
+            owner: path.ends_with("cronie").then(|| "ann".to_owned()),
             ..File::default()
         }];
         let context = context();
@@ -100,8 +102,8 @@ fn fuzz_jobs() {
             }
             Some("json") => import_dkron(&files, &context).map_or_else(|error| error, said),
             Some("xml") => import_quartz(&files, &context).map_or_else(|error| error, said),
-            Some("cronie") => said(import_crontabs(&files, Dialect::Cronie, &context)),
-            _ => said(import_crontabs(&files, Dialect::Debian, &context)),
+            Some("cronie") => import_crontabs(&files, Dialect::Cronie, &context).map_or_else(|error| error, said),
+            _ => import_crontabs(&files, Dialect::Debian, &context).map_or_else(|error| error, said),
         }
     });
 }

@@ -238,7 +238,7 @@ fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     let is_user = |user: &&String| {
         (1..=limits::USER_NAME_BYTES_MAX).contains(&user.len())
             && !user.starts_with('-')
-            && user.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+            && user.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-@".contains(&b))
     };
     if let Some(user) = action.user.as_ref().filter(|user| !is_user(user)) {
         let user = truncate_for_message(user);

@@ -40,11 +40,11 @@ pub(crate) struct Import {
     /// The cron implementation that reads the crontabs [default: this machine's]
     #[arg(long, value_name = "CRON", value_parser = ["debian", "cronie", "busybox"])]
     pub(crate) from: Option<String>,
-    /// The files are crontabs or units of this user [default: what their paths and lines suggest]
-    #[arg(long, value_name = "NAME", value_parser = parse_user)]
+    /// The files are crontabs or units of this user [default: the user that their paths name]
+    #[arg(long, value_name = "NAME", value_parser = parse_user, requires = "paths")]
     pub(crate) user: Option<String>,
     /// Each line of the crontabs names a user, as in /etc/crontab
-    #[arg(long, conflicts_with = "user")]
+    #[arg(long, conflicts_with = "user", requires = "paths")]
     pub(crate) user_column: bool,
     /// For kubernetes: run each Job as a Job again, or as a container on a worker's machine [default: job]
     #[arg(long = "as", value_enum, value_name = "WHAT")]
@@ -65,12 +65,12 @@ pub(crate) struct Import {
     #[arg(long, value_name = "LOG", conflicts_with_all = ["apply", "prune", "take_over"])]
     pub(crate) compare: Option<PathBuf>,
     /// Create the tasks for this machine and switch their originals off, so that no start is lost or doubled
-    #[arg(long, conflicts_with = "prune")]
+    #[arg(long, conflicts_with_all = ["prune", "user", "user_column"])]
     pub(crate) take_over: bool,
 }
 
 fn parse_user(text: &str) -> Result<String, &'static str> {
-    let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
+    let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-@".contains(&b));
     is_name
         .then(|| text.to_owned())
         .ok_or("expected the name of a user, for example backup")

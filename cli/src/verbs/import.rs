@@ -151,7 +151,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         Some(KubernetesJobRunMode::Container) => CronJobAction::Container,
         Some(KubernetesJobRunMode::Job) | None => CronJobAction::Job,
     };
-    let files = read_files(args)?;
+    let files = read_files(args, dialect)?;
     let zones = SystemZones::open();
     let zone = match &args.tz {
         Some(zone) => find_zone(&zones, zone).map(|_| zone.clone())?,
@@ -165,7 +165,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         now: now(),
     };
     let mut jobs = match args.system {
-        SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context),
+        SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context).map_err(CliError::Usage)?,
         SourceSystem::Systemd => sched_import::import_systemd(&files, &context),
         SourceSystem::Kubernetes => {
             sched_import::import_kubernetes(&files, carrier, &context).map_err(CliError::Usage)?
@@ -201,7 +201,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
 }
 
 /// Reads the files, with what the flags say about their owners.
-fn read_files(args: &Import) -> Result<Vec<File>, CliError> {
+fn read_files(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
     if args.user.is_some() && !matches!(args.system, SourceSystem::Crontab | SourceSystem::Systemd) {
         return Err(CliError::Usage(
             "--user: means something only for crontabs and systemd".to_owned(),
@@ -212,9 +212,11 @@ fn read_files(args: &Import) -> Result<Vec<File>, CliError> {
             "--user-column: means something only for crontabs".to_owned(),
         ));
     }
-    let mut files = sources::read(args.system, &crate::machine::source_paths(args)?)?;
-    for file in files.iter_mut().filter(|_| args.user.is_some() || args.user_column) {
-        (file.owner, file.has_users) = (args.user.clone(), Some(args.user_column));
+    let paths = crate::machine::source_paths(args)?;
+    let is_owner_stated = args.user.is_some() || args.user_column;
+    let mut files = sources::read(args.system, &paths, dialect, is_owner_stated)?;
+    for file in files.iter_mut().filter(|_| is_owner_stated) {
+        (file.owner, file.has_user_column) = (args.user.clone(), args.user_column);
     }
     Ok(files)
 }

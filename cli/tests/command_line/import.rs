@@ -14,7 +14,7 @@ async fn import(more: &str, input: &[u8]) -> crate::support::CliOutput {
 
 #[tokio::test]
 async fn import_shows_a_plan_and_sends_nothing() {
-    let text = import("", CRONTAB).await.expect_success();
+    let text = import("--user ann", CRONTAB).await.expect_success();
     let parts = [
         "NEXT THERE",
         "-backup-",
@@ -72,19 +72,22 @@ async fn plan_shows_user_command_and_both_permissions() {
     assert_contains_all(&import("--user-column", crontab).await.expect_success(), &parts);
     let text = import("--user ann", crontab).await.expect_success();
     assert_contains_all(&text, &["as ann: root cronic a"]);
-    import("-o json", crontab)
+    import("--user-column -o json", crontab)
         .await
         .assert_stderr_contains("cronic ends with 0");
 }
 
 #[tokio::test]
 async fn import_refuses_empty_or_invalid_input() {
-    import("", b"# nothing\n")
+    import("--user ann", b"# nothing\n")
         .await
         .expect_failure(2, &["no job of crontab"]);
     import("", b"\0\x01\xff")
         .await
         .expect_failure(2, &["is not UTF-8 text"]);
+    import("", CRONTAB)
+        .await
+        .expect_failure(2, &["whose crontab", "--user NAME"]);
     import("--as container", CRONTAB)
         .await
         .expect_failure(2, &["--as", "only for kubernetes"]);

@@ -83,7 +83,9 @@ impl Machine {
     fn write(&self, path: &str, text: &str) {
         let path = self.path(path);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
-        std::fs::write(path, text.replace("ann", &user())).expect("written");
+        std::fs::write(&path, text.replace("ann", &user())).expect("written");
+        // Cron ignores a file that its group may write, as some umasks allow.
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o644)).expect("a file");
     }
 
     fn read(&self, path: &str) -> String {

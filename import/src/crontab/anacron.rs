@@ -12,7 +12,7 @@ use sched_proto::action::Action;
 const FIRST_START_MINUTE: u32 = 7 * 60 + 30;
 const DAY_MINUTES: u32 = 24 * 60;
 
-pub(super) fn read_jobs(file: &File, context: &Context<'_>) -> Vec<Job> {
+pub(super) fn read_jobs(file: &File, user: &str, context: &Context<'_>) -> Vec<Job> {
     let (mut jobs, mut variables) = (Vec::new(), Variables::new());
     let mut lines = file.text.lines().enumerate();
     while let Some((index, line)) = lines.next() {
@@ -29,7 +29,7 @@ pub(super) fn read_jobs(file: &File, context: &Context<'_>) -> Vec<Job> {
             }
             _ => jobs.push(convert_line(
                 format!("{}:{}", file.path, index + 1),
-                &line,
+                (&line, user),
                 &variables,
                 context,
             )),
@@ -38,7 +38,7 @@ pub(super) fn read_jobs(file: &File, context: &Context<'_>) -> Vec<Job> {
     jobs
 }
 
-fn convert_line(source: String, line: &str, variables: &Variables, context: &Context<'_>) -> Job {
+fn convert_line(source: String, (line, user): (&str, &str), variables: &Variables, context: &Context<'_>) -> Job {
     let (head, command) = split_words(line, 3);
     let mut words = head.split_whitespace();
     let [period, delay, name] = [(); 3].map(|()| words.next().unwrap_or_default());
@@ -70,7 +70,7 @@ fn convert_line(source: String, line: &str, variables: &Variables, context: &Con
     draft.set_policy("overlap", "skip");
     draft.catch_up();
     convert_random_delay(variables.get("RANDOM_DELAY"), &mut draft);
-    let mut action = convert_command(command, "root", variables.clone(), &mut draft);
+    let mut action = convert_command(command, user, variables.clone(), &mut draft);
     action.dir = Some("/".to_owned());
     let expression = translate_period(period, minute % DAY_MINUTES, context);
     draft.finish("crontab", expression, Action::Command(action), context)

@@ -203,11 +203,10 @@ fn report_commands(commands: &[(&str, Command)], env: &Variables, draft: &mut Jo
 
 fn read_user(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraft) -> Result<Option<String>, String> {
     if let Manager::User(user) = specifiers.manager {
-        draft.differences.push(match user {
-            Some(_) => "is a unit of a user: here it has no session, so XDG_RUNTIME_DIR and the bus are missing, and it runs without a login",
-            None => "is read as a unit of an unknown user, without a session; --user names the user",
-        }.to_owned());
-        return Ok(user.map(str::to_owned));
+        let user = user.ok_or("is a unit of a user whom its path does not name; --user names the user")?;
+        let what = "is a unit of a user: here it has no session, so XDG_RUNTIME_DIR and the bus are missing, and it runs without a login";
+        draft.differences.push(what.to_owned());
+        return Ok(Some(user.to_owned()));
     }
     // Such a user does not exist outside its service, and root would have more rights.
     if unit.accept_off("Service", "DynamicUser") {
@@ -259,7 +258,6 @@ fn read_folder(
     let (dir, root) = (specifiers.expand(given.trim_start_matches('-'))?, Some("/".to_owned()));
     Ok(match lesser_user {
         Some(user) if dir == "~" => (root, vec![format!("cd ~{}", quote(user))]),
-        None if dir == "~" && specifiers.manager == Manager::User(None) => (None, vec!["cd".to_owned()]),
         None if dir == "~" => (None, Vec::new()),
         _ if given.starts_with('-') => (root, vec![format!("{{ cd {} || true; }}", quote(&dir))]),
         _ if !is_literal(&dir) => (root, vec![format!("cd {}", quote(&dir))]),

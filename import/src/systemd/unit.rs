@@ -21,15 +21,17 @@ pub(super) enum Manager<'a> {
 
 impl<'a> Manager<'a> {
     fn of(file: &'a File) -> Self {
-        if file.owner.is_none() && !file.path.contains("systemd/user/") {
+        // The first of these folders counts, and the first `home`: a user chooses the names of all folders below it.
+        let folders: Vec<&str> = file.path.split('/').collect();
+        let own = folders
+            .iter()
+            .position(|folder| matches!(*folder, ".config" | ".local"));
+        if own.is_none() && file.owner.is_none() && !file.path.contains("systemd/user/") {
             return Self::System;
         }
-        let home = ["/.config/", "/.local/"]
-            .iter()
-            .find_map(|folder| file.path.split_once(folder));
-        let mut folders = home.into_iter().flat_map(|(home, _)| home.rsplit('/'));
-        let owner = match (folders.next(), folders.next()) {
-            (Some(name), Some("home")) | (Some(name @ "root"), _) => Some(name),
+        let owner = match folders[..own.unwrap_or(0)] {
+            ["", "root"] => Some("root"),
+            [ref above @ .., "home", name] if !above.contains(&"home") => Some(name),
             _ => None,
         };
         Self::User(file.owner.as_deref().or(owner))

@@ -199,7 +199,16 @@ fn import_prunes_only_jobs_that_have_left_the_source() {
             .expect_success()?;
         let import = async |first: &str, more: &[&str]| {
             let path = write(cluster, "crontab", &format!("{first}\n0 4 * * * root /bin/sync b\n"))?;
-            let flags = ["import", "crontab", &path, "--from", "cronie", "--tz", "UTC"];
+            let flags = [
+                "import",
+                "crontab",
+                &path,
+                "--user-column",
+                "--from",
+                "cronie",
+                "--tz",
+                "UTC",
+            ];
             cluster.cli(&[&flags[..], more].concat()).await
         };
         let plan = import("0 3 * * * www-data /bin/sync a", &[]).await?.expect_success()?;
@@ -239,7 +248,17 @@ fn second_import_updates_and_does_not_duplicate() {
             .expect_success()?;
         let import = async |text: &str, more: &[&str]| -> Result<BTreeMap<String, String>> {
             let path = write(cluster, "crontab", text)?;
-            let flags = ["import", "crontab", &path, "--from", "debian", "--tz", "UTC", "--apply"];
+            let flags = [
+                "import",
+                "crontab",
+                &path,
+                "--user-column",
+                "--from",
+                "debian",
+                "--tz",
+                "UTC",
+                "--apply",
+            ];
             let reply = cluster.json(&[&flags[..], more].concat()).await?;
             results_by_name(&reply)
         };
