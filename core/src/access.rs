@@ -39,7 +39,7 @@ use crate::call::Call;
 use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
-use crate::session::Session;
+use crate::session::{ACTION_KIND_QUEUE_PREFIX, Session};
 use crate::tables::{Key, SchedulerMetadata, View, read_record};
 use crate::task::Task;
 use crate::time::Timestamp;
@@ -309,6 +309,14 @@ impl Access {
         if !names.allows_by_prefix(worker) {
             return Err(denied_error(format!(
                 "the token of {name:?} is for workers whose names begin with {names}, not for {worker:?}"
+            )));
+        }
+        // Built-in actions get secrets. A submitter that ran them itself could read those that are only for some hosts.
+        let is_built_in = |queue: &String| queue.starts_with(ACTION_KIND_QUEUE_PREFIX);
+        if self.rights.role == Role::App && (queues.is_empty() || queues.iter().any(is_built_in)) {
+            return Err(denied_error(format!(
+                "the token of {name:?} has the role app, which serves only named queues; a worker for commands and other built-in \
+                 actions needs the role worker"
             )));
         }
         if !allowed.is_any() && queues.is_empty() {

@@ -61,16 +61,32 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
         match set.await {
             Err(error) if attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
             generation => {
+                let generation = generation?;
+                warn_of_shared_users(&args.name, &rules, &known);
                 let now = NamespaceView::from(v1::Namespace {
                     name: args.name.clone(),
                     rules: Some(rules),
-                    generation: generation?,
+                    generation,
                 });
                 return cluster.print(&now, |now| view::format_namespace_table(std::slice::from_ref(now)));
             }
         }
     }
     Ok(())
+}
+
+/// Warns of other namespaces that allow one of the same users.
+fn warn_of_shared_users(name: &str, rules: &v1::NamespaceRules, known: &[v1::Namespace]) {
+    let users = |rules: &v1::NamespaceRules| Some(rules_from_wire(rules.clone()).ok()?.users);
+    for other in known.iter().filter(|other| other.name != name) {
+        let both = users(rules).zip(other.rules.as_ref().and_then(users));
+        if let Some(shared) = both.and_then(|(own, others)| own.overlap(&others)) {
+            crate::output::print_message(&format!(
+                "schedcli: warning: namespace {:?} also allows the users {shared}; commands of one user can read each other's files and secrets",
+                other.name
+            ));
+        }
+    }
 }
 
 /// New values for some rules; `None` leaves a rule as it is.

@@ -251,8 +251,8 @@ async fn namespace_set_keeps_omitted_rules() {
     let other = set("web --tasks-max none").await;
     assert_eq!(
         other["users"],
-        json!(["www"]),
-        "a new record begins with what applied before, which is without root"
+        json!([]),
+        "a new record begins with what applied before, which is without users"
     );
     run_ok(&cluster, "namespace delete web").await;
     assert_fails(&cluster, "namespace delete web", 4, &["does not exist"]).await;

@@ -49,6 +49,15 @@ impl AllowList {
         }
     }
 
+    /// Returns the list of what both lists allow, or `None` if that is nothing.
+    pub fn overlap(&self, other: &AllowList) -> Option<AllowList> {
+        let both = match &self.0 {
+            None => other.clone(),
+            Some(names) => Self::from_names(names.iter().filter(|name| other.allows(name))),
+        };
+        both.names().is_none_or(|names| !names.is_empty()).then_some(both)
+    }
+
     /// Checks the number of names and each name.
     pub(crate) fn check(&self, field: &str) -> Result<(), Rejection> {
         let most = limits::ALLOW_LIST_NAMES_MAX;

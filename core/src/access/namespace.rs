@@ -133,12 +133,13 @@ impl NamespaceRules {
         Ok(Self::default())
     }
 
-    /// Returns the rules of `default` as they apply to another namespace: without root, which an admin allows for each namespace.
-    pub fn into_inherited(mut self) -> Self {
-        if let Some(users) = self.users.names() {
-            self.users = AllowList::from_names(users.iter().filter(|user| !is_root(user)));
+    /// Returns the rules of `default` as they apply to another namespace: without users. Commands of one user can read each other, so an
+    /// admin allows users for each namespace.
+    pub fn into_inherited(self) -> Self {
+        Self {
+            users: Self::default().users,
+            ..self
         }
-        self
     }
 
     /// Whether commands may run as root: only if the list of users names it.

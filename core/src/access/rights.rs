@@ -24,7 +24,7 @@ pub enum Role {
     Node,
     /// A viewer that also starts, retries and cancels runs, and reads their parameters.
     Runner,
-    /// An application: a submitter that also connects as a worker.
+    /// An application: a submitter that also connects as a worker of named queues.
     App,
 }
 

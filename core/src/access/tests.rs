@@ -68,7 +68,7 @@ fn rules_with_users(users: AllowList) -> NamespaceRules {
 }
 
 #[test]
-fn root_is_allowed_only_by_a_list_that_names_it_and_is_not_inherited() {
+fn root_is_allowed_only_by_a_list_that_names_it_and_no_user_is_inherited() {
     for (users, expected) in [
         (AllowList::ANY, false),
         (AllowList::from_names(["www"]), false),
@@ -84,7 +84,7 @@ fn root_is_allowed_only_by_a_list_that_names_it_and_is_not_inherited() {
             assert_eq!(allows(&own, root), expected, "{root} by {}", own.users);
             assert!(!allows(&inherited, root), "{root} by {}", inherited.users);
         }
-        assert!(allows(&own, "www") && allows(&inherited, "www"));
+        assert!(allows(&own, "www") && !allows(&inherited, "www"));
     }
 }
 

@@ -11,7 +11,7 @@ use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
 use crate::tables::{Key, Table, View, decode_run};
-use crate::{lease, limits};
+use crate::{hash, lease, limits};
 use std::collections::BTreeSet;
 
 /// Opens a session, or reopens the one with the same journal, and returns what to do with each attempt that the worker holds.
@@ -22,12 +22,11 @@ use std::collections::BTreeSet;
 /// stays until its leases expire, because its processes may still run.
 pub(super) fn open<V: View>(
     ctx: &mut ApplyContext<'_, V>,
-    session: Session,
+    mut session: Session,
     openings: &[u64],
     held: &[(RunId, AttemptToken)],
 ) -> Result<Reply, HandlerError> {
     let (bound, journal) = (session.bound, session.journal);
-    let worker = session.worker.clone();
     let current: Option<SessionId> = ctx.get(&Key::Journal(journal), Kind::JournalEntry)?;
     let rebound = match current {
         Some(id) => ctx
@@ -45,18 +44,18 @@ pub(super) fn open<V: View>(
                 return Err(Rejection::Denied { problem }.into());
             }
             check_journal(&live, &session, openings)?;
-            check_name_is_free(ctx, &worker)?;
+            claim_name(ctx, &mut session)?;
             if live.worker != session.worker {
                 delete_worker_name(ctx, id, &live.worker)?;
                 ctx.update_children_of_worker(&live.worker)?;
             }
-            let opened_at = live.opened_at;
+            session.opened_at = live.opened_at;
             ctx.meta.slots = ctx.meta.slots + session.user_slots() - live.user_slots();
-            ctx.put(&Key::Session(id), Kind::Session, &Session { opened_at, ..session });
+            ctx.put(&Key::Session(id), Kind::Session, &session);
             id
         }
         None => {
-            check_name_is_free(ctx, &worker)?;
+            claim_name(ctx, &mut session)?;
             let id = SessionId(bound);
             ctx.meta.sessions += 1;
             ctx.meta.slots += session.user_slots();
@@ -65,6 +64,7 @@ pub(super) fn open<V: View>(
             id
         }
     };
+    let worker = session.worker;
     // Also when it is reopened: a worker with another journal may have had the name meanwhile.
     ctx.put(&Key::Worker(&worker), Kind::WorkerEntry, &id);
     delete_absent(ctx, &worker)?;
@@ -81,14 +81,20 @@ pub(super) fn open<V: View>(
     })
 }
 
-/// Checks that the caller could have been the worker that is remembered under a name, or will be when its session ends. Otherwise that
-/// machine would drop out of the runs on each worker.
-fn check_name_is_free<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<(), HandlerError> {
-    let holder: Option<Session> = match ctx.get(&Key::Worker(worker), Kind::WorkerEntry)? {
-        Some(id) => ctx.get(&Key::Session(id), Kind::Session)?,
-        None => find_absent(ctx, worker)?.map(|absent| absent.session),
-    };
-    if holder.is_none_or(|holder| !holder.is_remembered() || ctx.caller.can_resume_session(&holder)) {
+/// Settles the name of a session. A name stays with its holder unless the caller could have been that worker.
+///
+/// A worker that the cluster does not remember then gets a suffix, so that no token blocks another by taking its name first. A machine is
+/// refused instead, because runs on each worker and drains know it by its name.
+fn claim_name<V: View>(ctx: &ApplyContext<'_, V>, session: &mut Session) -> Result<(), HandlerError> {
+    if !session.is_remembered() && !is_name_free(ctx, &session.worker)? {
+        let suffix = format!("~{:08x}", hash::stable_hash(&session.journal.to_le_bytes()) as u32);
+        let kept = session
+            .worker
+            .floor_char_boundary(limits::NAME_BYTES_MAX - suffix.len());
+        session.worker.replace_range(kept.., &suffix);
+    }
+    let worker = &session.worker;
+    if is_name_free(ctx, worker)? {
         return Ok(());
     }
     let problem = format!(
@@ -96,6 +102,14 @@ fn check_name_is_free<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Resul
          once that worker is GONE: `schedcli workers forget {worker}`"
     );
     Err(Rejection::Denied { problem }.into())
+}
+
+fn is_name_free<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
+    let holder: Option<Session> = match ctx.get(&Key::Worker(worker), Kind::WorkerEntry)? {
+        Some(id) => ctx.get(&Key::Session(id), Kind::Session)?,
+        None => find_absent(ctx, worker)?.map(|absent| absent.session),
+    };
+    Ok(holder.is_none_or(|holder| ctx.caller.can_resume_session(&holder)))
 }
 
 /// Checks that the journal of an opening continues the journal that its session knows.

@@ -12,6 +12,7 @@ use crate::auth::{Caller, origin};
 use crate::shared::StopOnFault;
 use crate::state;
 use crate::status::ApiError;
+use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::ids::{TaskId, TaskRef};
@@ -173,21 +174,27 @@ fn find_stored_tasks(view: &impl View, call: &ApplyAppRequest) -> Result<Result<
 }
 
 /// Reads the sessions of the tables, not the connections: after an election, the first worker to return is not the only one.
+/// Workers choose their labels, so only those count that may change the tasks anyway.
 fn find_workers_of_other_versions(view: &impl View, call: &ApplyAppRequest) -> Result<Vec<String>, StorageFault> {
     let is_other = |session: &Session| {
         !session.closing
-            && session.namespaces.allows(&call.namespace)
             && session.labels.get(APP_LABEL) == Some(&call.app)
             && session
                 .labels
                 .get(VERSION_LABEL)
                 .is_some_and(|version| *version != call.version)
     };
-    let others = state::sessions(view)?
+    let mut others = Vec::new();
+    for (_, session) in state::sessions(view)?
         .into_iter()
-        .map(|(_, session)| session)
-        .filter(is_other);
-    Ok(others.take(NAMED_WORKERS_MAX).map(|session| session.worker).collect())
+        .filter(|(_, session)| is_other(session))
+    {
+        let allowed = Access::read(view, session.principal)?
+            .and_then(|access| access.check_call(Call::ApplyApp, Some(&call.namespace)));
+        others.extend(allowed.ok().map(|()| session.worker));
+    }
+    others.truncate(NAMED_WORKERS_MAX);
+    Ok(others)
 }
 
 /// Proposes commands after they have succeeded on a copy of the tables, so that one wrong task changes none.

@@ -4,14 +4,17 @@ use super::ApiContext;
 use super::reads::{find_run, read_barrier};
 use crate::auth::Caller;
 use crate::leader::OutputError;
+use crate::shared::StopOnFault;
 use crate::shares::Place;
-use crate::status;
+use crate::{state, status};
 use bytes::Bytes;
 use futures::Stream;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::ids::RunId;
-use sched_core::run::Run;
+use sched_core::codec::Kind;
+use sched_core::ids::{RunId, SessionId};
+use sched_core::run::{Attempt, Run};
+use sched_core::tables::{Key, View, read_record};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::LOGS_CHUNK_BYTES_MAX;
 use sched_proto::v1::{FailureKind, LogsChunk, LogsRequest};
@@ -296,8 +299,8 @@ impl Reader {
     }
 
     fn unreachable_error(&self, run: &Run, attempt: u32) -> Status {
-        let text = match attempt_worker(run, attempt) {
-            Some(worker) => format!(
+        let text = match find_attempt(run, attempt) {
+            Some(Attempt { worker, .. }) => format!(
                 "worker {worker:?}, which has the output of run {}, does not answer",
                 self.id
             ),
@@ -325,9 +328,11 @@ impl Reader {
         offset: u64,
         wait: bool,
     ) -> Result<OutputChunk, OutputError> {
-        let worker = attempt_worker(run, attempt).ok_or(OutputError::Unreachable)?;
+        let session = find_session_with_output(&self.api.replica.view(), run, attempt);
         let term = self.api.leadership.term().ok_or(OutputError::Unreachable)?;
-        let link = term.registry.worker_link(worker).ok_or(OutputError::Unreachable)?;
+        let link = session
+            .and_then(|id| term.registry.session_link(id))
+            .ok_or(OutputError::Unreachable)?;
         let wait = if wait { NEW_OUTPUT_WAIT_TIMEOUT } else { Duration::ZERO };
         let request = OutputRequest {
             request: 0,
@@ -365,11 +370,19 @@ fn drop_output_before(chunks: &mut VecDeque<OutputChunk>, offset: u64) {
     }
 }
 
-/// Returns the worker of an attempt, if the run's record still has the attempt.
-fn attempt_worker(run: &Run, attempt: u32) -> Option<&str> {
+/// Returns the session with the journal of an attempt. The worker's name would not do: another token can have it by now.
+fn find_session_with_output(view: &impl View, run: &Run, attempt: u32) -> Option<SessionId> {
+    let journal = Key::Journal(find_attempt(run, attempt)?.journal);
+    let id = read_record(view, &journal, Kind::JournalEntry).or_stop()?;
+    let session = state::session(view, id).or_stop()?;
+    session.namespaces.allows(&run.namespace).then_some(id)
+}
+
+/// Returns an attempt by its number, if the run's record still has it.
+fn find_attempt(run: &Run, attempt: u32) -> Option<&Attempt> {
     let from_end = run.attempts_count.checked_sub(attempt)?;
     let at = run.attempts.len().checked_sub(1 + usize::try_from(from_end).ok()?)?;
-    run.attempts.get(at).map(|attempt| attempt.worker.as_str())
+    run.attempts.get(at)
 }
 
 /// Returns the output from the run's record, which has only the tail of the newest attempt: all of it, if it is short.

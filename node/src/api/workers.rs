@@ -16,7 +16,7 @@ use sched_proto::v1::{Drain, Worker, WorkerFault, WorkerState, WorkersReply, Wor
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
-/// Lists workers by name. They are few enough to be sorted at each call; pages are limited anyway.
+/// Lists the workers that serve a namespace of the caller, by name. They are few enough to be sorted at each call; pages are limited anyway.
 pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {
@@ -24,10 +24,15 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
     }
     read_barrier(api).await?;
     let view = api.replica.view();
-    caller.authorize(&view, Call::Workers)?;
+    let namespaces = caller.authorize(&view, Call::Workers)?.rights.all_namespaces();
+    let is_visible = |session: &Session| session.namespaces.overlap(&namespaces).is_some();
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
     let mut sessions = Vec::new();
-    for absent in absent_workers(&view).or_stop() {
+    for absent in absent_workers(&view)
+        .or_stop()
+        .into_iter()
+        .filter(|absent| is_visible(&absent.session))
+    {
         let worker = Worker {
             state: WorkerState::Gone.into(),
             session: String::new(),
@@ -37,7 +42,11 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
         };
         found.insert(worker.name.clone(), worker);
     }
-    for (id, session) in state::sessions(&view).or_stop() {
+    for (id, session) in state::sessions(&view)
+        .or_stop()
+        .into_iter()
+        .filter(|(_, session)| is_visible(session))
+    {
         let contact = api
             .leadership
             .term()
@@ -48,6 +57,9 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
         found.insert(worker.name.clone(), worker);
     }
     for drained in state::drained_workers(&view).or_stop() {
+        if !namespaces.is_any() && !found.contains_key(&drained.worker) {
+            continue;
+        }
         let gone = || Worker {
             name: drained.worker.clone(),
             state: WorkerState::Gone.into(),

@@ -277,13 +277,13 @@ impl WorkerRegistry {
         Ok(true)
     }
 
-    /// Whether a different worker with this name is connected. A disconnected one does not count: it may be the same worker with a new
-    /// journal.
-    pub(crate) fn is_name_taken(&self, worker: &str, journal: u128) -> bool {
+    /// Whether a different worker of the same namespaces is connected under this name. A disconnected one does not count: it may be the same
+    /// worker with a new journal. Between workers of different namespaces, `apply` decides.
+    pub(crate) fn is_name_taken(&self, worker: &str, journal: u128, namespaces: &AllowList) -> bool {
         let state = self.state.lock();
         state
             .sessions_by_name(worker)
-            .any(|entry| entry.link.is_some() && entry.journal != journal)
+            .any(|entry| entry.link.is_some() && entry.journal != journal && entry.namespaces == *namespaces)
     }
 
     /// Removes a connection from its session, unless a newer one has replaced it.
@@ -359,14 +359,6 @@ impl WorkerRegistry {
 
     pub(crate) fn session_link(&self, id: SessionId) -> Option<Arc<Link>> {
         self.state.lock().sessions.get(&id)?.link.clone()
-    }
-
-    /// Returns a worker's connection, to read output from it.
-    pub(crate) fn worker_link(&self, worker: &str) -> Option<Arc<Link>> {
-        self.state
-            .lock()
-            .sessions_by_name(worker)
-            .find_map(|entry| entry.link.clone())
     }
 
     pub(crate) fn connected_sessions(&self) -> Vec<(SessionId, Arc<Link>)> {

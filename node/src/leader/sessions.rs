@@ -17,7 +17,7 @@ use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{LABELS_MAX, SESSION_ATTEMPT_TOKENS_MAX};
 use sched_core::run::truncate_reason;
-use sched_core::session::{HeldAttemptAction, JournalPosition};
+use sched_core::session::{HeldAttemptAction, JournalPosition, Session};
 use sched_core::text::truncate_for_message;
 use sched_core::{NodeId, validate};
 use sched_proto::convert::worker::{
@@ -258,13 +258,16 @@ pub(super) async fn open_session(
     for queue in queues {
         validate::validate_name("queues", queue).map_err(invalid_hello)?;
     }
-    if term.registry.is_name_taken(worker, *journal) {
+    if term
+        .registry
+        .is_name_taken(worker, *journal, &caller.access.rights.namespaces)
+    {
         shared.counters.workers_refused.add(1);
         tracing::warn!(worker, "worker refused: its name is in use");
         let reason = format!("another worker named {worker:?} is connected; give this one a name of its own");
         return Err(convert::failure(FailureKind::NameTaken, reason));
     }
-    let (worker, journal, slots) = (worker.clone(), *journal, *slots);
+    let (journal, slots) = (*journal, *slots);
     let (labels, queues) = (labels.clone(), queues.clone());
     let (id, bound, dispositions) = match propose_item(shared, worker_proposal_item(caller, command)).await {
         Ok(Reply::Session {
@@ -280,7 +283,13 @@ pub(super) async fn open_session(
         }
         Err(e) => return Err(status::to_failure(&e)),
     };
-    let session = state::session(&shared.replica.view(), id).or_stop();
+    // `apply` has decided its name and its namespaces.
+    let Some(Session { worker, namespaces, .. }) = state::session(&shared.replica.view(), id).or_stop() else {
+        return Err(convert::failure(
+            FailureKind::OutcomeUnknown,
+            "the session has ended; open it again",
+        ));
+    };
     // Queue the welcome before registering the connection, so that no other message comes first.
     let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     link.send(welcome_message(term, id, &dispositions, cluster));
@@ -291,7 +300,7 @@ pub(super) async fn open_session(
         slots,
         prefetch,
         queues,
-        namespaces: session.map(|session| session.namespaces).unwrap_or_default(),
+        namespaces,
         draining,
         bound,
         dedicated,

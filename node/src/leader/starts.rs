@@ -14,6 +14,7 @@ use sched_core::codec::Kind as Record;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::{RunResult, Verdict};
+use sched_core::session::ACTION_KIND_QUEUE_PREFIX;
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::{DeliveryGuarantee, TaskSpec, with_param_defaults};
 use sched_core::{Rejection, StorageFault};
@@ -59,6 +60,20 @@ impl AssignedAttempt {
                 "running run {id} has no attempt {token}"
             )));
         };
+        // The action is the task's newest one. The worker of a named queue must not get a built-in one, with its secrets.
+        let is_named = |queue: &Option<String>| {
+            queue
+                .as_ref()
+                .is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX))
+        };
+        if is_named(&run.queue) && !is_named(&task.spec.action.queue) {
+            self.fail_without_start(
+                shared,
+                term,
+                "its task no longer has a queue; run the task again".to_owned(),
+            );
+            return Ok(None);
+        }
         let rules = NamespaceRules::read(view, &run.namespace)?;
         let secrets =
             match check_rules_and_load_secrets(shared, view, (&run.namespace, &rules), &task.spec.action.bytes)? {
@@ -226,7 +241,10 @@ pub(crate) fn find_secret(
     let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name), Record::Secret)?;
     Ok(match secret {
         Some(secret) if may_get(&secret) => Ok(secret),
-        Some(secret) => Err(format!("is only for http tasks to {}", secret.hosts)),
+        Some(secret) => Err(format!(
+            "is only for http tasks to {}, without a header Host",
+            secret.hosts
+        )),
         None => Err(format!(
             "does not exist in namespace {namespace:?}; create it with `schedcli secret set`"
         )),
@@ -235,8 +253,11 @@ pub(crate) fn find_secret(
 
 /// Whether the action may get a secret that is only for some hosts.
 pub(crate) fn may_use_secret(secret: &Secret, action: &Action) -> bool {
+    // A proxy in front of the allowed host would pass the request on to the site that this header names.
+    let is_host = |name: &String| name.eq_ignore_ascii_case("host");
+    let names_site = matches!(action, Action::Http(http) if http.headers.iter().map(|header| &header.name).chain(http.secret_headers.keys()).any(is_host));
     with_action_summary(action, |activity| match activity {
-        ActionSummary::Http { host } => secret.hosts.allows(host),
+        ActionSummary::Http { host } if !names_site => secret.hosts.allows(host),
         _ => secret.hosts.is_any(),
     })
 }

@@ -76,10 +76,13 @@ fn runs_go_to_connected_workers_with_free_slots() {
     assert_eq!(placed, [Some(1), Some(2), Some(2), None], "the least loaded one first");
     registry.slots().release(session(2), run(2), None);
     assert_eq!(registry.slots().choose_worker(&no_demands()), Some(session(2)));
-    assert!(registry.is_name_taken("a", 1) && !registry.is_name_taken("a", u128::from(b'a')));
+    assert!(
+        registry.is_name_taken("a", 1, &AllowList::ANY)
+            && !registry.is_name_taken("a", u128::from(b'a'), &AllowList::ANY)
+    );
     registry.detach_link(session(1), &a);
     assert!(
-        !registry.is_name_taken("a", 1),
+        !registry.is_name_taken("a", 1, &AllowList::ANY),
         "it may be the same worker with a new journal"
     );
     registry.detach_link(session(2), &a);
