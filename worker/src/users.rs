@@ -15,8 +15,9 @@ pub(crate) use folders::WorkFolders;
 
 use crate::umask;
 use accounts::{User, UserCache};
-use folders::RESERVED_IDS;
+use folders::is_reserved_id;
 use rustix::process::geteuid;
+use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use sched_core::access::AllowList;
 use sched_supervisor::Login;
 use sched_supervisor::pre_exec::Credentials;
@@ -102,12 +103,24 @@ impl CommandUsers {
         user: Option<&str>,
         dir: Option<&str>,
     ) -> Result<ProcessContext, String> {
-        let dirs = Vec::from_iter(dir.map(require_dir).transpose()?);
-        if let Some(name) = user {
-            return self.named_user_context(name, dirs);
+        let mut context = match user {
+            Some(name) => self.named_user_context(name)?,
+            None => self.namespace_context(namespace)?,
+        };
+        if let Some(dir) = dir {
+            if inspect_as(context.credentials.as_ref(), || Path::new(dir).is_dir()) != Some(true) {
+                return Err(format!(
+                    "the working directory {dir} does not exist on this worker, or its user cannot reach it"
+                ));
+            }
+            context.dirs = vec![dir.into()];
         }
+        Ok(context)
+    }
+
+    fn namespace_context(&self, namespace: &str) -> Result<ProcessContext, String> {
         let failed = |e| format!("the work folder of namespace {namespace:?} cannot be made: {e}");
-        let context = if self.separates_namespaces {
+        Ok(if self.separates_namespaces {
             let user = self
                 .of_namespaces
                 .find(namespace, |namespace| self.namespace_user(namespace))?;
@@ -126,8 +139,7 @@ impl CommandUsers {
                 entry: Some(self.folders.get_or_create(namespace, None).map_err(failed)?),
                 ..self.own_context()
             }
-        };
-        Ok(ProcessContext { dirs, ..context })
+        })
     }
 
     fn own_context(&self) -> ProcessContext {
@@ -154,7 +166,7 @@ impl CommandUsers {
         }
     }
 
-    fn named_user_context(&self, name: &str, mut dirs: Vec<PathBuf>) -> Result<ProcessContext, String> {
+    fn named_user_context(&self, name: &str) -> Result<ProcessContext, String> {
         let context = if geteuid().is_root() {
             let user = self.named.find(name, accounts::find)?;
             check_privileged_user(name, &user, &self.allowed)?;
@@ -176,23 +188,21 @@ impl CommandUsers {
                 "the task is to run as user {name:?}, for which the worker must run as root; it does not"
             ));
         };
-        if dirs.is_empty() {
-            // Users of services often have no home, or none that they may enter.
-            dirs = vec!["/".into(), context.home.clone().into()];
-        }
+        // Users of services often have no home, or none that they may enter.
+        let dirs = vec!["/".into(), context.home.clone().into()];
         Ok(ProcessContext { dirs, ..context })
     }
 }
 
-/// Refuses root, the node's user and the users of namespaces, unless the owner's list has their name. `any` does not include them. The check
+/// Refuses root, the node's user, the users of namespaces and numbers without an account, unless the owner's list has their name. `any` does not include them. The check
 /// uses the account, because a task can also name a number or a second name of root.
 fn check_privileged_user(given: &str, user: &User, allowed: &AllowList) -> Result<(), String> {
     let is_root = user.credentials.uid == 0;
     if is_root && given != ROOT_ACCOUNT {
         return Err(format!("the user {given:?} is root, and must be named so"));
     }
-    let is_ours = user.name.split('-').next() == Some(SCHED_ACCOUNT) || RESERVED_IDS.contains(&user.credentials.uid);
-    if (is_root || is_ours) && !allowed.names().is_some_and(|names| names.contains(given)) {
+    let is_ours = user.name.split('-').next() == Some(SCHED_ACCOUNT) || is_reserved_id(user.credentials.uid);
+    if (is_root || is_ours || !user.has_account) && !allowed.names().is_some_and(|names| names.contains(given)) {
         return Err(format!(
             "the owner of this worker does not allow the user {given:?}, which must be named in schedworker's --allow-users"
         ));
@@ -209,15 +219,30 @@ fn pam_service() -> Option<&'static str> {
     PAM_SERVICES.into_iter().find(exists)
 }
 
-fn require_dir(dir: &str) -> Result<PathBuf, String> {
-    match Path::new(dir).is_dir() {
-        true => Ok(dir.into()),
-        false => Err(format!("the working directory {dir} does not exist on this worker")),
-    }
+/// Inspects files with the rights of a command's user, so that the reason of a run shows nothing that the command could not see. `None` stands
+/// for the worker's own user. Returns `None` if these rights cannot be taken.
+///
+/// Linux keeps credentials for each thread, and this thread ends afterwards. Its real id stays root's, so that the user cannot signal it.
+pub(crate) fn inspect_as<T: Send>(user: Option<&Credentials>, inspect: impl FnOnce() -> T + Send) -> Option<T> {
+    let Some(user) = user else { return Some(inspect()) };
+    let as_user = || {
+        set_thread_groups(&Vec::from_iter(user.groups.iter().copied().map(Gid::from_raw))).ok()?;
+        set_thread_res_gid(None, Gid::from_raw(user.gid), None).ok()?;
+        set_thread_res_uid(None, Uid::from_raw(user.uid), None).ok()?;
+        Some(inspect())
+    };
+    std::thread::scope(|scope| {
+        std::thread::Builder::new()
+            .spawn_scoped(scope, as_user)
+            .ok()?
+            .join()
+            .ok()?
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use super::folders::{FURTHER_IDS, RESERVED_IDS};
     use super::*;
 
     #[test]
@@ -233,8 +258,12 @@ mod tests {
             ("998", "sched", 998, false, true),
             ("sched-shop", "sched-shop", 997, false, true),
             ("60706", "60706", reserved, false, true),
+            ("4711", "4711", 4711, false, true),
         ] {
-            let user = User::without_account(name.to_owned(), uid);
+            let user = User {
+                has_account: name.parse::<u32>().is_err(),
+                ..User::without_account(name.to_owned(), uid)
+            };
             let is_allowed = |list| check_privileged_user(given, &user, &list).is_ok();
             let found = (is_allowed(AllowList::ANY), is_allowed(AllowList::from_names([given])));
             assert_eq!(found, (by_any, by_name), "{given}");
@@ -242,28 +271,23 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_keep_distinct_ids_across_restarts_until_none_is_free() {
+    fn namespaces_keep_distinct_ids_across_restarts_also_beyond_the_first_range() {
         if !geteuid().is_root() {
             return println!("skipped: only root can give away folders");
         }
         let dir = tempfile::tempdir().unwrap();
         let start = || CommandUsers::new(WorkFolders::create(dir.path()).unwrap(), AllowList::ANY, true);
         let ids = |users: CommandUsers| -> Vec<u32> {
-            let contexts = (0..).map(|number| users.process_context(&format!("n{number}"), None, None));
+            let contexts =
+                (0..=RESERVED_IDS.count()).map(|number| users.process_context(&format!("n{number}"), None, None));
             contexts
                 .map_while(|context| Some(context.ok()?.credentials?.uid))
                 .collect()
         };
         let mut first = ids(start());
         assert_eq!(ids(start()), first);
-        let problem = start().process_context("one-more", None, None).unwrap_err();
-        assert!(problem.ends_with("create the account \"sched-one-more\""), "{problem}");
         first.sort_unstable();
-        assert_eq!(
-            first,
-            RESERVED_IDS
-                .filter(|id| accounts::is_id_unused(*id))
-                .collect::<Vec<_>>()
-        );
+        let unused = RESERVED_IDS.chain(FURTHER_IDS).filter(|id| accounts::is_id_unused(*id));
+        assert_eq!(first, Vec::from_iter(unused.take(RESERVED_IDS.count() + 1)));
     }
 }

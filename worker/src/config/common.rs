@@ -31,8 +31,9 @@ pub struct CommonSettings {
     #[arg(long, env = "SCHED_ALLOW_ACTIONS", value_name = "ACTION,…", value_delimiter = ',')]
     pub allow_actions: Option<Vec<String>>,
 
-    /// Users that commands may name on this worker; `any` or `none`. `any` includes neither root nor the users of nodes and namespaces. The
-    /// rules of the namespace must allow them, too. Default: `any` for nodes, which refuse `root`, and `none` for stand-alone workers.
+    /// Users that commands may name on this worker; `any` or `none`. `any` includes only accounts, and neither root nor the users of nodes and
+    /// namespaces. The rules of the namespace must allow them, too. Default: `any` for nodes, which refuse `root`, and `none` for
+    /// stand-alone workers.
     #[arg(long, env = "SCHED_ALLOW_USERS", value_name = "NAME,…", value_delimiter = ',')]
     pub allow_users: Option<Vec<String>>,
 

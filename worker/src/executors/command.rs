@@ -1,5 +1,6 @@
 //! `command`: a process, its user and limits, its input and output, and its whole group killed when it is over.
 
+use super::not_started::StartPlace;
 use super::process::ProcessGroup;
 use super::{Executor, Outcome, not_started, secrets};
 use crate::WorkerClock;
@@ -28,7 +29,6 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
 use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
@@ -114,7 +114,6 @@ impl CommandExecutor {
             Ok(prepared) => prepared,
             Err(reason) => return Outcome::failure(reason),
         };
-        let dir = place.dirs.last().or(place.entry.as_ref()).cloned().unwrap_or_default();
         let user = place.credentials.as_ref();
         let user = user.map_or(FileUser::Worker, |user| FileUser::Other(user.uid, user.gid));
         if let Err(e) = self.outside.results.create(job, user).await {
@@ -130,7 +129,7 @@ impl CommandExecutor {
             None => run_unsupervised(birth, stop, output).await.map(Some),
         };
         match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
-            Some(ended) => self.outcome_from_process_end(job, action, ended, &dir),
+            Some(ended) => self.outcome_from_process_end(job, action, ended, Some(&place)),
             None => Outcome::stopped_before_start(stop),
         }
     }
@@ -145,29 +144,35 @@ impl CommandExecutor {
         output: &mut OutputWriter,
     ) -> Outcome {
         let (ended, at) = supervision.adopt(&record.job, file, stop, output).await;
-        let dir = Path::new(action.dir.as_deref().unwrap_or("/"));
         match ended.end {
             ProcessEnd::Unknown if record.is_over => Outcome::lost("its machine was restarted while it ran"),
             ProcessEnd::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
             _ => Outcome {
                 ended_at: at.map(|at| record.started.to_wall_clock_time(at)),
-                ..self.outcome_from_process_end(&record.job, action, ended, dir)
+                ..self.outcome_from_process_end(&record.job, action, ended, None)
             },
         }
     }
 
-    /// Judges the end of a process that was to start in this  folder.
+    /// Judges the end of a process. An adopted one has no `context`, so its files are not inspected.
     fn outcome_from_process_end(
         &self,
         job: &Job,
         action: &CommandAction,
         ended: ProcessOutcome,
-        dir: &Path,
+        context: Option<&ProcessContext>,
     ) -> Outcome {
         let (program, path) = (action.argv.first().map_or("", String::as_str), &self.surroundings.path);
+        let place = context.and_then(|context| {
+            let (dir, user) = (
+                context.dirs.last().or(context.entry.as_ref())?,
+                context.credentials.as_ref(),
+            );
+            Some(StartPlace { dir, path, user })
+        });
         let outcome = match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => Outcome::detached(),
-            (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, dir, path, &e),
+            (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, place, &e),
             (ProcessEnd::Unknown, _) => {
                 Outcome::failure("the exit code is not known: the supervisor of the process was killed, and it with it")
             }
@@ -181,7 +186,7 @@ impl CommandExecutor {
                     && status
                         .code()
                         .is_some_and(|code| NOT_EXECUTED_EXIT_CODES.contains(&code))
-                    && let Some(why) = not_started::crlf_shebang_hint(program, dir, path)
+                    && let Some(why) = place.and_then(|place| not_started::crlf_shebang_hint(program, place))
                 {
                     *reason = format!("{reason}: {why}");
                 }

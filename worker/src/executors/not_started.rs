@@ -1,8 +1,10 @@
 //! Why a program could not be started, in words that say what to change: the system's own name the wrong thing.
 
 use super::Outcome;
+use crate::users::inspect_as;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
+use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::{ACCOUNT_REFUSED_ERRNO, SESSION_FAILED_ERRNO};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -18,8 +20,18 @@ const NOT_TRIED_RETRY_DELAY_MS: u64 = 1_000;
 /// The first line of a script is read so far, as the kernel does.
 const FIRST_LINE_BYTES_MAX: u64 = 255;
 
-/// Returns the outcome of a run whose program was not started in `dir` with this `PATH` .
-pub(super) fn outcome_from_start_error(program: &str, dir: &Path, path: &OsStr, error: &io::Error) -> Outcome {
+/// Where and as whom a program was to start.
+#[derive(Clone, Copy)]
+pub(super) struct StartPlace<'a> {
+    pub(super) dir: &'a Path,
+    /// `PATH`.
+    pub(super) path: &'a OsStr,
+    /// The user, if it is not the worker's.
+    pub(super) user: Option<&'a Credentials>,
+}
+
+/// Returns the outcome of a run whose program was not started. Without a place, it does not look for the cause.
+pub(super) fn outcome_from_start_error(program: &str, place: Option<StartPlace<'_>>, error: &io::Error) -> Outcome {
     let passing = [
         Errno::AGAIN,
         Errno::NOMEM,
@@ -49,13 +61,15 @@ pub(super) fn outcome_from_start_error(program: &str, dir: &Path, path: &OsStr, 
             Outcome::snooze(NO_RESOURCES_DELAY_MS, format!("{program:?} cannot be started: {error}"))
         }
         errno => {
-            let reason = errno.and_then(|errno| explain_start_error(program, dir, path, errno));
+            let reason = errno
+                .zip(place)
+                .and_then(|(errno, place)| inspect_as(place.user, || explain_start_error(program, place, errno))?);
             Outcome::failure(reason.unwrap_or_else(|| format!("{program:?} cannot be started: {error}")))
         }
     }
 }
 
-fn explain_start_error(program: &str, dir: &Path, path: &OsStr, errno: Errno) -> Option<String> {
+fn explain_start_error(program: &str, StartPlace { dir, path, .. }: StartPlace<'_>, errno: Errno) -> Option<String> {
     let file = find_program(program, dir, path);
     // A folder of `PATH` that is closed to the task's user makes the system say so of any program that it does not find.
     let errno = match (errno, &file) {
@@ -111,8 +125,10 @@ fn open_regular(path: &Path) -> io::Result<File> {
 
 /// Says that the first line of a script ends as on Windows. An interpreter with arguments, as in `#!/usr/bin/env bash`, starts even so, and
 /// fails because of the last one.
-pub(super) fn crlf_shebang_hint(program: &str, dir: &Path, path: &OsStr) -> Option<String> {
-    let line = read_shebang(&find_program(program, dir, path)?)?;
+pub(super) fn crlf_shebang_hint(program: &str, place: StartPlace<'_>) -> Option<String> {
+    let line = inspect_as(place.user, || {
+        read_shebang(&find_program(program, place.dir, place.path)?)
+    })??;
     let line = line.strip_suffix('\r')?;
     Some(format!(
         "the first line of {program:?}, #!{line}, ends as on Windows; sed -i 's/\\r$//' removes such ends"
@@ -156,7 +172,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("script"), "#!/bin/sh\r\nexit 2\r\n").unwrap();
         mknodat(CWD, dir.path().join("pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
-        let line = |program| crlf_shebang_hint(program, dir.path(), OsStr::new(""));
+        let line = |program| {
+            crlf_shebang_hint(
+                program,
+                StartPlace {
+                    dir: dir.path(),
+                    path: OsStr::new(""),
+                    user: None,
+                },
+            )
+        };
         assert!(line("./script").is_some());
         assert_eq!(line("./pipe"), None);
     }

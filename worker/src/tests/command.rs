@@ -92,7 +92,7 @@ async fn unstartable_command_fails_with_reason() {
     let lost = bench.run(&lost).await.verdict;
     assert_eq!(
         lost,
-        failure("the working directory /no/such/dir does not exist on this worker")
+        failure("the working directory /no/such/dir does not exist on this worker, or its user cannot reach it")
     );
 }
 
@@ -548,8 +548,13 @@ async fn broken_program_fails_with_specific_hint() {
 #[test]
 fn missing_program_is_reported_despite_inaccessible_path_entries() {
     let error = std::io::Error::from(rustix::io::Errno::ACCESS);
+    use super::not_started::StartPlace;
     let (dir, path) = (Path::new("/"), OsStr::new("/usr/bin"));
-    let outcome = super::not_started::outcome_from_start_error("no-such-program", dir, path, &error);
+    let outcome = super::not_started::outcome_from_start_error(
+        "no-such-program",
+        Some(StartPlace { dir, path, user: None }),
+        &error,
+    );
     let expected = failure("there is no program \"no-such-program\" on this worker");
     assert_eq!(outcome.verdict, Some(expected));
 }

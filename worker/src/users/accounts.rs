@@ -82,7 +82,7 @@ impl User {
     }
 }
 
-/// Looks a user up by name or number; a number need not be in any list. May ask a directory service, and wait for it.
+/// Looks a user up by name or number; a number need not have an account. May ask a directory service, and wait for it.
 ///
 /// # Errors
 /// The user does not exist, or cannot be looked up.
@@ -96,7 +96,10 @@ pub(crate) fn find(name: &str) -> Result<User, String> {
     };
     match unistd::User::from_uid(Uid::from_raw(uid)).map_err(|e| lookup_error(name, e))? {
         Some(user) => look_up_user_groups(user),
-        None => Ok(User::without_account(name.to_owned(), uid)),
+        None if is_id_unused(uid) => Ok(User::without_account(name.to_owned(), uid)),
+        None => Err(format!(
+            "there is no user {name} on this worker, and it would get the rights of the group {name}"
+        )),
     }
 }
 

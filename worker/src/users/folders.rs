@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 /// Ids for namespaces without an account. Neither Debian's policy nor systemd ("Users, Groups, UIDs and GIDs on systemd Systems") gives them
 /// out, and containers with a user namespace have them.
 pub(super) const RESERVED_IDS: RangeInclusive<u32> = 60_706..=61_183;
+/// Ids for further namespaces, which the same document lists as unused. An id is never given out twice, because its files may be anywhere.
+pub(super) const FURTHER_IDS: RangeInclusive<u32> = 0x7000_0000..=0x7ffd_ffff;
 /// Longest name of a namespace that is used for its folder.
 const PLAIN_NAME_BYTES_MAX: usize = 100;
 /// The right of all users to pass through a folder.
@@ -66,7 +68,7 @@ impl WorkFolders {
         let _reserving = self.reserving.lock();
         let path = self.get_or_create(namespace, None)?;
         let owner = fs::metadata(&path)?.uid();
-        if RESERVED_IDS.contains(&owner) {
+        if is_reserved_id(owner) {
             return Ok(owner);
         }
         let mut taken = BTreeSet::from([fs::metadata(&self.default)?.uid()]);
@@ -77,6 +79,7 @@ impl WorkFolders {
         let ids = RESERVED_IDS.cycle().skip(u16::from_le_bytes([hash[0], hash[1]]).into());
         let free = ids
             .take(RESERVED_IDS.count())
+            .chain(FURTHER_IDS.take(taken.len()))
             .find(|id| !taken.contains(id) && is_unused(*id));
         let id = free.ok_or_else(|| io::Error::other("all reserved user ids are in use"))?;
         chown(&path, Some(id), Some(id)).map(|()| id)
@@ -121,6 +124,11 @@ impl WorkFolders {
         }
         Ok(path)
     }
+}
+
+/// Whether an id is one of those for namespaces without an account.
+pub(super) fn is_reserved_id(id: u32) -> bool {
+    RESERVED_IDS.contains(&id) || FURTHER_IDS.contains(&id)
 }
 
 fn create_private_dir(path: &Path) -> io::Result<()> {
