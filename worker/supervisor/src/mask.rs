@@ -30,7 +30,8 @@ pub struct SecretRedactor {
 }
 
 impl SecretRedactor {
-    /// Returns a mask for these values: as they are, percent-encoded, with the escapes of JSON, in Base64 and in hexadecimal.
+    /// Returns a mask for these values: as they are, percent-encoded, with the escapes of JSON, in Base64 and in hexadecimal. Each line
+    /// of a value is also masked by itself, because programs indent lines and give them prefixes.
     pub fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
         use Spelling::{Base64, Hex, Json, Percent, Plain};
         // Programs often print a value without the line break at its end.
@@ -129,7 +130,11 @@ struct Scanner {
 impl Scanner {
     fn new(spelling: Spelling, values: &BTreeSet<&[u8]>) -> Self {
         let texts = values.iter().flat_map(|value| match spelling {
-            Spelling::Plain | Spelling::Json => vec![value.to_vec()],
+            Spelling::Plain => {
+                let lines = value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+                Vec::from_iter(BTreeSet::from_iter(lines.chain([*value]).map(<[u8]>::to_vec)))
+            }
+            Spelling::Json => vec![value.to_vec()],
             Spelling::Percent => vec![value.iter().copied().map(plus_to_space).collect()],
             Spelling::Base64 => (0..3).map(|before| base64_fragment(value, before)).collect(),
             Spelling::Hex => vec![HEXLOWER.encode(value).into_bytes()],
@@ -312,7 +317,7 @@ mod tests {
 
     #[test]
     fn secrets_are_masked_across_chunk_boundaries() {
-        let table: [(&[&str], &str, &str); 9] = [
+        let table: [(&[&str], &str, &str); 10] = [
             (&["correct horse"], "a correct horse b", "a *** b"),
             (&["correct horse\n"], "correct horse", "***"),
             (&["correct horse"], "correct hors", "correct hors"),
@@ -324,6 +329,11 @@ mod tests {
             (&["0123456789", "6789abcdef"], "0123456789abcdef.", "***."),
             (&["0123456789", "6789abcdef"], "0123456789abcde.", "***abcde."),
             (&["short"], "short", "short"),
+            (
+                &["first line\r\n  second line\n}"],
+                "> first line\n> second line\n> }",
+                "> ***\n> ***\n> }",
+            ),
         ];
         for (secrets, text, expected) in table {
             for step in 1..=text.len() {
