@@ -1,7 +1,8 @@
 //! Parameters of tasks: their declarations, their values, and their places in an action.
 //!
 //! The placeholder `{param:NAME}` stands for one whole value, so there are no templates and no rules for quoting. It never stands for the
-//! program, image, user, folder, host, path or recipient: the rules of a namespace hold for all values.
+//! program, image, user, folder, host, path or recipient: the rules of a namespace hold for all values. Any program may
+//! run its arguments, variables or input as code, so the placeholders of commands and containers need choices or a pattern.
 //!
 //! The leader checks the values when a run is asked for, and again when it fills in the action for a worker. The task may have changed in
 //! between, and a follower gets values that only another task has checked.
@@ -19,10 +20,6 @@ use std::sync::LazyLock;
 const CHOICES_MAX: usize = 100;
 /// Each placeholder can grow to the size of a value.
 const PLACEHOLDERS_MAX: usize = 100;
-/// Programs whose first operand is code.
-const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "fish", "ksh", "zsh"];
-/// Programs that pass the value of `-c` to a shell.
-const SHELL_WRAPPERS: [&str; 3] = ["flock", "runuser", "su"];
 
 // The expression is constant, and tests use it.
 static PLACEHOLDER: LazyLock<regex::bytes::Regex> =
@@ -160,17 +157,15 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
     };
     match &mut action {
         Action::Command(command) => {
-            filler.fill_arguments(command.argv.iter_mut());
+            filler.fill_texts(command.argv.iter_mut().skip(1));
+            filler.fill_content(&mut command.stdin);
             filler.fill_texts(command.env.values_mut());
-            // A shell without a script runs its input.
-            let last = command.argv.iter().rfind(|word| !word.starts_with('-'));
-            if !last.is_some_and(|word| is_one_of(word, &SHELLS)) {
-                filler.fill_content(&mut command.stdin);
-            }
+            require_limited_values(task, &filler.names)?;
         }
         Action::Container(container) => {
-            filler.fill_arguments(container.entrypoint.iter_mut().chain(&mut container.command));
+            filler.fill_texts(container.entrypoint.iter_mut().chain(&mut container.command).skip(1));
             filler.fill_texts(container.env.values_mut());
+            require_limited_values(task, &filler.names)?;
         }
         Action::Http(http) => {
             filler.fill_query(&mut http.url);
@@ -195,8 +190,18 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
     }
 }
 
-fn is_one_of(program: &str, names: &[&str]) -> bool {
-    program.rsplit('/').next().is_some_and(|name| names.contains(&name))
+/// Refuses the parameters among `names` that accept any value.
+fn require_limited_values(task: &TaskSpec, names: &[String]) -> Result<(), Rejection> {
+    let is_free = |spec: &ParamSpec| spec.pattern.is_none() && spec.choices.is_empty();
+    match names.iter().find(|name| task.params.get(*name).is_some_and(is_free)) {
+        None => Ok(()),
+        Some(name) => Err(Rejection::invalid(
+            format!("params.{name}"),
+            format!(
+                "is an argument, variable or input, which a program may run as code; give it choices or a pattern, or read \"$SCHED_PARAM_{name}\""
+            ),
+        )),
+    }
 }
 
 /// Replaces placeholders by values. It never reads a value again, so a value cannot act as a placeholder.
@@ -221,28 +226,6 @@ impl<'a> Filler<'a> {
         for text in texts {
             if let Some(value) = self.value_for(text.as_bytes()) {
                 value.clone_into(text);
-            }
-        }
-    }
-
-    /// Fills all words but the program and the script of a shell.
-    fn fill_arguments<'t>(&mut self, words: impl Iterator<Item = &'t mut String>) {
-        let (mut has_shell, mut awaits_script, mut is_option_value) = (false, false, false);
-        let mut has_wrapper = false;
-        for (index, word) in words.enumerate() {
-            has_wrapper |= is_one_of(word, &SHELL_WRAPPERS);
-            if awaits_script {
-                let is_option = word.starts_with(['-', '+']);
-                awaits_script = is_option || is_option_value;
-                // As in `-o pipefail`.
-                is_option_value =
-                    is_option && (word.ends_with(['o', 'O']) || ["--rcfile", "--init-file"].contains(&word.as_str()));
-            } else if !has_shell
-                && (is_one_of(word, &SHELLS) || has_wrapper && ["-c", "--command"].contains(&word.as_str()))
-            {
-                (has_shell, awaits_script) = (true, true);
-            } else if index > 0 {
-                self.fill_texts([word]);
             }
         }
     }

@@ -49,7 +49,7 @@ fn any_value_arrives_as_one_argument_query_value_or_json_string() {
         "ü",
         "{param:SHOP}",
     ];
-    let run = task(command("echo {param:SHOP} last"), ParamSpec::default());
+    let run = task(command("echo {param:SHOP} last"), pattern("(?su).*"));
     let request = http(
         "https://example.org/?s={param:SHOP}&t=1",
         r#"{"z": "\"", "s": ["{param: SHOP}"]}"#,
@@ -85,21 +85,22 @@ fn placeholders_for_code_targets_or_parts_of_values_are_refused() {
     let check = |action| check_declarations(&task(action, ParamSpec::default()));
     for (action, expected) in [
         (command("{param:SHOP}"), "whole"),
-        (command("/bin/sh -c {param:SHOP}"), "whole"),
-        (command("nice bash -eo pipefail -c -- {param:SHOP}"), "whole"),
-        (command("flock lock -c {param:SHOP}"), "whole"),
-        (command("bash --rcfile file -c {param:SHOP}"), "whole"),
+        (command("/bin/sh -c {param:SHOP}"), "choices or a pattern"),
+        (command("timeout 60 {param:SHOP}"), "choices or a pattern"),
         (
             Action::Command(CommandAction {
-                argv: vec!["bash".into(), "-e".into()],
+                argv: vec!["bash".into(), "-o".into(), "pipefail".into()],
                 stdin: "{param:SHOP}".into(),
                 ..CommandAction::default()
             }),
-            "whole",
+            "choices or a pattern",
         ),
         (command("index --shop={param:SHOP}"), "whole"),
         (command("index {param:SHP}"), "did you mean SHOP?"),
-        (command(&format!("echo{}", " {param:SHOP}".repeat(101))), "at most 100"),
+        (
+            http(&format!("https://example.org/?{}", "a={param:SHOP}&".repeat(101)), ""),
+            "at most 100",
+        ),
         (http("https://example.org/{param:SHOP}", ""), "whole"),
         (http("https://example.org/", r#"{"{param:SHOP}": 1}"#), "whole"),
         (http("https://example.org/", r#"echo "{param:SHOP}""#), "whole"),
@@ -112,7 +113,11 @@ fn placeholders_for_code_targets_or_parts_of_values_are_refused() {
         "bash index.sh -c {param:SHOP}",
         "node -e f({param:x})",
     ] {
-        assert_eq!(check(command(line)), Ok(()), "{line}");
+        assert_eq!(
+            check_declarations(&task(command(line), pattern("[a-z]+"))),
+            Ok(()),
+            "{line}"
+        );
     }
 }
 
