@@ -68,7 +68,7 @@ await test('attacks on sign-on', async open => {
     [{ claims: { realm: undefined, _claim_names: { groups: 'src1' } } }, /too many groups/],
     [unverified, /email_verified/],
     [{ claims: { staff: undefined }, userinfo: { sub: 'boss', staff: true } }, /another subject/],
-    [{ redirect: url => (url.search = '?error=access_denied') }, /access_denied/],
+    [{ redirect: url => url.searchParams.set('error', 'access_denied') }, /access_denied/],
     [{ redirect: url => (url.pathname = '/sign-on/other') }, /another browser/],
     [{ redirect: url => ((stolen = url.search), url.searchParams.set('state', 'guessed')) }, /another browser/],
   ]) {

@@ -95,13 +95,13 @@ pub trait SignOn: Send + Sync {
         goal: SignOnGoal,
     ) -> Result<(String, String), Status>;
 
-    /// Exchanges the ticket, and the `state` and `code` of the provider's answer, for a token.
+    /// Exchanges the ticket, and the `state` and `code` of the provider's answer, for a token. An error stands in place of the code.
     async fn finish(
         &self,
         request: &Parts,
         provider: &str,
         ticket: &str,
-        answer: (&str, &str),
+        answer: (&str, Result<&str, String>),
     ) -> Result<(Token, SignOnGoal), Status>;
 
     /// Returns the address at which `schedcli` reaches the node.

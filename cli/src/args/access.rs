@@ -136,7 +136,7 @@ pub(crate) struct RevokeToken {
     /// Token ids, as `schedcli token list` shows them
     #[arg(value_name = "ID", required_unless_present = "name", value_parser = parse_integer::<u64>)]
     pub(crate) ids: Vec<u64>,
-    /// All tokens with this name, instead of ids
+    /// All tokens with this name, instead of ids; for a person, PROVIDER:ADDRESS or PROVIDER:SUBJECT
     #[arg(long, value_name = "NAME", conflicts_with = "ids")]
     pub(crate) name: Option<String>,
 }
@@ -145,7 +145,7 @@ pub(crate) struct RevokeToken {
 pub(crate) enum NamespaceVerb {
     /// Set rules of a namespace; omitted rules keep their values
     Set(Box<SetNamespace>),
-    /// List the namespaces that have rules of their own; all others follow `default`
+    /// List the namespaces that have rules of their own; all others follow `default`, but get none of its users
     List,
     /// Delete the rules of namespaces, which then follow `default`; their tasks stay
     #[command(after_help = "Example:\n  schedcli namespace delete shop")]

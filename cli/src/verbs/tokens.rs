@@ -217,7 +217,13 @@ async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliE
     if let Some(name) = &args.name {
         validate_names("--name", std::slice::from_ref(name))?;
         let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
-        ids.extend(tokens.iter().filter(|token| token.name == *name).map(|token| token.id));
+        // A person's tokens have different names if the address has changed.
+        let named = tokens.iter().filter(|token| token.name == *name);
+        let people: Vec<&String> = named.flat_map(|token| &token.person).chain([name]).collect();
+        let is_meant = |token: &&v1::AccessToken| {
+            token.name == *name || token.person.as_ref().is_some_and(|person| people.contains(&person))
+        };
+        ids.extend(tokens.iter().filter(is_meant).map(|token| token.id));
         if ids.is_empty() {
             return Err(CliError::Usage(format!(
                 "--name: no token has the name {name:?}; see `schedcli token list`"

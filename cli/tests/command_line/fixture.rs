@@ -417,6 +417,7 @@ fn allow_list(names: &[&str]) -> Option<v1::AllowList> {
 
 fn full_token() -> v1::AccessToken {
     v1::AccessToken {
+        person: None,
         tasks: None,
         more_roles: Vec::new(),
         id: 7,

@@ -93,7 +93,7 @@ impl SignOn for SignOnService {
         request: &Parts,
         name: &str,
         ticket: &str,
-        (state, code): (&str, &str),
+        (state, code): (&str, Result<&str, String>),
     ) -> Result<(Token, SignOnGoal), Status> {
         let (_permit, provider) = self.admit(request, name)?;
         let now = self.api.clock.now();
@@ -104,6 +104,8 @@ impl SignOn for SignOnService {
         let ticket = ticket.ok_or_else(|| {
             refusal("it took too long, or began in another browser, tab or address; try again".to_owned())
         })?;
+        // Only now: without the right state, any link could put its own text on the page.
+        let code = code.map_err(|error| status::failure(FailureKind::Denied, error))?;
         let client_secret = self.client_secret(name)?;
         let client = (
             &provider,
@@ -239,18 +241,19 @@ fn refusal(problem: String) -> Status {
     status::failure(FailureKind::Unauthenticated, problem)
 }
 
-/// Returns the name of a person for lists and the audit log. It gives no rights.
+/// Returns the name of a person for lists and the audit log: a verified address, or else the subject. People can choose their other claims.
 fn display_name(identity: &Identity) -> String {
-    let is_fit =
-        |text: &str| is_valid_name(text) && text.len() <= PERSON_NAME_BYTES_MAX && text.chars().all(is_safe_to_display);
-    let find = |wanted: &str| {
-        identity
-            .claims
-            .iter()
-            .find(|(name, value)| name == wanted && is_fit(value))
+    let is_fit = |text: &&String| {
+        is_valid_name(text) && text.len() <= PERSON_NAME_BYTES_MAX && text.chars().all(is_safe_to_display)
     };
-    let found = ["email", "preferred_username", "sub"].into_iter().find_map(find);
-    found.map_or("unnamed", |(_, value)| value).to_owned()
+    let addresses = identity.claims.iter().filter(|(name, _)| name == "email");
+    let found = addresses
+        .map(|(_, address)| address)
+        .chain([&identity.subject])
+        .find(is_fit);
+    found
+        .cloned()
+        .unwrap_or_else(|| format!("{:016x}", hash::stable_hash(identity.subject.as_bytes())))
 }
 
 fn describe_unmatched(mut identity: Identity) -> String {

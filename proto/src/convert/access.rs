@@ -198,6 +198,10 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
         role: rights.role.to_string(),
         namespaces: allow_list_to_wire(&rights.namespaces),
         tasks: allow_list_to_wire(&rights.tasks),
+        person: token
+            .person
+            .as_ref()
+            .map(|person| format!("{}:{}", person.provider, person.subject)),
         more_roles: rights.more.iter().map(describe_grant).collect(),
         workers: allow_list_to_wire(&rights.workers),
         queues: allow_list_to_wire(&rights.queues),

@@ -187,7 +187,18 @@ impl<'a> LoginPage<'a> {
 
 /// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
 pub(super) fn safe_redirect_target(to: &str) -> &str {
-    let is_page = to.starts_with("ui/") && !to.contains("//") && !to.contains(['\\', '\r', '\n']);
+    // Browsers drop tabs and line breaks, and read `%2e` as a dot.
+    let path = to
+        .split(['?', '#'])
+        .next()
+        .unwrap_or_default()
+        .to_ascii_lowercase()
+        .replace("%2e", ".");
+    let stays_below = !path.split('/').any(|segment| segment.trim_end() == "..");
+    let is_page = to.starts_with("ui/")
+        && stays_below
+        && !to.contains("//")
+        && !to.contains(|c: char| c == '\\' || c.is_control());
     if is_page { to } else { "ui/now" }
 }
 
@@ -348,6 +359,9 @@ mod tests {
             "/ui/now",
             "ui/\\x",
             "ui/\r\nx",
+            "ui/../../x",
+            "ui/.%2E/x",
+            "ui/.\t./x",
         ] {
             assert_eq!(safe_redirect_target(foreign), "ui/now", "{foreign}");
         }

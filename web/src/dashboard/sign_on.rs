@@ -13,7 +13,6 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use sched_core::limits::SIGN_ON_STEP_MS_MAX;
-use sched_proto::v1::FailureKind;
 
 /// A longer link to the first page would not fit a cookie.
 const TARGET_BYTES_MAX: usize = 1024;
@@ -85,18 +84,16 @@ async fn finish(ui: &DashboardState, parts: &mut Parts, provider: &str, query: &
     if ticket.is_empty() && session::set_authorization_from_cookie(parts, &root) {
         return Ok(redirect("../ui/now"));
     }
-    // Without a ticket, any link could put its own text on the page.
-    if !ticket.is_empty() && !query.get("error").is_empty() {
-        let text = format!(
-            "the provider answers {:.50} {:.300}",
-            query.get("error"),
+    let code = match query.get("error") {
+        "" => Ok(query.get("code")),
+        error => Err(format!(
+            "the provider answers {error:.50} {:.300}",
             query.get("error_description")
-        );
-        return Err(Problem::new(FailureKind::Denied, text));
-    }
+        )),
+    };
     let service = ui.node.sign_on();
     let response = match service
-        .finish(parts, provider, &ticket, (query.get("state"), query.get("code")))
+        .finish(parts, provider, &ticket, (query.get("state"), code))
         .await?
     {
         (token, SignOnGoal::Page(to)) => session::with_session(
