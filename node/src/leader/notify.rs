@@ -2,7 +2,8 @@
 //!
 //! `apply` stores each notification together with the change that causes it. This duty gathers them into messages ([`lanes`]), sends those
 //! in turn ([`Outbox`]), and deletes what was accepted. So none is lost when the leader changes, and one whose answer was lost is sent
-//! again. A receiver that does not answer is asked less and less often. After a day, or when it refuses, the message is given up. Such a
+//! again. A receiver that does not answer is asked less and less often, and one that answers with `Retry-After`
+//! gets nothing until then. After a day, or when it refuses, the message is given up. Such a
 //! receiver is a problem of its own.
 
 mod endpoint;
@@ -31,7 +32,7 @@ use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
 use sched_core::tables::{Key, Table, View, decode_notice, decode_record, read_record};
 use sched_core::task::NotifyTarget;
 use sched_core::{StorageFault, TaskId, Timestamp};
-use sender::{SendOutcome, Sender};
+use sender::{Answer, SendOutcome, Sender};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +43,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Longest delay between two attempts. It is short, because newer problems wait behind the message.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
+/// Longest pause that a receiver can ask for. Alerts wait that long.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(15 * 60);
 /// Failed attempts after which a receiver is a problem: 40 s, longer than its restart.
 const TRIES_UNTIL_PROBLEM: u32 = 5;
 /// Time without a failure after which the accepted end of a run closes that problem. A receiver may refuse only some runs.
@@ -67,6 +70,8 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let (mut lanes, mut outbox, mut in_flight) = (Lanes::new(LIMITS.waiting), Outbox::new(LIMITS), JoinSet::new());
     let (mut next, mut repeat_at) = (0, Instant::now());
     let (mut done, mut finished, mut again) = (Vec::new(), Vec::new(), Vec::new());
+    // The ends of the pauses that receivers have asked for.
+    let mut pauses = BTreeMap::<String, Instant>::new();
     loop {
         if !done.is_empty() {
             done = delete_notices(&shared, done).await;
@@ -91,7 +96,13 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             done.extend(dropped.numbers);
         }
         shared.counters.notices_dropped.add((done.len() - deleted_later) as u64);
-        while let Some((mut batch, places)) = outbox.take(|batch| batch.not_before <= now) {
+        pauses.retain(|_, end| *end > now);
+        let due_at = |batch: &Batch| {
+            batch
+                .not_before
+                .max(pauses.get(&batch.way.to.to_string()).copied().unwrap_or(now))
+        };
+        while let Some((mut batch, places)) = outbox.take(|batch| due_at(batch) <= now) {
             let (shared, sender) = (shared.clone(), sender.clone());
             in_flight.spawn(async move {
                 let is_done = deliver(&shared, &sender, &mut batch).await;
@@ -101,7 +112,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         }
         let due = outbox
             .sendable()
-            .map(|batch| batch.not_before)
+            .map(due_at)
             .chain(lanes.next_due())
             .fold(repeat_at, Instant::min);
         let mut ended = None;
@@ -122,7 +133,14 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
                     finished.push(batch.way.lane);
                     done.extend(batch.numbers);
                 }
-                Ok((batch, false)) => again.push(batch),
+                Ok((batch, false)) => {
+                    pauses.extend(
+                        batch
+                            .pauses_receiver
+                            .then(|| (batch.way.to.to_string(), batch.not_before)),
+                    );
+                    again.push(batch);
+                }
                 // A bug. The other lanes continue, and the next leader sends this message again.
                 Err(e) => tracing::error!(error = %e, "notification task failed"),
             }
@@ -214,8 +232,8 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     let outcome = match composed {
         Ok((endpoint, messages)) => sender.send_all(&endpoint, &messages).await,
         // A new leader may still lack the key for the address of a channel.
-        Err(problem) if batch.way.to.channel().is_some() => SendOutcome::Later(problem),
-        Err(problem) => SendOutcome::Refused(problem),
+        Err(problem) if batch.way.to.channel().is_some() => SendOutcome::Later(Answer::new(problem)),
+        Err(problem) => SendOutcome::Refused(Answer::new(problem)),
     };
     batch.tries += 1;
     let (count, tries) = (batch.numbers.len() as u64, batch.tries);
@@ -226,16 +244,17 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
             (true, None)
         }
         SendOutcome::Later(problem) if shared.clock.now().millis_since(newest) < NOTICE_AGE_MS_MAX => {
-            tracing::info!(receiver, tries, problem, "notification failed, will retry");
-            batch.not_before = Instant::now() + retry_delay(tries);
-            if tries < TRIES_UNTIL_PROBLEM {
+            tracing::info!(receiver, tries, %problem, "notification failed, will retry");
+            let delay = retry_delay(tries).max(problem.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
+            (batch.not_before, batch.pauses_receiver) = (Instant::now() + delay, problem.retry_after.is_some());
+            if delay < retry_delay(TRIES_UNTIL_PROBLEM) {
                 return false;
             }
             (false, Some(problem))
         }
         SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {
             shared.counters.notices_failed.add(count);
-            tracing::warn!(receiver, tries, problem, "notification given up");
+            tracing::warn!(receiver, tries, %problem, "notification given up");
             (true, Some(problem))
         }
     };
@@ -322,7 +341,7 @@ fn describe_receiver(to: &NotifyTarget) -> String {
 async fn record_receiver(
     shared: &SharedNodeState,
     (namespace, to): (&str, &NotifyTarget),
-    failure: Option<String>,
+    failure: Option<Answer>,
     calm_ms: i64,
 ) {
     let id = ProblemId::for_receiver(namespace, to);
@@ -339,7 +358,9 @@ async fn record_receiver(
         (Some(failure), _) => {
             let report = Report {
                 name: describe_receiver(to),
-                text: format!("does not accept notifications: {failure}"),
+                text: format!("does not accept notifications: {}", failure.status),
+                // Lists of channels and warnings show only the text. The problem of a channel is for those with access to all namespaces.
+                output: failure.body,
                 advice: "check its address and format, and whether the nodes can reach it; or stop using it, and dismiss this problem".to_owned(),
                 ..Report::default()
             };
@@ -370,8 +391,8 @@ pub(super) async fn send_directly(
         )
     };
     match Sender::new(shared).send_all(&endpoint, &[message]).await {
-        SendOutcome::Taken(answer) => Ok(answer),
-        SendOutcome::Later(answer) | SendOutcome::Refused(answer) => Err(answer),
+        SendOutcome::Taken(answer) => Ok(answer.to_string()),
+        SendOutcome::Later(answer) | SendOutcome::Refused(answer) => Err(answer.to_string()),
     }
 }
 

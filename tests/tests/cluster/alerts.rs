@@ -225,3 +225,29 @@ fn wrong_channels_are_refused_and_change_nothing() {
         cluster.cli_ok(&["channel", "test", "ops"]).await.map(drop)
     });
 }
+
+#[test]
+fn receiver_gets_nothing_during_the_pause_that_it_asks_for() {
+    const PAUSE: Duration = Duration::from_secs(8);
+    static ARRIVALS: parking_lot::Mutex<Vec<std::time::Instant>> = parking_lot::Mutex::new(Vec::new());
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let receiver = sched_tests::http::Server::start(|_| {
+            ARRIVALS.lock().push(std::time::Instant::now());
+            ("429 Too Many Requests\r\nRetry-After: 8", String::new())
+        })
+        .await?;
+        cluster.cli_ok(&["channel", "set", "ops", &receiver.url]).await?;
+        cluster.enqueue(&["--notify", "ops", "--sample", "fail"]).await?;
+        let pause = eventually(
+            "a second request",
+            MESSAGE_TIMEOUT,
+            async || match ARRIVALS.lock()[..] {
+                [first, second, ..] => Ok(second - first),
+                _ => anyhow::bail!("none yet"),
+            },
+        )
+        .await?;
+        ensure!(pause >= PAUSE, "{pause:?}");
+        Ok(())
+    });
+}

@@ -218,11 +218,7 @@ fn outcome_from_response(status: StatusCode, headers: &HeaderMap, success: &[u32
     if succeeded {
         return Outcome::success();
     }
-    if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
-        && let Some(delay_ms) = headers
-            .get(RETRY_AFTER)
-            .and_then(|value| retry_after_ms(value.to_str().ok()?, now))
-    {
+    if let Some(delay_ms) = requested_delay_ms(status, headers, now) {
         return Outcome::snooze(delay_ms, format!("answered {status} with Retry-After"));
     }
     match headers.get(LOCATION).filter(|_| status.is_redirection()) {
@@ -262,6 +258,12 @@ fn find_header_mismatch(headers: &HeaderMap, expected: &[(&str, Regex)]) -> Opti
             format!("header {name} is {value:.200?} and does not match {pattern:?}")
         }
     })
+}
+
+/// Returns the delay that an overloaded server asks for with `Retry-After`, in milliseconds: at most a day.
+pub fn requested_delay_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u64> {
+    let is_overloaded = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+    retry_after_ms(headers.get(RETRY_AFTER).filter(|_| is_overloaded)?.to_str().ok()?, now)
 }
 
 /// Reads seconds or a date. What asks for no pause gets one all the same: an overloaded server means it.

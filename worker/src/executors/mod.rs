@@ -15,7 +15,7 @@ mod written;
 pub use command::{BaseEnvironment, CommandExecutor};
 pub use container::ContainerExecutor;
 pub use egress::egress_client;
-pub use http::HttpExecutor;
+pub use http::{HttpExecutor, requested_delay_ms};
 pub use kubernetes::KubernetesExecutor;
 pub(crate) use kubernetes::PodWaitReasons;
 pub(crate) use mail::read_certificates;

@@ -36,6 +36,8 @@ pub(super) struct Batch {
     pub(super) tries: u32,
     /// Earliest time of the next attempt.
     pub(super) not_before: Instant,
+    /// Whether the receiver has asked for that pause, which then holds for all its messages.
+    pub(super) pauses_receiver: bool,
 }
 
 struct Lane {
@@ -119,6 +121,7 @@ impl Lanes {
                 numbers,
                 tries: 0,
                 not_before: now,
+                pauses_receiver: false,
             });
             false
         });

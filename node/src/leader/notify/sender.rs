@@ -12,7 +12,8 @@ use sched_core::run::Verdict;
 use sched_core::text::{format_error_chain, is_safe_to_display, shortened_to};
 use sched_proto::action::{Action, MailAction};
 use sched_worker::WorkerClock;
-use sched_worker::executors::{MailExecutor, MailOptions, Outcome, egress_client, message_id};
+use sched_worker::executors::{MailExecutor, MailOptions, Outcome, egress_client, message_id, requested_delay_ms};
+use std::fmt;
 use std::time::Duration;
 
 /// Timeout for one request, with its answer.
@@ -21,14 +22,41 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 4096;
 const ANSWER_CHARS_MAX: usize = 300;
 
-/// Outcome of one attempt, with the receiver's answer or the reason why there was none.
+/// Outcome of one attempt.
 pub(super) enum SendOutcome {
     /// The receiver accepted it.
-    Taken(String),
+    Taken(Answer),
     /// Temporary failure: try again later.
-    Later(String),
+    Later(Answer),
     /// Permanent failure: another attempt would fail too.
-    Refused(String),
+    Refused(Answer),
+}
+
+/// The receiver's answer, or the reason why there was none.
+#[derive(Default)]
+pub(super) struct Answer {
+    /// What happened, in our words. Everyone who uses the receiver may read it.
+    pub(super) status: String,
+    /// The receiver's own words. They can repeat the message, and so are as private as the runs in it.
+    pub(super) body: String,
+    /// The pause that the receiver asks for.
+    pub(super) retry_after: Option<Duration>,
+}
+
+impl Answer {
+    pub(super) fn new(status: impl Into<String>) -> Self {
+        Self {
+            status: status.into(),
+            ..Self::default()
+        }
+    }
+}
+
+impl fmt::Display for Answer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let colon = if self.body.is_empty() { "" } else { ": " };
+        write!(f, "{}{colon}{}", self.status, self.body)
+    }
 }
 
 /// Sends messages.
@@ -57,7 +85,7 @@ impl Sender {
 
     /// Sends messages in order, up to the first one that is not accepted.
     pub(super) async fn send_all(&self, to: &Endpoint, messages: &[Message]) -> SendOutcome {
-        let mut outcome = SendOutcome::Taken(String::new());
+        let mut outcome = SendOutcome::Taken(Answer::default());
         for message in messages {
             outcome = self.send(to, message).await;
             if !matches!(outcome, SendOutcome::Taken(_)) {
@@ -89,16 +117,16 @@ impl Sender {
     async fn send_mail(&self, id: &str, mail: MailAction) -> SendOutcome {
         if let Err(problem) = check_relay(&self.options) {
             // The next leader may have one.
-            return SendOutcome::Later(problem);
+            return SendOutcome::Later(Answer::new(problem));
         }
         let (mail, id) = (
             Action::Mail(mail),
             message_id(&format!("notify-{id}"), &(self.options.cluster)()),
         );
         match tokio::time::timeout(self.options.timeout, self.mail.deliver(&mail, &id, &mut Vec::new())).await {
-            Ok(Ok(_)) => SendOutcome::Taken("the relay accepted the mail".to_owned()),
+            Ok(Ok(_)) => SendOutcome::Taken(Answer::new("the relay accepted the mail")),
             Ok(Err(outcome)) => classify_mail_outcome(outcome),
-            Err(_) => SendOutcome::Later("the relay did not answer in time".to_owned()),
+            Err(_) => SendOutcome::Later(Answer::new("the relay did not answer in time")),
         }
     }
 }
@@ -108,7 +136,7 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
     // It dials only addresses that the rules allow, whatever the name resolves to.
     let client = match egress_client(&to.rules.egress_rule()) {
         Ok(client) => client,
-        Err(problem) => return SendOutcome::Refused(problem),
+        Err(problem) => return SendOutcome::Refused(Answer::new(problem)),
     };
     let seconds = clock::wall_clock_now().as_millis() / 1000;
     let mut request = client
@@ -121,10 +149,23 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
         request = request.header("webhook-signature", sign(&to.secrets, id, seconds, &body));
     }
     match request.body(body).send().await {
-        Ok(answer) => classify_http_status(answer.status(), &to.mask(&read_answer(answer).await)),
+        Ok(response) => {
+            let status = response.status();
+            let retry_after =
+                requested_delay_ms(status, response.headers(), clock::wall_clock_now()).map(Duration::from_millis);
+            let body = shortened_to(to.mask(&read_answer(response).await).trim(), ANSWER_CHARS_MAX).to_string();
+            classify_http_status(
+                status,
+                Answer {
+                    status: format!("answered {status}"),
+                    body,
+                    retry_after,
+                },
+            )
+        }
         // Addresses of webhooks are secrets: none goes to the log.
-        Err(e) if e.is_builder() => SendOutcome::Refused(format_error_chain(&e.without_url())),
-        Err(e) => SendOutcome::Later(format_error_chain(&e.without_url())),
+        Err(e) if e.is_builder() => SendOutcome::Refused(Answer::new(format_error_chain(&e.without_url()))),
+        Err(e) => SendOutcome::Later(Answer::new(format_error_chain(&e.without_url()))),
     }
 }
 
@@ -139,11 +180,7 @@ async fn read_answer(mut answer: Response) -> String {
     String::from_utf8_lossy(&body).replace(|c| !is_safe_to_display(c), " ")
 }
 
-fn classify_http_status(status: StatusCode, body: &str) -> SendOutcome {
-    let answer = match body.trim() {
-        "" => format!("answered {status}"),
-        body => format!("answered {status}: {}", shortened_to(body, ANSWER_CHARS_MAX)),
-    };
+fn classify_http_status(status: StatusCode, answer: Answer) -> SendOutcome {
     if status.is_success() {
         SendOutcome::Taken(answer)
     } else if status.is_server_error() || [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status)
@@ -155,12 +192,19 @@ fn classify_http_status(status: StatusCode, body: &str) -> SendOutcome {
 }
 
 fn classify_mail_outcome(outcome: Outcome) -> SendOutcome {
+    let answer = |reason| match outcome.exit_code {
+        Some(code) => Answer {
+            body: reason,
+            ..Answer::new(format!("the relay answered {code}"))
+        },
+        None => Answer::new(reason),
+    };
     match outcome.verdict {
-        Some(Verdict::Snooze { reason, .. }) => SendOutcome::Later(reason),
+        Some(Verdict::Snooze { reason, .. }) => SendOutcome::Later(answer(reason)),
         // Without a reply code from the relay, the connection failed.
-        Some(Verdict::Failure { reason }) if outcome.exit_code.is_none() => SendOutcome::Later(reason),
-        Some(Verdict::Failure { reason }) => SendOutcome::Refused(reason),
-        _ => SendOutcome::Refused("the mail was not sent".to_owned()),
+        Some(Verdict::Failure { reason }) if outcome.exit_code.is_none() => SendOutcome::Later(answer(reason)),
+        Some(Verdict::Failure { reason }) => SendOutcome::Refused(answer(reason)),
+        _ => SendOutcome::Refused(Answer::new("the mail was not sent")),
     }
 }
 
@@ -180,10 +224,20 @@ mod tests {
             (404, false),
         ] {
             let status = StatusCode::from_u16(status).unwrap_or_default();
-            assert_eq!(matches!(classify_http_status(status, ""), Later(_)), again, "{status}");
-            assert!(!matches!(classify_http_status(status, ""), Taken(_)), "{status}");
+            assert_eq!(
+                matches!(classify_http_status(status, Answer::default()), Later(_)),
+                again,
+                "{status}"
+            );
+            assert!(
+                !matches!(classify_http_status(status, Answer::default()), Taken(_)),
+                "{status}"
+            );
         }
-        assert!(matches!(classify_http_status(StatusCode::NO_CONTENT, ""), Taken(_)));
+        assert!(matches!(
+            classify_http_status(StatusCode::NO_CONTENT, Answer::default()),
+            Taken(_)
+        ));
         assert!(matches!(
             classify_mail_outcome(Outcome::snooze(1, "4xx").with_code(451)),
             Later(_)
