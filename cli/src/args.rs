@@ -74,6 +74,30 @@ pub(crate) fn command() -> clap::Command {
     command.help_template(template)
 }
 
+/// Refuses `--namespace` where it has no effect: `clear-spool -n shop` would clear all. `SCHED_NAMESPACE` is a default, and may be set.
+pub(crate) fn check_namespace_flag(cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, clap::Error> {
+    use Verb::*;
+    let has_effect = match &cli.verb {
+        Next(next) => next.schedule.0.has(name::SCHEDULE_CALENDARS),
+        Token(verb) => matches!(verb, access::TokenVerb::Create(_)),
+        Sso(verb) => matches!(verb, sso::SsoVerb::Allow(_)),
+        Import(import) => import.verb.is_none(),
+        Status | Ui(_) | Channel(_) | Config(_) | Login(_) | Context(_) | Namespace(_) | Audit(_) | Check
+        | Workers(_) | Cluster(_) | Shutdown(_) | Start | Show(_) | ClearSpool(_) | Completions(_) => false,
+        _ => true,
+    };
+    if has_effect || matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine) {
+        return Ok(cli);
+    }
+    let advice = if matches!(cli.verb, Next(_)) {
+        "--count sets the number of occurrences"
+    } else {
+        "leave it out"
+    };
+    let problem = format!("-n (--namespace) has no effect on this command; {advice}\n");
+    Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, problem))
+}
+
 /// The arguments that `enqueue -h` and `update -h` show.
 const COMMON_TASK_FLAGS: &[(&str, &str)] = &[
     ("id", "The task"),

@@ -32,7 +32,8 @@ fn main() -> ExitCode {
     }
     // Wrong usage ends here, with exit code 2; help and version with 0.
     let matches = args::command().try_get_matches();
-    let parsed = matches.and_then(|matches| args::Cli::from_arg_matches(&matches));
+    let parsed =
+        matches.and_then(|matches| args::check_namespace_flag(args::Cli::from_arg_matches(&matches)?, &matches));
     let args = parsed.unwrap_or_else(|mut error| {
         if error.use_stderr() {
             let words: Vec<String> = std::env::args().skip(1).collect();

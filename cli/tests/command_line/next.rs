@@ -65,3 +65,14 @@ async fn next_explain_describes_schedule_and_clock_changes() {
     // What is refused is refused the same way.
     next("--cron '0 0 30 2 *'").await.expect_failure(2, &["never occurs"]);
 }
+
+#[tokio::test]
+async fn namespace_is_refused_where_it_has_no_effect() {
+    for (line, advice) in [
+        ("next --cron '5 * * * *' -n 2", "--count"),
+        ("-n shop clear-spool --yes", "leave it out"),
+        ("token list -n shop", "leave it out"),
+    ] {
+        crate::support::assert_fails_without_cluster(line, 2, &["has no effect", advice]).await;
+    }
+}
