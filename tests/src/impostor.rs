@@ -147,6 +147,17 @@ impl FakeWorker {
         self.wait_for_refusal().await.map(drop)
     }
 
+    /// Waits for a run, and returns its attempt.
+    ///
+    /// # Errors
+    /// The stream ends before it.
+    pub async fn wait_for_attempt(&mut self) -> Result<pb::Attempt> {
+        let message = self
+            .wait_for_message("a run", |message| !message.runs.is_empty())
+            .await?;
+        message.runs[0].attempt.context("a run without an attempt")
+    }
+
     /// Reports that an attempt has succeeded.
     ///
     /// # Errors

@@ -1,8 +1,7 @@
 //! Commands have no access to the node that starts them, nor to commands of other namespaces.
 
-use crate::SCENARIO_TIMEOUT;
+use crate::{SCENARIO_TIMEOUT, is_root};
 use anyhow::{Result, ensure};
-use rustix::process::geteuid;
 use sched_tests::{Cluster, Plan, Site, ports, scenario};
 use sched_trust::paths;
 
@@ -13,8 +12,7 @@ const TRY_SHELL_FUNCTION: &str =
 #[test]
 fn commands_cannot_access_keys_or_other_namespaces() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
-        if !geteuid().is_root() {
-            eprintln!("NOT CHECKED: only root can give commands other users");
+        if !is_root() {
             return Ok(());
         }
         start(cluster).await?;

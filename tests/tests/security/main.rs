@@ -8,9 +8,12 @@ mod browsers;
 mod calls;
 mod clocks;
 mod commands;
+mod crontabs;
 mod enroll;
 mod keys;
 mod listeners;
+mod names;
+mod namespaces;
 mod peers;
 mod reach;
 mod requests;
@@ -20,6 +23,8 @@ mod rules;
 mod runners;
 mod secrets;
 mod shares;
+mod sign_on;
+mod users;
 mod webhooks;
 mod workers;
 
@@ -62,6 +67,25 @@ async fn set_rules(cluster: &Cluster, namespace: &str, rules: v1::NamespaceRules
 fn allow_list(names: &[&str]) -> Option<v1::AllowList> {
     let names = names.iter().map(|name| (*name).to_owned()).collect();
     Some(v1::AllowList { names })
+}
+
+/// Splits a command line at its blanks.
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Creates a token that has a role in one namespace.
+async fn token_in(cluster: &Cluster, role: &str, namespace: &str) -> Result<Token> {
+    token(cluster, role, |request| request.namespaces = allow_list(&[namespace])).await
+}
+
+/// Whether this process can give commands other users. Otherwise it reports that the test has not run.
+fn is_root() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        eprintln!("NOT RUN: only root can give commands and files to other users");
+    }
+    is_root
 }
 
 /// Checks that the cluster has no tasks.

@@ -1,7 +1,7 @@
 //! A runner starts prepared tasks with allowed values, and can do nothing else.
 
 use crate::calls::collect_refusal_messages;
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, check_no_tasks, words};
 use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -14,7 +14,7 @@ const TASKS: &str = r#"
   schedule: {manual: true}
   params:
     SHOP: {choices: [eu, us]}
-    NOTE: {default: none}
+    NOTE: {default: none, pattern: '(?s)[^-].*'}
   action: {command: [printf, "<%s>", "{param:SHOP}", "{param:NOTE}"]}
 - name: hidden-follower
   schedule: {after_each: reindex}
@@ -43,8 +43,24 @@ async fn prepare(cluster: &Cluster) -> Result<Token> {
     Ok(cluster.cli_ok(&create).await?.trim().parse()?)
 }
 
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
+#[test]
+fn parameter_without_limits_cannot_be_the_program_or_the_script() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        for action in [
+            r#"command: [bash, -o, pipefail], stdin: "{param:P}""#,
+            r#"command: [sh, -s, x], stdin: "{param:P}""#,
+            r#"command: [timeout, "60", "{param:P}"]"#,
+            r#"command: [date], env: {PATH: "{param:P}"}"#,
+            r#"command: [timeout, "60", "{param:P}"], image: alpine"#,
+        ] {
+            let task = format!("{{schedule: {{manual: true}}, params: {{P: {{}}}}, action: {{{action}}}}}");
+            let said = cluster
+                .cli_with_input(&words("enqueue -f -"), Some(task.as_bytes()))
+                .await?;
+            ensure!(said.stderr.contains("choices or a pattern"), "{action}: {said}");
+        }
+        check_no_tasks(cluster).await
+    });
 }
 
 #[test]
@@ -103,7 +119,12 @@ fn only_declared_values_reach_a_command() {
         let failed = cluster.wait_for_state("2:2", "FAILED", EVENT_TIMEOUT).await?;
         ensure!(failed["reason"].to_string().contains("params.SHOP"), "{failed}");
         cluster
-            .cli_ok(&["update", "2", "--params", r#"{"SHOP": {"default": "ch"}}"#])
+            .cli_ok(&[
+                "update",
+                "2",
+                "--params",
+                r#"{"SHOP": {"default": "ch", "pattern": "[a-z]+"}}"#,
+            ])
             .await?;
         cluster.cli_ok(&["retry", "2:2"]).await?;
         cluster.wait_for_state("2:2", "FINISHED", EVENT_TIMEOUT).await?;

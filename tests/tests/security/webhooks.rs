@@ -94,3 +94,40 @@ async fn check_export_round_trip(cluster: &Cluster, viewer: &Token, owner: &Toke
     }
     Ok(())
 }
+
+#[test]
+fn refusal_of_a_channel_shows_no_output_to_other_namespaces() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        // Validating web frameworks repeat what they refuse.
+        let receiver =
+            sched_tests::http::Server::start(|_| ("422 Unprocessable Entity", "refused: bank-output".to_owned()))
+                .await?;
+        for line in [
+            &format!("channel set ops {}", receiver.url),
+            "config set notify=ops",
+            "enqueue -n shop --name own --manual --sample ok",
+            "enqueue -n bank --sample fail",
+        ] {
+            cluster.cli_ok(&crate::words(line)).await?;
+        }
+        let is_refused = |channels: &serde_json::Value| channels.to_string().contains("422");
+        cluster
+            .wait_for_json("a refusal", &["channel", "list"], SCENARIO_TIMEOUT / 2, is_refused)
+            .await?;
+        let viewer = crate::token_in(cluster, "viewer", "shop").await?;
+        for (line, has_status) in [
+            ("channel list -o json", true),
+            ("explain -n shop own -o json", true),
+            ("status -o json", false),
+        ] {
+            let said = cluster.cli_as(&viewer, &crate::words(line)).await?.expect_success()?;
+            ensure!(
+                !said.contains("bank-output") && said.contains("answered 422") == has_status,
+                "{line}: {said}"
+            );
+        }
+        let status = cluster.json(&["status"]).await?.to_string();
+        ensure!(status.contains("bank-output"), "{status}");
+        Ok(())
+    });
+}

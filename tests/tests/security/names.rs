@@ -1,0 +1,197 @@
+//! A worker chooses its name, queues and labels. None of them gives it anything of another.
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, allow_list, token, token_in, words};
+use anyhow::{Result, ensure};
+use sched_proto::worker as pb;
+use sched_tests::impostor::{FakeWorker, hello};
+use sched_tests::{Cluster, Plan, eventually, http, scenario};
+use sched_trust::Token;
+use serde_json::{Value, json};
+
+async fn call(cluster: &Cluster, token: &Token, target: (&str, &str), body: &Value) -> Result<http::Response> {
+    http::call(
+        &cluster.nodes[0].client,
+        Some(token),
+        token.cluster,
+        target,
+        &[],
+        &body.to_string(),
+    )
+    .await
+}
+
+/// Returns the first message of a worker of the queue `q` that has no journal on disk, as those of programs.
+fn hello_of_program(name: &str, journal: u64) -> pb::Hello {
+    pb::Hello {
+        queues: vec!["q".to_owned()],
+        journal_position: None,
+        ..hello(name, journal, 0, &[])
+    }
+}
+
+#[test]
+fn name_taken_by_another_namespace_does_not_block_a_worker() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (bank, shop) = (
+            token_in(cluster, "worker", "bank").await?,
+            token_in(cluster, "worker", "shop").await?,
+        );
+        let node = &cluster.nodes[0];
+        let id = cluster.enqueue(&words("--namespace bank --queue q")).await?;
+        let mut holder = FakeWorker::open_session(node, &bank, hello_of_program("b2", 1)).await?;
+        let attempt = holder.wait_for_attempt().await?;
+        drop(holder);
+
+        // It takes the name of a worker that pauses, and that of one that is yet to start.
+        let mut thieves = Vec::new();
+        for (name, journal) in [("b2", 2), ("b3", 3)] {
+            let open = async || FakeWorker::open_session(node, &shop, hello_of_program(name, journal)).await;
+            let thief = eventually("the name is accepted", EVENT_TIMEOUT, open).await?;
+            thief.start_heartbeats();
+            thieves.push(thief);
+        }
+        let returned = pb::Hello {
+            held: vec![attempt],
+            ..hello_of_program("b2", 1)
+        };
+        let holder = FakeWorker::open_session(node, &bank, returned).await?;
+        holder.complete(attempt).await?;
+        cluster
+            .wait_for_state(&format!("{id}:1"), "FINISHED", EVENT_TIMEOUT)
+            .await?;
+        let _newcomer = FakeWorker::open_session(node, &bank, hello_of_program("b3", 4)).await?;
+
+        // Each sees only its own workers. The second holder of a name has a suffix.
+        for (namespace, expected) in [("bank", ["b2", "b3~"]), ("shop", ["b2~", "b3"])] {
+            let viewer = token_in(cluster, "viewer", namespace).await?;
+            let listed = cluster.cli_as(&viewer, &words("workers -o json")).await?.json()?;
+            let names = listed
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|worker| worker["name"].as_str());
+            let names = names
+                .filter(|name| name.starts_with('b'))
+                .flat_map(|name| name.split_inclusive('~').next());
+            ensure!(names.eq(expected), "{namespace}: {listed}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn output_is_not_read_from_a_worker_with_the_same_name() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (bank, shop) = (
+            token_in(cluster, "worker", "bank").await?,
+            token_in(cluster, "worker", "shop").await?,
+        );
+        let node = &cluster.nodes[0];
+        let run = format!("{}:1", cluster.enqueue(&words("--namespace bank --queue q")).await?);
+        let mut worker = FakeWorker::open_session(node, &bank, hello_of_program("b3", 1)).await?;
+        let attempt = worker.wait_for_attempt().await?;
+        worker.complete(attempt).await?;
+        worker.wait_for_recorded_attempts().await?;
+        worker.leave().await?;
+
+        // It even has the same journal id.
+        let mut thief = FakeWorker::open_session(node, &shop, hello_of_program("b3", 1)).await?;
+        cluster.cli_ok(&["logs", &run]).await?;
+        // A request for output would have come before this run.
+        cluster.enqueue(&words("--namespace shop --queue q")).await?;
+        let is_work = |message: &pb::ToWorker| !message.runs.is_empty() || !message.output_requests.is_empty();
+        let first = thief.wait_for_message("work", is_work).await?;
+        ensure!(first.output_requests.is_empty(), "{:?}", first.output_requests);
+        Ok(())
+    });
+}
+
+#[test]
+fn app_cannot_run_built_in_actions_and_so_gets_no_secrets() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let app = token_in(cluster, "app", "shop").await?;
+        let set = words("secret set -n shop api --hosts api.example.org");
+        cluster
+            .cli_with_input(&set, Some(b"canary-value"))
+            .await?
+            .expect_success()?;
+        let task = "enqueue -n shop --http https://api.example.org/ --secret-header Key={api} --require impostor=mine";
+        cluster.cli_as(&app, &words(task)).await?.expect_success()?;
+        for queues in [&[][..], &["q", "@any"], &["@container"]] {
+            let hello = pb::Hello {
+                queues: queues.iter().map(|queue| (*queue).to_owned()).collect(),
+                ..hello("mine", 1, 1, &[1])
+            };
+            let mut worker = FakeWorker::connect(&cluster.nodes[0], &app, hello).await?;
+            let is_end = |message: &pb::ToWorker| message.refused.is_some() || !message.runs.is_empty();
+            let message = worker.wait_for_message("a refusal", is_end).await?;
+            ensure!(
+                message.runs.iter().all(|run| run.secrets.is_empty()),
+                "{queues:?} got the secret"
+            );
+            ensure!(
+                message
+                    .refused
+                    .is_some_and(|refused| refused.reason.contains("only named queues"))
+            );
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn labels_of_a_worker_that_may_not_submit_do_not_hold_back_an_application() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let images = token(cluster, "worker", |request| request.queues = allow_list(&["q"])).await?;
+        let claim = pb::Hello {
+            labels: [("app", "bank"), ("app-version", "old")]
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
+            ..hello_of_program("images", 1)
+        };
+        let _worker = FakeWorker::open_session(&cluster.nodes[0], &images, claim).await?;
+        let tasks = json!([{"name": "bank.close", "schedule": {"cron": "@yearly"}, "action": {"queue": "bank"}}]);
+        let target = ("PUT", "/v1/apps/bank/tasks?version=new");
+        let reply = call(cluster, cluster.keys.admin(), target, &tasks).await?.json()?;
+        ensure!(reply["created"] == json!(["bank.close"]), "{reply}");
+        Ok(())
+    });
+}
+
+#[test]
+fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (app, node) = (token_in(cluster, "app", "shop").await?, &cluster.nodes[0]);
+        let set = words("secret set -n shop api --hosts localhost");
+        cluster
+            .cli_with_input(&set, Some(b"canary-value"))
+            .await?
+            .expect_success()?;
+        cluster
+            .cli_as(&app, &words("enqueue -n shop --name j --queue q"))
+            .await?
+            .expect_success()?;
+        let mut worker = FakeWorker::open_session(node, &app, hello_of_program("mine", 1)).await?;
+        worker.wait_for_attempt().await?;
+        let request = "--http http://localhost:1/ --secret-header Key={api}";
+        cluster
+            .cli_as(&app, &words(&format!("update -n shop j {request}")))
+            .await?
+            .expect_success()?;
+
+        // The leader sends an attempt again that the worker does not list.
+        let mut worker = FakeWorker::open_session(node, &app, hello_of_program("mine", 1)).await?;
+        let is_end = |message: &pb::ToWorker| !message.runs.is_empty() || !message.recorded.is_empty();
+        let message = worker.wait_for_message("the attempt or its end", is_end).await?;
+        ensure!(
+            message.runs.is_empty(),
+            "it got {} secrets",
+            message.runs[0].secrets.len()
+        );
+
+        let line = format!("enqueue -n shop --wait {request} --header Host:other.example");
+        let said = cluster.cli_as(&app, &words(&line)).await?;
+        ensure!(said.to_string().contains("without a header Host"), "{said}");
+        Ok(())
+    });
+}

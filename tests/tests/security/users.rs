@@ -1,0 +1,135 @@
+//! A task gets no user, group or file that its namespace and its worker have not given it.
+
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, check_no_tasks, is_root, token_in, words};
+use anyhow::{Result, ensure};
+use sched_tests::cli::REFUSED;
+use sched_tests::{Cluster, Plan, Worker, scenario};
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+
+/// Starts a worker with the label `own`, which runs as root.
+fn start_worker(cluster: &mut Cluster, users: &str) -> Result<Worker> {
+    let mut worker = Worker::new(cluster, "own", &["--labels", "own=1", "--allow-users", users]);
+    worker.start(cluster).map(|()| worker)
+}
+
+/// Runs a task on that worker, and returns the reason and the output of its run.
+async fn run(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
+    let id = cluster.enqueue(&[&["--require", "own=1"], arguments].concat()).await?;
+    cluster.cli(&["wait", &id.to_string()]).await?;
+    let run = cluster.json(&["get", &format!("{id}:1")]).await?;
+    Ok(format!(
+        "{} {}",
+        run["reason"],
+        cluster.cli_ok(&["logs", &id.to_string()]).await?
+    ))
+}
+
+#[test]
+fn users_of_the_default_namespace_are_not_inherited() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (app, line) = (
+            token_in(cluster, "app", "shop").await?,
+            words("enqueue -n shop --user daemon -- true"),
+        );
+        for rules in [
+            "default --users any",
+            "default --users root,daemon",
+            "shop --tasks-max 5",
+        ] {
+            cluster.cli_ok(&words(&format!("namespace set {rules}"))).await?;
+            cluster
+                .cli_as(&app, &line)
+                .await?
+                .expect_failure(REFUSED, &["does not allow the user"])?;
+        }
+        let said = cluster.cli(&words("namespace set shop --users daemon,www")).await?;
+        ensure!(
+            said.stderr.contains("\"default\" also allows the users daemon;"),
+            "{said}"
+        );
+        check_no_tasks(cluster).await
+    });
+}
+
+#[test]
+fn number_without_an_account_gets_no_group() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        if !is_root() {
+            return Ok(());
+        }
+        cluster.cli_ok(&words("namespace set default --users any")).await?;
+        // On Debian, 27 is the group `sudo`, 1 the account `daemon`, and 47110 nothing.
+        for (allowed, user, expected) in [
+            ("any", "27", "rights of the group 27"),
+            ("any", "47110", "must be named"),
+            ("any", "1", "uid=1(daemon)"),
+            ("27,47110", "27", "rights of the group 27"),
+            ("27,47110", "47110", "uid=47110 gid=47110"),
+        ] {
+            let mut worker = start_worker(cluster, allowed)?;
+            let said = run(cluster, &["--user", user, "--", "id"]).await?;
+            ensure!(said.contains(expected), "{user} with {allowed}: {said}");
+            worker.signal(rustix::process::Signal::TERM)?;
+            worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn reason_of_a_run_says_nothing_about_files_that_its_user_cannot_see() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        if !is_root() {
+            return Ok(());
+        }
+        let _worker = start_worker(cluster, "any")?;
+        let (closed, open) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700))?;
+        fs::set_permissions(open.path(), fs::Permissions::from_mode(0o777))?;
+        let (closed, script) = (closed.path().display(), open.path().join("script"));
+        fs::create_dir(format!("{closed}/folder"))?;
+        fs::write(format!("{closed}/file"), "#!/private-line\r\n")?;
+
+        for flags in ["-- PATH", "--dir PATH -- true"] {
+            let mut reasons = Vec::new();
+            for name in ["folder", "file", "absent"] {
+                let path = format!("{closed}/{name}");
+                reasons.push(
+                    run(cluster, &words(&flags.replace("PATH", &path)))
+                        .await?
+                        .replace(&path, "PATH"),
+                );
+            }
+            ensure!(reasons.iter().all(|reason| *reason == reasons[0]), "{reasons:#?}");
+        }
+        fs::write(&script, format!("#!/bin/sh\nln -sf {closed}/file $0; exit 2\n"))?;
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+        let said = run(cluster, &["--", &script.to_string_lossy()]).await?;
+        ensure!(script.is_symlink() && !said.contains("private-line"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn many_namespaces_do_not_use_up_the_users_of_a_worker() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        if !is_root() {
+            return Ok(());
+        }
+        let _worker = start_worker(cluster, "any")?;
+        let said = run(cluster, &words("--namespace first -- pwd")).await?;
+        let first = std::path::Path::new(said.split_whitespace().last().unwrap_or_default());
+        // What one command in each of 478 namespaces leaves behind.
+        let used = 60_706..=61_183;
+        for id in used.clone() {
+            let folder = first.with_file_name(format!("n{id}"));
+            fs::create_dir(&folder)?;
+            chown(folder, Some(id), Some(id))?;
+        }
+        let said = run(cluster, &words("--namespace bank -- id -u")).await?;
+        let id = said.split_whitespace().last().and_then(|id| id.parse::<u32>().ok());
+        ensure!(id.is_some_and(|id| id > *used.end()), "{said}");
+        Ok(())
+    });
+}
