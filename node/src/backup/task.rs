@@ -14,6 +14,7 @@ use crate::state;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use sched_client::worker::stop::{StopSignal, StopUrgency};
+use sched_core::session::NODE_QUEUE;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::Job;
 use sched_proto::v1::{BackupEnd, BackupRequest};
@@ -55,6 +56,10 @@ impl Executor for ClusterTaskExecutor {
             let (Some(shared), Action::Worker(work)) = (self.0.upgrade(), &job.action) else {
                 return Outcome::failure("the node is stopping");
             };
+            // Only admins can submit to this queue, and a backup has the cluster key.
+            if work.queue != NODE_QUEUE {
+                return Outcome::failure(format!("a node serves only the queue {NODE_QUEUE}"));
+            }
             let order = match serde_json::from_slice::<BackupPayload>(&work.payload) {
                 Ok(order) => order,
                 Err(error) => {

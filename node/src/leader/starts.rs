@@ -14,7 +14,6 @@ use sched_core::codec::Kind as Record;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::{RunResult, Verdict};
-use sched_core::session::ACTION_KIND_QUEUE_PREFIX;
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::{DeliveryGuarantee, TaskSpec, with_param_defaults};
 use sched_core::{Rejection, StorageFault};
@@ -60,18 +59,15 @@ impl AssignedAttempt {
                 "running run {id} has no attempt {token}"
             )));
         };
-        // The action is the task's newest one. The worker of a named queue must not get a built-in one, with its secrets.
-        let is_named = |queue: &Option<String>| {
-            queue
-                .as_ref()
-                .is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX))
-        };
-        if is_named(&run.queue) && !is_named(&task.spec.action.queue) {
-            self.fail_without_start(
-                shared,
-                term,
-                "its task no longer has a queue; run the task again".to_owned(),
-            );
+        // The action is the task's newest one, and this worker was chosen for another queue. It must get neither its secrets nor its payload.
+        if run.queue != task.spec.action.queue {
+            let reason = "its task has got another queue or kind of action".to_owned();
+            // A snoozed run moves to the new queue. A child stays with its worker.
+            let verdict = match run.parent() {
+                None => Verdict::Snooze { delay_ms: 1, reason },
+                Some(_) => Verdict::Failure { reason },
+            };
+            self.end_without_start(shared, term, verdict);
             return Ok(None);
         }
         let rules = NamespaceRules::read(view, &run.namespace)?;
@@ -79,7 +75,7 @@ impl AssignedAttempt {
             match check_rules_and_load_secrets(shared, view, (&run.namespace, &rules), &task.spec.action.bytes)? {
                 Ok(secrets) => secrets,
                 Err(reason) => {
-                    self.fail_without_start(shared, term, reason);
+                    self.end_without_start(shared, term, Verdict::Failure { reason });
                     return Ok(None);
                 }
             };
@@ -102,7 +98,8 @@ impl AssignedAttempt {
         let (action, params) = match fill_in_params(&mut task.spec, &whole.params) {
             Ok(filled) => filled,
             Err(refusal) => {
-                self.fail_without_start(shared, term, refusal.to_string());
+                let reason = refusal.to_string();
+                self.end_without_start(shared, term, Verdict::Failure { reason });
                 return Ok(None);
             }
         };
@@ -133,12 +130,12 @@ impl AssignedAttempt {
     }
 
     /// Reports the end of an attempt that must not start. If its worker is not connected, this is repeated when it is back.
-    fn fail_without_start(self, shared: &SharedNodeState, term: &LeaderTerm, reason: String) {
+    fn end_without_start(self, shared: &SharedNodeState, term: &LeaderTerm, verdict: Verdict) {
         let Self { run, token, session } = self;
         let Some(link) = term.registry.session_link(session) else {
             return;
         };
-        tracing::warn!(%run, attempt = %token, reason, "attempt not started");
+        tracing::warn!(%run, attempt = %token, ?verdict, "attempt not started");
         let now = shared.clock.now();
         let command = Command::Complete {
             run,
@@ -146,7 +143,7 @@ impl AssignedAttempt {
             session,
             position: None,
             result: Box::new(RunResult {
-                verdict: Verdict::Failure { reason },
+                verdict,
                 exit_code: None,
                 started_at: now,
                 ended_at: now,

@@ -195,3 +195,40 @@ fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
         Ok(())
     });
 }
+
+/// A node's worker would take such an action for the order to make a backup.
+#[test]
+fn worker_gets_no_action_of_a_queue_that_it_does_not_serve() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (token, node) = (token_in(cluster, "worker", "shop").await?, &cluster.nodes[0]);
+        for (journal, first, queues) in [(1, "--sample ok", vec![]), (2, "--queue a", vec!["a".to_owned()])] {
+            let name = format!("w{journal}");
+            let hello = pb::Hello {
+                queues,
+                ..hello_of_program(&name, journal)
+            };
+            let mut worker = FakeWorker::open_session(node, &token, hello.clone()).await?;
+            let id = cluster
+                .enqueue(&words(&format!("-n shop --require impostor={name} {first}")))
+                .await?;
+            worker.wait_for_attempt().await?;
+            cluster.cli_ok(&words(&format!("update {id} --queue b"))).await?;
+
+            let mut worker = FakeWorker::open_session(node, &token, hello).await?;
+            let is_end = |message: &pb::ToWorker| !message.runs.is_empty() || !message.recorded.is_empty();
+            ensure!(
+                worker
+                    .wait_for_message("the attempt or its end", is_end)
+                    .await?
+                    .runs
+                    .is_empty(),
+                "{first}"
+            );
+            // The run is not lost: it waits for a worker of its new queue.
+            cluster
+                .wait_for_state(&format!("{id}:1"), "PENDING", EVENT_TIMEOUT)
+                .await?;
+        }
+        Ok(())
+    });
+}
