@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 /// Largest size of all files together, in bytes.
 const TOTAL_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Largest file that a user has written, in bytes. It keeps one user from using up the limit of all files.
+/// Largest crontab of this machine, and largest size of the files of one other user, in bytes. It keeps one user from using up the limit of all files.
 const USER_FILE_BYTES_MAX: u64 = 1024 * 1024;
 const UNUSABLE: &str = "is too large, or has a zero byte";
 /// Maximum number of files in an import.
@@ -32,16 +32,19 @@ pub(crate) fn read(
 ) -> Result<Vec<File>, CliError> {
     let (mut files, mut left) = (Vec::new(), TOTAL_FILE_BYTES_MAX);
     let has_users = matches!(system, SourceSystem::Crontab | SourceSystem::Systemd);
+    // Bytes that the files of each other user may still have.
+    let mut shares = std::collections::BTreeMap::new();
     for path in find(system, paths)? {
-        if let Some(own) = path_on_this_machine(&path).filter(|_| system == SourceSystem::Crontab) {
-            files.push(read_crontab_of_machine(&own, dialect, &mut left)?);
-        } else if let Some(author) = find_author(&path).filter(|_| has_users) {
-            match read_file_of_author(system, (&path, author), is_owner_stated, &mut left) {
+        if let Some(author) = find_author(&path).filter(|_| has_users) {
+            let share = shares.entry(author).or_insert(USER_FILE_BYTES_MAX);
+            match read_file_of_author(system, (&path, author), is_owner_stated, share) {
                 Ok(file) => files.push(file),
                 Err(why) => output::print_message(&output::escape_controls(&format!(
                     "schedcli: warning: not imported: {why}"
                 ))),
             }
+        } else if let Some(own) = path_on_this_machine(&path).filter(|_| system == SourceSystem::Crontab) {
+            files.push(read_crontab_of_machine(&own, dialect, &mut left)?);
         } else {
             files.push(read_file(system, &path, &mut left)?);
         }

@@ -38,7 +38,9 @@ pub enum Origin {
 
 /// Skips the timers that are taken over. They stay enabled, and a second task would double their starts.
 pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
-    let drop_ins = files.iter().filter(|file| file.name() == TAKE_OVER_DROP_IN);
+    let drop_ins = files
+        .iter()
+        .filter(|file| file.name() == TAKE_OVER_DROP_IN && file.owner.is_none());
     let units: Vec<&str> = drop_ins.filter_map(|file| file.folder().strip_suffix(".d")).collect();
     for job in jobs {
         if matches!(&job.origin, Some(Origin::Timer { unit, .. }) if units.contains(&unit.as_str())) {

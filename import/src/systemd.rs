@@ -33,9 +33,14 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Vec<Job> {
     let mut jobs = Vec::new();
     for units in Units::by_manager(files) {
         for (name, path) in units.timers() {
+            let stem = name.trim_end_matches(".timer");
             let mut draft = JobDraft {
                 source: path.to_owned(),
-                name: name.trim_end_matches(".timer").to_owned(),
+                // Users name their units, and must not replace the task of another.
+                name: match units.manager {
+                    Manager::User(Some(user)) => format!("{stem}@{user}"),
+                    _ => stem.to_owned(),
+                },
                 ..JobDraft::default()
             };
             jobs.push(match convert_timer(name, &units, &mut draft, context) {
@@ -69,7 +74,7 @@ fn convert_timer(
     convert_timer_policies(&timer, !calendars.is_empty(), draft);
     let service = match timer.last_value("Timer", "Unit") {
         Some(service) => Specifiers::new(name, manager).expand(service)?,
-        None => format!("{}.service", draft.name),
+        None => format!("{}.service", name.trim_end_matches(".timer")),
     };
     if !service.ends_with(".service") {
         return Err(format!("starts {service}, which is not a service"));

@@ -2,7 +2,7 @@
 
 use super::next::format_occurrences;
 use super::tokens::shell_quote;
-use super::{CommandContext, apply, find_zone, parse_instant_flag};
+use super::{CommandContext, apply, document_context, find_zone, parse_instant_flag};
 use crate::args::{
     Format, GlobalOptions, Import, KubernetesJobRunMode, NextOccurrencesArgs, PruneSelector, SourceSystem,
 };
@@ -174,6 +174,13 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         SourceSystem::Quartz => sched_import::import_quartz(&files, &context).map_err(CliError::Usage)?,
     };
     sched_import::skip_taken_over_timers(&mut jobs, &files);
+    // Tasks travel as documents. One that cannot be read back must not stop the others.
+    for job in &mut jobs {
+        let read = |task| Document::from_spec(task).to_task(&document_context(&zones, Path::new("/"), &job.namespace));
+        if let Some(Err(problem)) = job.task.as_ref().map(read) {
+            job.skip(format!("its task would be refused: {problem}"));
+        }
+    }
     if jobs.is_empty() && !args.take_over {
         let what = format!("no job of {} in {} files", system_name(args.system), files.len());
         return Err(CliError::Usage(what));

@@ -106,7 +106,7 @@ fn bytes_in_one_crontab_stop_neither_take_over_nor_undo() {
         cluster
             .cli_ok(&["namespace", "set", "default", "--users", user])
             .await?;
-        let lines = &b"@yearly true  \n@monthly true\nA={param:X}\n@yearly false\n"[..];
+        let lines = &b"@yearly true  \n@monthly true\nA={param:X}\n@yearly false\nA=(hidden)\n@yearly id\n"[..];
         let crontab = write(cluster, &format!("var/spool/cron/{user}"), 0o600, lines)?;
         let mode = fs::metadata(&crontab)?.mode();
         write(cluster, "var/spool/cron/nobody", 0o600, b"# \0\n@yearly true\n")?;
@@ -157,12 +157,15 @@ fn files_below_a_folder_of_a_user_choose_no_other_user_and_show_no_other_file() 
         let ann = cluster.file("machine/home/ann");
         symlink(private, ann.join("x/a.service.d/link.conf"))?;
         symlink(ann.join("cron.d"), ann.join("crontab.txt"))?;
+        let spool = write(cluster, "var/spool/cron/crontabs/root", 0o600, b"@yearly echo canary\n")?;
+        symlink(spool.parent().context("a folder")?, ann.join("cron"))?;
         lchown(&ann, Some(NOBODY), None)?;
 
         for (arguments, user) in [
-            ("systemd HOME", "as bob"),
+            ("systemd HOME", "b@bob"),
             ("systemd HOME/ann/x --user ann", "as ann"),
             ("crontab HOME/ann/crontab.txt --from debian", ""),
+            ("crontab HOME/ann/cron --from debian --user ann", ""),
         ] {
             let arguments = arguments.replace("HOME", &cluster.file("machine/home").to_string_lossy());
             let said = run_on_machine(cluster, &format!("import {arguments} --tz UTC")).await?;
