@@ -45,7 +45,8 @@ pub(super) struct Report {
     pub(super) item: CommandWithOrigin,
 }
 
-type ReportId = (ReportKind, RunId, AttemptToken);
+/// With the session, so that a report about the attempt of another worker cannot stand in for its own.
+type ReportId = (ReportKind, SessionId, RunId, AttemptToken);
 
 /// Queue of reports from all connections.
 pub(super) struct Queue {
@@ -73,7 +74,7 @@ impl Queue {
 
     /// Queues a report without blocking, because a heartbeat may follow it.
     pub(super) fn push(&self, report: Report) {
-        let id = (report.kind, report.run, report.token);
+        let id = (report.kind, report.session, report.run, report.token);
         if self.lock_unanswered_reports().insert(id) && self.tx.try_send(report).is_err() {
             self.lock_unanswered_reports().remove(&id);
         }
@@ -116,7 +117,7 @@ fn is_retryable(e: &ProposeError) -> bool {
 fn mark_answered(term: &LeaderTerm, report: &Report) {
     term.reports
         .lock_unanswered_reports()
-        .remove(&(report.kind, report.run, report.token));
+        .remove(&(report.kind, report.session, report.run, report.token));
 }
 
 fn answer_report(
