@@ -26,8 +26,10 @@ use futures::future::BoxFuture;
 use log::ContainerLogCopier;
 pub(super) use log::write_parts;
 use sched_core::task::DeliveryGuarantee;
+use sched_core::text::hex;
 use sched_proto::action::{Action, ContainerAction, PullPolicy, Volume};
 use sched_supervisor::SupervisorCommand;
+use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
 use std::future::pending;
 use std::io::{self, ErrorKind};
@@ -504,7 +506,13 @@ fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Resu
         config: Some(HashMap::from(log_options)),
     };
     let host_config = HostConfig {
-        binds: Some(action.volumes.iter().map(format_bind_mount).collect::<Result<_, _>>()?),
+        binds: Some(
+            action
+                .volumes
+                .iter()
+                .map(|volume| format_bind_mount(volume, &job.namespace))
+                .collect::<Result<_, _>>()?,
+        ),
         memory: limits.memory_bytes.and_then(|bytes| i64::try_from(bytes).ok()),
         nano_cpus: limits.millicpus.map(|thousandths| i64::from(thousandths) * 1_000_000),
         network_mode: action.network.clone(),
@@ -543,13 +551,18 @@ fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &P
     }
 }
 
-/// Writes a volume as the engines read it. They would create a missing folder.
-fn format_bind_mount(volume: &Volume) -> Result<String, String> {
+/// Writes a volume as the engines read it. They would create a missing folder. A named volume belongs to its namespace: the
+/// engine also has those of other namespaces and programs.
+fn format_bind_mount(volume: &Volume, namespace: &str) -> Result<String, String> {
     if volume.is_path() && !Path::new(&volume.source).exists() {
         return Err(format!("{} does not exist on this worker", volume.source));
     }
     let mode = if volume.read_only { ":ro" } else { "" };
-    Ok(format!("{}:{}{mode}", volume.source, volume.target))
+    let suffix = match volume.is_path() {
+        true => String::new(),
+        false => format!(".sched-{}", hex(&Sha256::digest(namespace)[..8])),
+    };
+    Ok(format!("{}{suffix}:{}{mode}", volume.source, volume.target))
 }
 
 fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, String> {

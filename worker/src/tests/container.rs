@@ -60,6 +60,25 @@ fn container_gets_its_result_file_and_reads_its_inputs() {
 }
 
 #[test]
+fn named_volume_belongs_to_its_namespace() {
+    let volumes = vec![Volume {
+        source: "key".to_owned(),
+        target: "/x".to_owned(),
+        read_only: false,
+    }];
+    let action = ContainerAction { volumes, ..action() };
+    let mut job = job(1, Action::Container(action.clone()));
+    for (namespace, expected) in [
+        ("default", "key.sched-37a8eec1ce19687d:/x"),
+        ("shop", "key.sched-8d9001d32c6a703d:/x"),
+    ] {
+        job.namespace = namespace.to_owned();
+        let body = build_create_body(&job, &action, "c").unwrap();
+        assert_eq!(body.host_config.unwrap().binds.unwrap(), [expected]);
+    }
+}
+
+#[test]
 fn missing_volume_path_or_secret_is_named_in_error() {
     let dir = tempfile::tempdir().unwrap();
     let with = |source: String| ContainerAction {
