@@ -1,9 +1,14 @@
 //! Commands have no access to the node that starts them, nor to commands of other namespaces.
 
-use crate::{SCENARIO_TIMEOUT, is_root};
-use anyhow::{Result, ensure};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, is_root};
+use anyhow::{Context, Result, ensure};
 use sched_tests::{Cluster, Plan, Site, ports, scenario};
 use sched_trust::paths;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Stdio;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::Command;
 
 /// Tries a command without showing its output.
 const TRY_SHELL_FUNCTION: &str =
@@ -96,4 +101,41 @@ async fn run(cluster: &Cluster, namespace: &str, script: &str) -> Result<String>
     let id = cluster.enqueue(&line).await?.to_string();
     cluster.cli_ok(&["wait", &id]).await?;
     cluster.cli_ok(&["logs", &id]).await
+}
+
+#[test]
+fn commands_that_do_not_start_block_no_other_namespace() {
+    /// Holds a lease on a file, so that the kernel lets each start of it wait for 45 s.
+    const HOLD: &str = "import fcntl, signal, sys; signal.signal(signal.SIGIO, signal.SIG_IGN); file = open(sys.argv[1]); \
+                        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK); print(flush=True); sys.stdin.read()";
+    scenario(
+        Plan::nodes(1).with_arg("--slots=1000"),
+        SCENARIO_TIMEOUT,
+        async |cluster| {
+            let script = tempfile::NamedTempFile::new()?.into_temp_path();
+            std::fs::set_permissions(&script, Permissions::from_mode(0o755))?;
+            let mut holder = Command::new("python3")
+                .args(["-c", HOLD])
+                .arg(&script)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .kill_on_drop(true)
+                .spawn()?;
+            holder.stdout.take().context("its output")?.read_u8().await?;
+            // As many as a worker starts at once.
+            for _ in 0..2 * std::thread::available_parallelism()?.get() {
+                let id = cluster
+                    .enqueue(&["--namespace", "shop", "--", &script.to_string_lossy()])
+                    .await?;
+                cluster
+                    .wait_for_state(&format!("{id}:1"), "RUNNING", EVENT_TIMEOUT)
+                    .await?;
+            }
+            let id = cluster.enqueue(&["--namespace", "bank", "--", "true"]).await?;
+            cluster
+                .wait_for_state(&format!("{id}:1"), "FINISHED", EVENT_TIMEOUT)
+                .await?;
+            Ok(holder.kill().await?)
+        },
+    );
 }

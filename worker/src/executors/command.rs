@@ -36,7 +36,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::Command;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// `EX_TEMPFAIL`: the process or container asks to be run again later.
 const SNOOZE_CODE: i32 = 75;
@@ -48,6 +48,8 @@ const NOT_EXECUTED_EXIT_CODES: [i32; 3] = [2, 126, 127];
 const SHELL: &str = "/bin/sh";
 /// After the end of a process without a supervisor, others that hold its output have this long to write their last words.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Longest time for which a start keeps others waiting. Its user can delay it for any time, for example with a lease on the program's file.
+const START_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Requests for a process that may be lost, before its run is postponed.
 const START_REQUESTS_MAX: u32 = 3;
 /// As much as a pipe holds.
@@ -440,10 +442,12 @@ async fn monitor_process(
 ) -> ProcessOutcome {
     let (mut told, mut is_open) = (StopUrgency::None, true);
     let mut pump = pin!(copy_output(pipe, output));
+    let mut permit_timeout = pin!(sleep(START_PERMIT_TIMEOUT).fuse());
     loop {
         tokio::select! {
             biased;
             () = process.wait_for_exit() => break,
+            () = &mut permit_timeout => process.release_start_permit(),
             next = supervision.next_action(stop, &mut told) => match next {
                 NextAction::Order(order) => process.give_order(order),
                 NextAction::Detach if process.detach().await => return ProcessEnd::Detached.into(),

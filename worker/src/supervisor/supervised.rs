@@ -155,6 +155,11 @@ impl SupervisedProcess {
         }
     }
 
+    /// Lets the next command start, although this one has not.
+    pub(crate) fn release_start_permit(&mut self) {
+        self.leave = None;
+    }
+
     /// Sends a line, once the process has started: before that, its supervisor reads none.
     fn send(&mut self, what: &str) {
         // The order would reach the supervisor's next run.
