@@ -40,10 +40,14 @@ fn run_job_command(jobs: &[Job]) -> Option<String> {
 }
 
 fn run_service_command(lines: &str) -> Option<String> {
+    run_service_command_in(".", lines)
+}
+
+fn run_service_command_in(folder: &str, lines: &str) -> Option<String> {
     let service = format!("[Service]\nType=oneshot\nEnvironment=ONE=1 \"TWO='a b' c\"\n{lines}\n");
     let files = [
-        file("a.timer", "[Timer]\nOnCalendar=daily\n"),
-        file("a.service", &service),
+        file(&format!("{folder}/a.timer"), "[Timer]\nOnCalendar=daily\n"),
+        file(&format!("{folder}/a.service"), &service),
     ];
     run_job_command(&import(|context| import_systemd(&files, context)))
 }
@@ -107,7 +111,7 @@ fn home_of_a_user_is_filled_in_when_the_command_starts() {
     let lines =
         "Environment=A=%h/a\nWorkingDirectory=%h/bin\nExecStart=%h/bin/printf [%%s] %h/'b c' ${A}\nExecStart=pwd";
     assert_eq!(
-        run_service_command(lines).as_deref(),
+        run_service_command_in("/home/ann/.config/systemd/user", lines).as_deref(),
         Some("[/usr/b c][/usr/a]/usr/bin\n")
     );
 }

@@ -21,5 +21,6 @@ await test('sign-on-django', async open => {
   await page.click('[type=submit]');
   await page.waitForURL(url => url.protocol === 'https:');
   assert.match(page.url(), /ui\/tasks/, await page.textContent('main'));
-  assert.deepEqual((await json('token', 'list')).map(token => [token.name, token.role]), [['company:ann', 'operator']]);
+  // Without a verified address, the name is the subject.
+  assert.deepEqual((await json('token', 'list')).map(token => [token.name, token.role]), [['company:1', 'operator']]);
 }).finally(() => provider.stdin.end());

@@ -184,6 +184,10 @@ fn refusal_is_shown_with_its_explanation_and_a_new_address_gets_the_open_problem
                 list[0]["problem"].is_string()
             })
             .await?;
+        let status = cluster.json(&["status"]).await?.to_string();
+        ensure!(status.contains("channel_is_archived at ***"), "{status}");
+        // Those who see only the task get the status code.
+        let answer = "answered 410 Gone";
         crate::wait_for_explanation(cluster, "backup", answer).await?;
         let page = cluster.nodes[0].http(("GET", "/ui/tasks/backup"), &[], "").await?.body;
         ensure!(page.contains(answer), "{page}");

@@ -469,7 +469,7 @@ async fn process_runs_as_requested_user() {
 }
 
 #[tokio::test]
-async fn command_runs_as_user_without_home_or_passwd_entry() {
+async fn command_runs_as_user_without_home() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
@@ -477,7 +477,8 @@ async fn command_runs_as_user_without_home_or_passwd_entry() {
         // Its home does not exist.
         ("nobody", "65534 65534 nobody /\n"),
         ("65534", "65534 65534 nobody /\n"),
-        ("4711", "4711 4711 4711 /\n"),
+        // `any` includes no number without an account. The attacks on users have a worker that names one.
+        ("4711", ""),
     ] {
         let job = shell_job_with("echo $(id -u) $(id -G) $USER $(pwd)", |action| {
             action.user = Some(name.to_owned());
