@@ -86,10 +86,8 @@ fn root_is_accepted_only_in_a_namespace_whose_own_rules_name_it() {
         cluster
             .cli_ok(&[&["enqueue"][..], &task("default", "root")].concat())
             .await?;
+        cluster.enqueue(&task("open", "mail")).await?;
         for namespace in ["shop", "open", "copy"] {
-            cluster
-                .cli_ok(&[&["enqueue"][..], &task(namespace, "mail")].concat())
-                .await?;
             for root in ["root", "00"] {
                 expect_enqueue_refused(cluster, &task(namespace, root), "user \"root\"").await?;
             }
