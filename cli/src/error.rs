@@ -28,8 +28,8 @@ pub(crate) enum CliError {
     AlreadyReported(u8),
     /// The data could not be written.
     Output(io::Error),
-    /// A file could not be written.
-    File(String),
+    /// A check, or a step on this machine, has failed.
+    Failed(String),
 }
 
 impl CliError {
@@ -48,7 +48,7 @@ impl CliError {
             CliError::AlreadyReported(code) => *code,
             // The reader has seen enough: `schedcli list | head`.
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
-            CliError::Output(_) | CliError::File(_) => REFUSED,
+            CliError::Output(_) | CliError::Failed(_) => REFUSED,
         }
     }
 
@@ -74,7 +74,7 @@ fn client_exit_code(error: &ClientError) -> u8 {
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CliError::Usage(problem) | CliError::File(problem) => f.write_str(problem),
+            CliError::Usage(problem) | CliError::Failed(problem) => f.write_str(problem),
             CliError::Client(error) => error.fmt(f),
             CliError::About(what, error) => write!(f, "{what}: {error}"),
             CliError::Advised(error, advice) => write!(f, "{error}\n{advice}"),

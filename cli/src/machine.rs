@@ -96,7 +96,7 @@ pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
 /// Returns a conversion that adds the path to an error.
 pub(crate) fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
     let path = path.display().to_string();
-    move |error| CliError::File(format!("{path}: {error}"))
+    move |error| CliError::Failed(format!("{path}: {error}"))
 }
 
 /// Writes a hidden file beside `path`, with the owner and mode of `path` if that exists.
@@ -135,7 +135,7 @@ fn read_crontab(path: &str) -> Result<Vec<u8>, CliError> {
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
-    let failed = |why: &str| CliError::File(format!("systemctl {}: {}", arguments.join(" "), why.trim()));
+    let failed = |why: &str| CliError::Failed(format!("systemctl {}: {}", arguments.join(" "), why.trim()));
     let output = Command::new("systemctl").args(arguments).env("TZ", "UTC").output();
     let output = output.map_err(|error| failed(&error.to_string()))?;
     if !output.status.success() {
@@ -186,7 +186,7 @@ pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
         }
         write_draft(&fs::canonicalize(&path).unwrap_or_else(|_| path.clone()), &[], 0o600).map(drop)
     };
-    check().map_err(|error| CliError::File(format!("{}: {error}; run this as root", path.display())))
+    check().map_err(|error| CliError::Failed(format!("{}: {error}; run this as root", path.display())))
 }
 
 /// Waits until cron is between two minutes. Timers can be switched at any time.
@@ -226,7 +226,7 @@ pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
             let mut crontab = read_crontab(path)?;
             for number in numbers {
                 let marked = mark_line(&crontab, *number, command, &take_over_marker(task));
-                crontab = marked.ok_or_else(|| CliError::File(format!("{path}:{number}: has changed meanwhile")))?;
+                crontab = marked.ok_or_else(|| CliError::Failed(format!("{path}:{number}: has changed meanwhile")))?;
             }
             replace_file(Path::new(path), &crontab, 0o600)
         }

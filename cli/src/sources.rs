@@ -1,174 +1,304 @@
-//! Files of other schedulers: found below the given paths, within limits.
+//! Files of other schedulers: read from the given paths, within limits.
 //!
-//! Root reads crontabs and units that other users write. Such a file can run only as its author, and a bad one stops no other.
+//! Root reads crontabs and units that other users write. So folders are read as cron and systemd read them, and never searched: the path
+//! that says whose a file is comes from the operator. A bad file of a user becomes an invalid job, and the import continues.
 
-use crate::args::SourceSystem;
+use crate::args::{Import, SourceSystem};
 use crate::error::CliError;
-use crate::{machine, output};
+use crate::machine;
 use nix::unistd::{Uid, User};
 use sched_core::text::decode_text_with_bom;
-use sched_import::{CrontabPlace, Dialect, File};
-use std::io::Read;
-use std::os::unix::fs::MetadataExt as _;
+use sched_import::{CrontabPlace, Dialect, File, Manager, is_unit_link, is_unit_subfolder};
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Largest size of all files together, in bytes.
+/// Largest size of all files that are not those of users, in bytes.
 const TOTAL_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Largest crontab of this machine, and largest size of the files of one other user, in bytes. It keeps one user from using up the limit of all files.
+/// Largest size of the files of one user, and of a crontab of this machine, in bytes.
 const USER_FILE_BYTES_MAX: u64 = 1024 * 1024;
-const UNUSABLE: &str = "is too large, or has a zero byte";
-/// Maximum number of files in an import.
-const FILES_MAX: usize = 10_000;
-/// Maximum depth of folders.
+/// Size that a file of a user counts as at least. It limits their number.
+const USER_FILE_BYTES_MIN: u64 = 4096;
+/// Maximum number of entries below one given folder.
+const ENTRIES_MAX: usize = 10_000;
+/// Maximum depth of folders with manifests.
 const DEPTH_MAX: usize = 8;
 
-/// Reads files, all files of that system below folders, and standard input. `dialect` is the cron of this machine. `is_owner_stated` means
-/// that the operator says as whom the jobs run.
-pub(crate) fn read(
-    system: SourceSystem,
-    paths: &[PathBuf],
-    dialect: Dialect,
-    is_owner_stated: bool,
-) -> Result<Vec<File>, CliError> {
-    let (mut files, mut left) = (Vec::new(), TOTAL_FILE_BYTES_MAX);
-    let has_users = matches!(system, SourceSystem::Crontab | SourceSystem::Systemd);
-    // Bytes that the files of each other user may still have.
-    let mut shares = std::collections::BTreeMap::new();
-    for path in find(system, paths)? {
-        if let Some(author) = find_author(&path).filter(|_| has_users) {
-            let share = shares.entry(author).or_insert(USER_FILE_BYTES_MAX);
-            match read_file_of_author(system, (&path, author), is_owner_stated, share) {
-                Ok(file) => files.push(file),
-                Err(why) => output::print_message(&output::escape_controls(&format!(
-                    "schedcli: warning: not imported: {why}"
-                ))),
-            }
-        } else if let Some(own) = path_on_this_machine(&path).filter(|_| system == SourceSystem::Crontab) {
-            files.push(read_crontab_of_machine(&own, dialect, &mut left)?);
-        } else {
-            files.push(read_file(system, &path, &mut left)?);
-        }
+/// Reads the files of an import. `dialect` is the cron of this machine.
+pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
+    let mut reader = Reader {
+        args,
+        dialect,
+        left: TOTAL_FILE_BYTES_MAX,
+        shares: BTreeMap::new(),
+    };
+    if !reader.has_users() && (args.user.is_some() || args.is_of_system) {
+        let flag = if args.is_of_system { "--system" } else { "--user" };
+        return Err(CliError::Usage(format!(
+            "{flag}: means something only for crontabs and systemd"
+        )));
+    }
+    let mut files = Vec::new();
+    for path in machine::source_paths(args)? {
+        files.extend(reader.read_path(&path)?);
     }
     Ok(files)
 }
 
-fn read_crontab_of_machine(path: &Path, dialect: Dialect, left: &mut u64) -> Result<File, CliError> {
-    let failed = |error: std::io::Error| path_error(path, &error.to_string());
-    let (bytes, refusal) = match read_bounded_text(open_regular(path)?, left).map_err(failed)? {
-        Some(bytes) => {
-            let why = find_cron_refusal(path, dialect).map_err(failed)?;
-            (
-                bytes,
-                why.map(|why| format!("is in a file that the cron there ignores: {why}")),
-            )
-        }
-        None => (Vec::new(), Some(UNUSABLE.to_owned())),
-    };
-    Ok(File {
-        refusal,
-        ..decode_file(path, &bytes)
-    })
+struct Reader<'a> {
+    args: &'a Import,
+    dialect: Dialect,
+    /// Bytes that the files of the system may still have.
+    left: u64,
+    /// The same for each user.
+    shares: BTreeMap<String, u64>,
 }
 
-/// Reads a file that a user has written. Returns `None` if it is too large, or has a zero byte.
-fn read_bounded_text(file: std::fs::File, left: &mut u64) -> std::io::Result<Option<Vec<u8>>> {
+/// The user that has written a file.
+struct Owner {
+    name: String,
+    /// The user's id, if the file is below a folder that it owns on this machine. Otherwise the file is a copy.
+    author: Option<u32>,
+}
+
+impl Reader<'_> {
+    fn has_users(&self) -> bool {
+        matches!(self.args.system, SourceSystem::Crontab | SourceSystem::Systemd)
+    }
+
+    /// Reads a file, a folder or standard input.
+    fn read_path(&mut self, path: &Path) -> Result<Vec<File>, CliError> {
+        if path.as_os_str() == "-" {
+            let bytes = self.read_counted(io::stdin());
+            return Ok(vec![self.decode(path, &bytes.map_err(path_error(path))?)]);
+        }
+        if !path.is_dir() {
+            path.symlink_metadata().map_err(path_error(path))?;
+            return Ok(vec![self.read_file(&self.with_place(path))?]);
+        }
+        let (mut found, mut left) = (Vec::new(), ENTRIES_MAX);
+        let Err(error) = walk(self.args.system, path, 1, &mut found, &mut left) else {
+            return found
+                .iter()
+                .map(|path| self.read_file(&self.with_place(path)))
+                .collect();
+        };
+        let all = self.with_place(&path.join("*"));
+        match self.find_owner(&all)? {
+            Some(owner) if self.args.system == SourceSystem::Systemd => Ok(vec![File {
+                owner: Some(owner.name),
+                ..self.decode_or_refuse(&all, Err(error))
+            }]),
+            _ => Err(path_error(path)(error)),
+        }
+    }
+
+    /// Returns the absolute path of a file if only that says whose it is, as within `/etc/cron.d`.
+    fn with_place(&self, path: &Path) -> PathBuf {
+        let has_place = |path: &Path| match self.args.system {
+            SourceSystem::Crontab => CrontabPlace::of(&path.to_string_lossy()) != CrontabPlace::Unknown,
+            SourceSystem::Systemd => Manager::of(&path.to_string_lossy()).is_some(),
+            _ => true,
+        };
+        let absolute = std::path::absolute(path).ok();
+        let better = absolute.filter(|absolute| has_place(absolute) && !has_place(path));
+        better.unwrap_or_else(|| path.to_owned())
+    }
+
+    fn read_file(&mut self, path: &Path) -> Result<File, CliError> {
+        let system = self.args.system;
+        if system == SourceSystem::Crontab
+            && self.args.user.is_none()
+            && let Some(own) = path_on_this_machine(path)
+        {
+            return self.read_crontab_of_machine(&own).map_err(path_error(&own));
+        }
+        let is_empty =
+            system == SourceSystem::Systemd && (is_unit_link(&path.to_string_lossy()) || is_empty_unit(path));
+        let source = |open: &dyn Fn() -> io::Result<std::fs::File>| -> io::Result<Box<dyn Read>> {
+            Ok(if is_empty {
+                Box::new(io::empty())
+            } else {
+                Box::new(open()?)
+            })
+        };
+        let Some(Owner { name, author }) = self.find_owner(path)? else {
+            let bytes = source(&|| open_regular(path)).and_then(|file| self.read_counted(file));
+            return Ok(self.decode(path, &bytes.map_err(path_error(path))?));
+        };
+        let share = self.shares.entry(name.clone()).or_insert(USER_FILE_BYTES_MAX);
+        let bytes = source(&|| open_file_of_user(path, author)).and_then(|file| read_share(file, share));
+        Ok(File {
+            owner: Some(name),
+            ..self.decode_or_refuse(path, bytes)
+        })
+    }
+
+    /// Returns the user whose file a path is, or `None` for a file of the system.
+    fn find_owner(&self, path: &Path) -> Result<Option<Owner>, CliError> {
+        let (text, author) = (path.to_string_lossy(), find_author(path).filter(|_| self.has_users()));
+        let name = match (&self.args.user, author) {
+            (Some(user), _) => Some(user.clone()),
+            // In a copy from another machine, the same id can be that of another account.
+            (None, Some(author)) => Some(find_user_at_home(path, author).ok_or_else(|| {
+                CliError::Usage(format!(
+                    "{text}: the user with the id {author} can change it; --user says as whom it runs"
+                ))
+            })?),
+            (None, None) => match (self.args.system, CrontabPlace::of(&text), Manager::of(&text)) {
+                (SourceSystem::Crontab, CrontabPlace::Spool(user), _)
+                | (SourceSystem::Systemd, _, Some(Manager::User(Some(user)))) => Some(user.to_owned()),
+                _ => None,
+            },
+        };
+        if let Some(name) = name.as_ref().filter(|_| self.args.is_of_system) {
+            return Err(CliError::Usage(format!(
+                "--system: {text} is a file of {name}, who could name any other user"
+            )));
+        }
+        Ok(name.map(|name| Owner { name, author }))
+    }
+
+    fn read_crontab_of_machine(&self, path: &Path) -> io::Result<File> {
+        // A user can delete a crontab at any time.
+        let checked = open_regular(path).and_then(|file| Ok((file, find_cron_refusal(path, self.dialect)?)));
+        let (bytes, why) = match checked {
+            Ok((file, why)) => (read_share(file, &mut { USER_FILE_BYTES_MAX }), why),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (Err(error), None),
+            Err(error) => return Err(error),
+        };
+        let file = self.decode_or_refuse(path, bytes);
+        let ignored = why.map(|why| format!("is in a file that the cron there ignores: {why}"));
+        Ok(File {
+            refusal: file.refusal.clone().or(ignored),
+            ..file
+        })
+    }
+
+    /// Reads a file of the system.
+    fn read_counted(&mut self, source: impl Read) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        source.take(self.left + 1).read_to_end(&mut bytes)?;
+        self.left = self.left.checked_sub(bytes.len() as u64).ok_or_else(|| {
+            io::Error::other(format!(
+                "with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"
+            ))
+        })?;
+        match decode_text_with_bom(&bytes).contains(&0) {
+            true => Err(io::Error::other("is not UTF-8 text")),
+            false => Ok(bytes),
+        }
+    }
+
+    fn decode_or_refuse(&self, path: &Path, bytes: io::Result<Vec<u8>>) -> File {
+        File {
+            refusal: bytes.as_ref().err().map(io::Error::to_string),
+            ..self.decode(path, bytes.as_deref().unwrap_or_default())
+        }
+    }
+
+    fn decode(&self, path: &Path, bytes: &[u8]) -> File {
+        File {
+            path: path.display().to_string(),
+            // A comment may have any encoding. The importers refuse jobs that would run with replaced bytes.
+            text: String::from_utf8_lossy(&decode_text_with_bom(bytes)).into_owned(),
+            owner: self.args.user.clone(),
+            is_of_system: self.args.is_of_system,
+            refusal: None,
+            has_bom: matches!(bytes, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]),
+        }
+    }
+}
+
+/// Reads a file of a user, and subtracts it from the user's share.
+fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read = file.take(USER_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64;
-    let is_usable = read <= USER_FILE_BYTES_MAX.min(*left) && !bytes.contains(&0);
-    *left -= if is_usable { read } else { 0 };
-    Ok(is_usable.then_some(bytes))
+    let read = source.take(*share + 1).read_to_end(&mut bytes)? as u64;
+    let left = share.checked_sub(read.max(USER_FILE_BYTES_MIN));
+    *share = left.unwrap_or(0);
+    match left {
+        None => Err(io::Error::other("its owner has too many files, or too large ones")),
+        Some(_) if decode_text_with_bom(&bytes).contains(&0) => Err(io::Error::other("has a zero byte")),
+        Some(_) => Ok(bytes),
+    }
 }
 
 /// Returns the user who decides what a path leads to, unless that is root or the operator: the owner of the outermost folder on the way, or
-/// of an entry in a folder that all may write.
+/// of an entry in a folder that others may write. Spool folders are sticky, and only `crontab` writes them for their group.
 fn find_author(path: &Path) -> Option<u32> {
     let operator = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let trusted = [Some(0), Some(Uid::effective().as_raw()), operator];
     let ways = [std::path::absolute(path).ok(), real_path(path)];
-    ways.into_iter()
-        .flatten()
-        .filter(|_| path.as_os_str() != "-")
-        .find_map(|way| {
-            let decides = |step: &&Path| {
-                let folder = step.parent().and_then(|folder| folder.metadata().ok());
-                *step != way || folder.is_some_and(|folder| folder.mode() & 0o002 != 0)
-            };
-            let owners = way
-                .ancestors()
-                .filter(decides)
-                .filter_map(|step| Some(step.symlink_metadata().ok()?.uid()));
-            owners.filter(|uid| !trusted.contains(&Some(*uid))).last()
-        })
-}
-
-/// Reads a file below a folder of another user. It is that user's, whatever its folders are called and wherever its links lead.
-fn read_file_of_author(
-    system: SourceSystem,
-    (path, author): (&Path, u32),
-    is_owner_stated: bool,
-    left: &mut u64,
-) -> Result<File, CliError> {
-    let failed = |error: std::io::Error| path_error(path, &error.to_string());
-    // In a copy from another machine, the same id can be that of another account.
-    let is_at_home = |user: &User| {
-        std::path::absolute(path).is_ok_and(|path| path.starts_with(&user.dir)) && user.dir.parent().is_some()
-    };
-    let owner = User::from_uid(Uid::from_raw(author)).ok().flatten().filter(is_at_home);
-    if owner.is_none() && !is_owner_stated {
-        return Err(path_error(
-            path,
-            &format!("the user with the id {author} can change it; --user says as whom it runs"),
-        ));
-    }
-    let bytes = if is_empty_unit(system, path) || is_unit_link(system, path) {
-        Vec::new()
-    } else {
-        let file = open_regular(path)?;
-        if file.metadata().map_err(failed)?.uid() != author {
-            return Err(path_error(path, "has another owner than its folder"));
-        }
-        read_bounded_text(file, left)
-            .map_err(failed)?
-            .ok_or_else(|| path_error(path, UNUSABLE))?
-    };
-    Ok(File {
-        owner: owner.map(|user| user.name),
-        ..decode_file(path, &bytes)
+    ways.into_iter().flatten().find_map(|way| {
+        let decides = |step: &&Path| {
+            let folder = step.parent().and_then(|folder| folder.metadata().ok());
+            *step != way || folder.is_some_and(|folder| folder.mode() & 0o002 != 0 || folder.mode() & 0o1020 == 0o020)
+        };
+        let owners = way
+            .ancestors()
+            .filter(decides)
+            .filter_map(|step| Some(step.symlink_metadata().ok()?.uid()));
+        owners.filter(|uid| !trusted.contains(&Some(*uid))).last()
     })
 }
 
-fn find(system: SourceSystem, paths: &[PathBuf]) -> Result<Vec<PathBuf>, CliError> {
-    let mut found = Vec::new();
-    for path in paths {
-        if path.as_os_str() == "-" || !path.is_dir() {
-            found.push(path.clone());
-        } else {
-            let depth = if system == SourceSystem::Crontab { 1 } else { DEPTH_MAX };
-            walk(system, path, depth, &mut found)?;
-        }
-    }
-    Ok(found)
+/// Returns the name of an account, if the path is in its home.
+fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
+    let user = User::from_uid(Uid::from_raw(uid)).ok()??;
+    let is_at_home = std::path::absolute(path).ok()?.starts_with(&user.dir) && user.dir.parent().is_some();
+    is_at_home.then_some(user.name)
 }
 
-/// Adds the files below a folder, in the order of their names. Links to folders are not followed, so that there are no cycles.
-fn walk(system: SourceSystem, folder: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), CliError> {
-    let failed = |error: std::io::Error| path_error(folder, &error.to_string());
-    let entries = std::fs::read_dir(folder).map_err(failed)?;
-    let mut entries = entries.collect::<Result<Vec<_>, _>>().map_err(failed)?;
+/// Opens a file whose content becomes a task of a user, who can then read it. So no link may lead to the private file of another.
+fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::File> {
+    let file = open_regular(path)?;
+    let is_own = match author {
+        Some(author) => file.metadata()?.uid() == author,
+        // The files of a copy all have one owner.
+        None => !path.ancestors().any(Path::is_symlink),
+    };
+    let is_public = || -> io::Result<bool> {
+        let target = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+        let is_open = |folder: &Path| {
+            folder
+                .symlink_metadata()
+                .is_ok_and(|of| of.is_dir() && of.mode() & 0o001 != 0)
+        };
+        Ok(file.metadata()?.mode() & 0o004 != 0 && target.ancestors().skip(1).all(is_open))
+    };
+    match is_own || is_public()? {
+        true => Ok(file),
+        false => Err(io::Error::other("leads to a file that may be private to another user")),
+    }
+}
+
+/// Adds the files of a folder, in the order of their names. Links to folders are not followed, so that there are no cycles.
+fn walk(
+    system: SourceSystem,
+    folder: &Path,
+    depth: usize,
+    found: &mut Vec<PathBuf>,
+    left: &mut usize,
+) -> io::Result<()> {
+    let entries = std::fs::read_dir(folder)?.take(*left + 1);
+    let mut entries = entries.collect::<Result<Vec<_>, _>>()?;
+    let too_many = || io::Error::other(format!("has more than {ENTRIES_MAX} entries"));
+    *left = left.checked_sub(entries.len()).ok_or_else(too_many)?;
     entries.sort_by_key(std::fs::DirEntry::file_name);
     for entry in entries {
-        let path = entry.path();
-        if entry.file_type().map_err(failed)?.is_dir() {
-            if depth > 1 {
-                walk(system, &path, depth - 1, found)?;
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        if entry.file_type()?.is_dir() {
+            let is_read = match system {
+                SourceSystem::Crontab => false,
+                SourceSystem::Systemd => depth == 1 && is_unit_subfolder(&name),
+                _ => depth < DEPTH_MAX,
+            };
+            if is_read {
+                walk(system, &path, depth + 1, found, left)?;
             }
-        } else if (path.is_file() || is_empty_unit(system, &path)) && matches_source_system(system, &path) {
-            if found.len() == FILES_MAX {
-                return Err(path_error(
-                    folder,
-                    &format!("more than {FILES_MAX} files; name fewer folders"),
-                ));
-            }
+        } else if !name.starts_with('.') && matches_source_system(system, &path) {
             found.push(path);
         }
     }
@@ -178,84 +308,34 @@ fn walk(system: SourceSystem, folder: &Path, depth: usize, found: &mut Vec<PathB
 /// Whether a file of a folder belongs to a system. Files that are named are read in any case.
 fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
-    let is_hidden = path
-        .file_name()
-        .is_some_and(|name| name.to_string_lossy().starts_with('.'));
-    let endings: &[&str] = match system {
-        SourceSystem::Crontab => return !is_hidden,
-        _ if is_unit_link(system, path) => return !is_hidden,
-        SourceSystem::Systemd => &["timer", "service", "conf"],
-        SourceSystem::Kubernetes => &["yaml", "yml", "json"],
-        SourceSystem::Dkron => &["json"],
-        SourceSystem::Quartz => &["xml"],
+    let has_ending = match system {
+        SourceSystem::Crontab => true,
+        SourceSystem::Systemd => {
+            matches!(ending, "timer" | "service" | "conf") || is_unit_link(&path.to_string_lossy())
+        }
+        SourceSystem::Kubernetes => matches!(ending, "yaml" | "yml" | "json"),
+        SourceSystem::Dkron => ending == "json",
+        SourceSystem::Quartz => ending == "xml",
     };
-    !is_hidden && endings.contains(&ending)
-}
-
-/// Whether a file names a unit that starts with another. Only its name counts.
-fn is_unit_link(system: SourceSystem, path: &Path) -> bool {
-    let ending = path
-        .parent()
-        .and_then(Path::extension)
-        .and_then(|ending| ending.to_str());
-    system == SourceSystem::Systemd && matches!(ending, Some("wants" | "requires" | "upholds"))
+    has_ending && (path.is_file() || (system == SourceSystem::Systemd && is_empty_unit(path)))
 }
 
 /// Whether a path is a link to `/dev/null`, which masks a unit, or to a file that is missing, as in a copy of another machine's `/etc`.
-fn is_empty_unit(system: SourceSystem, path: &Path) -> bool {
-    let is_empty = || {
-        path.canonicalize()
-            .ok()
-            .is_none_or(|target| target == Path::new("/dev/null"))
+fn is_empty_unit(path: &Path) -> bool {
+    let is_null = |target: PathBuf| target == Path::new("/dev/null");
+    path.is_symlink() && path.canonicalize().ok().is_none_or(is_null)
+}
+
+/// Opens a file, but no pipe or device, which may never end. Its owner can replace it between the two checks.
+fn open_regular(path: &Path) -> io::Result<std::fs::File> {
+    let check = |of: std::fs::Metadata| match of.is_file() {
+        true => Ok(()),
+        false => Err(io::Error::other("is neither a file nor a folder")),
     };
-    system == SourceSystem::Systemd && path.is_symlink() && is_empty()
-}
-
-fn read_file(system: SourceSystem, path: &Path, left: &mut u64) -> Result<File, CliError> {
-    let failed = |error: std::io::Error| path_error(path, &error.to_string());
-    let is_stdin = path.as_os_str() == "-";
-    let source: Box<dyn Read> = if is_stdin {
-        Box::new(std::io::stdin())
-    } else if is_empty_unit(system, path) {
-        Box::new(std::io::empty())
-    } else {
-        Box::new(open_regular(path)?)
-    };
-    let mut bytes = Vec::new();
-    source.take(*left + 1).read_to_end(&mut bytes).map_err(failed)?;
-    *left = left.checked_sub(bytes.len() as u64).ok_or_else(|| {
-        path_error(
-            path,
-            &format!("with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"),
-        )
-    })?;
-    // The rules for `cron.d` and spool folders also hold for a path that does not name the folder.
-    let has_place = |path: &Path| CrontabPlace::of(&path.to_string_lossy()) != CrontabPlace::Unknown;
-    let real = real_path(path).filter(|real| !is_stdin && has_place(real) && !has_place(path));
-    let file = decode_file(real.as_deref().unwrap_or(path), &bytes);
-    match file.text.contains('\0') {
-        true => Err(path_error(path, "is not UTF-8 text")),
-        false => Ok(file),
-    }
-}
-
-/// Opens a file, but no pipe or device, which may never end.
-fn open_regular(path: &Path) -> Result<std::fs::File, CliError> {
-    let failed = |error: std::io::Error| path_error(path, &error.to_string());
-    if !std::fs::metadata(path).map_err(failed)?.is_file() {
-        return Err(path_error(path, "is neither a file nor a folder"));
-    }
-    std::fs::File::open(path).map_err(failed)
-}
-
-fn decode_file(path: &Path, bytes: &[u8]) -> File {
-    File {
-        path: path.display().to_string(),
-        // A comment may have any encoding. The importers refuse jobs that would run with replaced bytes.
-        text: String::from_utf8_lossy(&decode_text_with_bom(bytes)).into_owned(),
-        has_bom: matches!(bytes, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]),
-        ..File::default()
-    }
+    check(path.metadata()?)?;
+    let flags = nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
+    let file = std::fs::File::options().read(true).custom_flags(flags).open(path)?;
+    check(file.metadata()?).map(|()| file)
 }
 
 /// Resolves the folder of a file. The file keeps its name, also if it is a link.
@@ -266,7 +346,7 @@ fn real_path(path: &Path) -> Option<PathBuf> {
 
 /// Returns the path under which a cron knows a crontab of this machine, or `None` for a copy.
 fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
-    let real = real_path(path).filter(|_| path.as_os_str() != "-")?;
+    let real = real_path(path).filter(|_| find_author(&path.with_file_name("*")).is_none())?;
     let name = real.file_name()?;
     machine::CRONTAB_PATHS
         .map(machine::resolve)
@@ -278,7 +358,7 @@ fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
 }
 
 /// Returns why a cron refuses a crontab of this machine. `tests/import/owners.sh` compares these rules with the real programs.
-fn find_cron_refusal(path: &Path, dialect: Dialect) -> std::io::Result<Option<&'static str>> {
+fn find_cron_refusal(path: &Path, dialect: Dialect) -> io::Result<Option<&'static str>> {
     let (link, file) = (path.symlink_metadata()?, path.metadata()?);
     let (root, mode) = (machine::resolve("").metadata()?.uid(), file.mode() & 0o7777);
     let (is_debian, is_cronie) = (dialect == Dialect::Debian, dialect == Dialect::Cronie);
@@ -315,8 +395,9 @@ fn find_cron_refusal(path: &Path, dialect: Dialect) -> std::io::Result<Option<&'
     Ok(rules.into_iter().find_map(|(applies, why)| applies.then_some(why)))
 }
 
-fn path_error(path: &Path, what: &str) -> CliError {
-    CliError::Usage(format!("{}: {what}", path.display()))
+fn path_error(path: &Path) -> impl Fn(io::Error) -> CliError {
+    let path = path.display().to_string();
+    move |error| CliError::Usage(format!("{path}: {error}"))
 }
 
 #[cfg(test)]
@@ -324,7 +405,11 @@ mod tests {
     use super::*;
 
     fn read(system: SourceSystem, paths: &[PathBuf]) -> Result<Vec<File>, CliError> {
-        super::read(system, paths, Dialect::Debian, false)
+        let command = <Import as clap::Args>::augment_args(clap::Command::new("import"));
+        let matches = command.get_matches_from(["import", "crontab"]);
+        let mut args = <Import as clap::FromArgMatches>::from_arg_matches(&matches).expect("valid");
+        (args.system, args.paths) = (system, paths.to_vec());
+        super::read(&args, Dialect::Debian)
     }
 
     #[test]
@@ -338,17 +423,6 @@ mod tests {
             assert_eq!(files[0].text, "é", "{bytes:?}");
             assert_eq!(files[0].has_bom, bytes.len() > 2, "{bytes:?}");
         }
-    }
-
-    #[test]
-    fn file_in_cron_d_gets_a_path_that_names_this_folder() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let at = |name: &str| folder.path().join(name);
-        std::fs::create_dir(at("cron.d")).expect("a folder");
-        std::fs::write(at("cron.d/a.sh"), "a").expect("written");
-        std::os::unix::fs::symlink(at("cron.d"), at("here")).expect("a link");
-        let files = read(SourceSystem::Crontab, &[at("here/a.sh")]).expect("readable");
-        assert!(files[0].path.ends_with("/cron.d/a.sh"), "{files:?}");
     }
 
     #[test]

@@ -16,6 +16,9 @@ use std::rc::Rc;
 const DEBIAN_COMMAND_BYTES_MAX: usize = 998;
 /// Lines that can share a task. The work grows with the square of their number.
 const SHARED_LINES_MAX: usize = 32;
+/// Jobs in the crontab of a user, and bytes of their variables together. Each job has a copy of all variables above it.
+const USER_JOBS_MAX: usize = 1000;
+const USER_VARIABLES_BYTES_MAX: usize = 512 * 1024;
 /// Folders whose files are programs, which a line of `/etc/crontab` runs.
 const SCRIPT_FOLDERS: [&str; 4] = ["cron.hourly", "cron.daily", "cron.weekly", "cron.monthly"];
 /// Variables that change the mail of a cron.
@@ -73,34 +76,58 @@ impl<'a> CrontabPlace<'a> {
 pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
-        let whole_file = || JobDraft {
-            source: file.path.clone(),
-            name: file.name().to_owned(),
-            ..JobDraft::default()
-        };
-        let crontab = |owner| Crontab::new(file, owner, dialect, context).into_jobs();
-        jobs.extend(match (CrontabPlace::of(&file.path), file.owner.as_deref(), &file.refusal) {
-            (_, _, Some(why)) if file.text.is_empty() => vec![whole_file().into_invalid_job(why)],
-            _ if SCRIPT_FOLDERS.contains(&file.folder()) => {
-                vec![whole_file().into_skipped_job("is a script; import the line of a crontab that runs its folder")]
-            }
-            (CrontabPlace::Spool(_), ..) if file.has_user_column => {
-                return Err(format!("--user-column: {} is the crontab of one user, who could name any other", file.path));
-            }
-            (CrontabPlace::Spool(user), owner, _) => crontab(Some(owner.unwrap_or(user))),
-            (CrontabPlace::Unknown, owner, _) if file.name() == "anacrontab" => {
-                anacron::read_jobs(file, owner.unwrap_or("root"), context)
-            }
-            (CrontabPlace::Unknown, None, _) if !file.has_user_column => {
+        let place = CrontabPlace::of(&file.path);
+        let owner = match place {
+            CrontabPlace::Spool(_) if file.is_of_system => {
                 return Err(format!(
-                    "{}: its path does not say whose crontab it is; give --user NAME, or --user-column if each line names a user",
+                    "--system: {} is the crontab of one user, who could name any other",
                     file.path
                 ));
             }
-            (_, owner, _) => crontab(owner),
+            CrontabPlace::Spool(user) => Some(file.owner.as_deref().unwrap_or(user)),
+            _ => file.owner.as_deref(),
+        };
+        jobs.extend(match (place, &file.refusal) {
+            (_, Some(why)) if file.text.is_empty() => vec![file.to_draft().into_invalid_job(why)],
+            _ if SCRIPT_FOLDERS.contains(&file.folder()) => {
+                let why = "is a script; import the line of a crontab that runs its folder";
+                vec![file.to_draft().into_skipped_job(why)]
+            }
+            _ if owner.is_some() && has_too_many_jobs(&file.text) => {
+                let why = format!("has more than {USER_JOBS_MAX} jobs, or too many variables for them; split it");
+                vec![file.to_draft().into_invalid_job(why)]
+            }
+            (CrontabPlace::Unknown, _) if file.name() == "anacrontab" => {
+                anacron::read_jobs(file, owner.unwrap_or("root"), context)
+            }
+            (CrontabPlace::Unknown, _) if owner.is_none() && !file.is_of_system => {
+                return Err(format!(
+                    "{}: its path does not say whose crontab it is; give --user NAME, or --system if each line names a user",
+                    file.path
+                ));
+            }
+            _ => Crontab::new(file, owner, dialect, context).into_jobs(),
         });
     }
     Ok(check_names(jobs, context))
+}
+
+/// Whether the crontab of one user would cost so much that it delays the import for all.
+fn has_too_many_jobs(text: &str) -> bool {
+    let (mut jobs, mut variables_bytes, mut copied_bytes) = (0, 0, 0_usize);
+    for line in text.lines().map(str::trim_start) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        if parse_variable(line, Dialect::Cronie).is_some() {
+            variables_bytes += line.len();
+        }
+        // Debian's cron accepts fewer lines as variables, and each other line becomes a job.
+        if parse_variable(line, Dialect::Debian).is_none() {
+            (jobs, copied_bytes) = (jobs + 1, copied_bytes.saturating_add(variables_bytes));
+        }
+    }
+    jobs > USER_JOBS_MAX || copied_bytes > USER_VARIABLES_BYTES_MAX
 }
 
 /// The line of a job, with what the lines above say.

@@ -39,7 +39,7 @@ pub use origin::{
 };
 pub use plan::{File, IMPORT_LABEL, Job};
 pub use quartz::import_quartz;
-pub use systemd::import_systemd;
+pub use systemd::{Manager, import_systemd, is_unit_link, is_unit_subfolder};
 
 /// Reads one expression as another system reads it.
 ///

@@ -32,8 +32,8 @@ pub struct File {
     pub text: String,
     /// The user whose crontab or unit it is, as the operator states. `None` means the one that its path names.
     pub owner: Option<String>,
-    /// Whether the operator states that each line of the crontab names a user.
-    pub has_user_column: bool,
+    /// Whether the operator states that it is a crontab or unit of the system, whose jobs name their users.
+    pub is_of_system: bool,
     /// Why none of its jobs is imported, for example because the cron there refuses its owner.
     pub refusal: Option<String>,
     /// Whether a byte order mark was removed from its content.
@@ -41,6 +41,15 @@ pub struct File {
 }
 
 impl File {
+    /// Returns a job that stands for the whole file.
+    pub(crate) fn to_draft(&self) -> JobDraft {
+        JobDraft {
+            source: self.path.clone(),
+            name: self.name().to_owned(),
+            ..JobDraft::default()
+        }
+    }
+
     /// Returns the last part of the path.
     pub(crate) fn name(&self) -> &str {
         self.path.rsplit('/').next().unwrap_or_default()
@@ -50,14 +59,6 @@ impl File {
     pub(crate) fn folder(&self) -> &str {
         let mut folders = self.path.rsplit('/').skip(1);
         folders.find(|name| !matches!(*name, "" | ".")).unwrap_or_default()
-    }
-
-    /// Whether it is a link that enables a unit of systemd. Only its name counts.
-    pub(crate) fn is_unit_link(&self) -> bool {
-        matches!(
-            self.folder().rsplit_once('.'),
-            Some((_, "wants" | "requires" | "upholds"))
-        )
     }
 }
 

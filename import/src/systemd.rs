@@ -13,7 +13,8 @@ use crate::plan::{File, Job, JobDraft, check_names};
 use command::Specifiers;
 use sched_core::schedule::Schedule;
 use sched_proto::action::Action;
-use unit::{Manager, Unit, Units};
+pub use unit::{Manager, is_unit_link, is_unit_subfolder};
+use unit::{Unit, Units};
 
 /// The default of `AccuracySec`. A timer with more can start notably later than its task.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
@@ -29,9 +30,17 @@ const TRIGGERS: [&str; 6] = [
 
 /// Reads the timers among unit files, with their drop-ins. Links in folders such as `timers.target.wants` name the timers that are enabled;
 /// without such folders, all are. An empty file masks a unit.
-pub fn import_systemd(files: &[File], context: &Context<'_>) -> Vec<Job> {
+///
+/// # Errors
+/// Neither the path of a file nor the operator says whose it is.
+pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
-    for units in Units::by_manager(files) {
+    for units in Units::by_manager(files)? {
+        if let Some((file, why)) = units.refused.and_then(|file| Some((file, file.refusal.as_ref()?))) {
+            let why = format!("{why}; no timer of its owner is imported");
+            jobs.push(file.to_draft().into_invalid_job(why));
+            continue;
+        }
         for (name, path) in units.timers() {
             let stem = name.trim_end_matches(".timer");
             let mut draft = JobDraft {
@@ -49,7 +58,7 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Vec<Job> {
             });
         }
     }
-    check_names(jobs, context)
+    Ok(check_names(jobs, context))
 }
 
 fn convert_timer(
@@ -69,7 +78,7 @@ fn convert_timer(
     if !units.is_enabled(name) {
         return Err("is not enabled there".to_owned());
     }
-    let mut manager = units.manager;
+    let manager = units.manager;
     let expression = translate_triggers(&triggers, &calendars, draft, context)?;
     convert_timer_policies(&timer, !calendars.is_empty(), draft);
     let service = match timer.last_value("Timer", "Unit") {
@@ -82,14 +91,6 @@ fn convert_timer(
     let unit = units
         .load(&service)
         .map_err(|why| format!("starts {service}, which {why}"))?;
-    let is_of_session = |unit: &Unit| unit.all_values("Install", "WantedBy").contains(&"default.target");
-    if manager == Manager::System
-        && !timer.path.contains("systemd/system")
-        && !unit.has("Service", "User")
-        && (unit.uses_home() || is_of_session(&timer) || is_of_session(&unit))
-    {
-        manager = Manager::User(None);
-    }
     for (name, unit) in [(service.as_str(), &unit), (name, &timer)] {
         if let Some(text) = unit.last_value("Unit", "Description") {
             let expanded = Specifiers::new(name, manager).expand(text).ok();

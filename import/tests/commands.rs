@@ -40,7 +40,7 @@ fn run_job_command(jobs: &[Job]) -> Option<String> {
 }
 
 fn run_service_command(lines: &str) -> Option<String> {
-    run_service_command_in(".", lines)
+    run_service_command_in("systemd/system", lines)
 }
 
 fn run_service_command_in(folder: &str, lines: &str) -> Option<String> {
@@ -49,7 +49,9 @@ fn run_service_command_in(folder: &str, lines: &str) -> Option<String> {
         file(&format!("{folder}/a.timer"), "[Timer]\nOnCalendar=daily\n"),
         file(&format!("{folder}/a.service"), &service),
     ];
-    run_job_command(&import(|context| import_systemd(&files, context)))
+    run_job_command(&import(|context| {
+        import_systemd(&files, context).expect("a known place")
+    }))
 }
 
 #[test]

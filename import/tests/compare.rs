@@ -27,10 +27,10 @@ fn cron_jobs(crontab: &str) -> Vec<Job> {
 fn timer_jobs(settings: &str) -> Vec<Job> {
     let service = "[Unit]\nDescription=Clean up\n[Service]\nExecStart=/bin/true\n";
     let files = [
-        file("units/a.timer", &format!("[Timer]\n{settings}\n")),
-        file("units/a.service", service),
+        file("systemd/system/a.timer", &format!("[Timer]\n{settings}\n")),
+        file("systemd/system/a.service", service),
     ];
-    import_systemd(&files, &context())
+    import_systemd(&files, &context()).expect("a known place")
 }
 
 fn compare(jobs: &[Job], log: &str) -> Result<Comparison, String> {

@@ -1,6 +1,6 @@
 //! Nothing differs without a word, and a task depends only on its own job.
 
-use sched_import::{Context, CronJobAction, Dialect, File, Job};
+use sched_import::{Context, CronJobAction, Dialect, File, Job, Manager};
 use sched_proto::action::{Action, CommandAction};
 
 mod zones;
@@ -17,11 +17,12 @@ fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<Job> {
     let file = |(path, text): &(&str, &str)| File {
         path: (*path).to_owned(),
         text: (*text).to_owned(),
+        is_of_system: files[0].0.ends_with(".timer") && Manager::of(path).is_none(),
         ..File::default()
     };
     let files: Vec<File> = files.iter().map(file).collect();
     let jobs = match files[0].path.rsplit('.').next() {
-        Some("timer") => Ok(sched_import::import_systemd(&files, &context)),
+        Some("timer") => sched_import::import_systemd(&files, &context),
         Some("json") => sched_import::import_dkron(&files, &context),
         Some("xml") => sched_import::import_quartz(&files, &context),
         Some("yaml") => sched_import::import_kubernetes(&files, CronJobAction::Container, &context),
@@ -130,7 +131,6 @@ fn units_of_users_do_not_run_as_root() {
         ("etc/systemd/system", "ExecStartPre=%h/a", Some(Some("root"))),
         ("copy/home/ann/.config/systemd/user", "", Some(Some("ann"))),
         ("usr/lib/systemd/user", "", None),
-        ("units", "ExecStartPre=%h/a", None),
         ("units", "DynamicUser=yes", Some(None)),
     ] {
         let (timer, service) = (format!("{folder}/a.timer"), format!("{folder}/a.service"));
@@ -159,18 +159,19 @@ fn path_of_a_crontab_decides_the_user_and_its_content_does_not() {
 
 #[test]
 fn user_of_a_unit_comes_from_the_outermost_home() {
-    for (folder, user) in [
-        ("/home/ann/.config/systemd/user", Some("ann")),
-        ("/root/.config/systemd/user", Some("root")),
-        ("/home/ann/.config/systemd/system", Some("ann")),
+    let user = |name| Some(Manager::User(Some(name)));
+    for (folder, expected) in [
+        ("/home/ann/.config/systemd/user", user("ann")),
+        ("/root/.config/systemd/user/a.timer.d", user("root")),
+        ("/home/ann/.config/systemd/system", user("ann")),
         ("/home/ann/root/.config/systemd/user", None),
         ("/home/ann/home/root/.config/systemd/user", None),
-        ("/home/ann/.local/home/root/.config/systemd/user", Some("ann")),
+        ("/home/ann/.local/home/root/.config/systemd/user", user("ann")),
+        ("copy/home/ann/notes", None),
+        ("copy/home/ann/x/systemd/user/service.d", None),
+        ("copy/etc/systemd/system/timers.target.wants", Some(Manager::System)),
     ] {
-        let (timer, service) = (format!("{folder}/a.timer"), format!("{folder}/a.service"));
-        let job = import(&[(&timer, TIMER), (&service, SERVICE)]).remove(0);
-        let found = job.task.is_some().then(|| command(&job).user);
-        assert_eq!(found, user.map(|user| Some(user.to_owned())), "{folder}");
+        assert_eq!(Manager::of(&format!("{folder}/a.timer")), expected, "{folder}");
     }
 }
 

@@ -159,7 +159,9 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
 
 #[test]
 fn timers_become_tasks() {
-    let jobs = import_systemd(&read_fixture_files("systemd"), &context());
+    let mut files = read_fixture_files("systemd");
+    files.iter_mut().for_each(|file| file.is_of_system = true);
+    let jobs = import_systemd(&files, &context()).expect("a known owner");
     check_golden("systemd", &jobs);
 }
 

@@ -83,7 +83,7 @@ fn fuzz_jobs() {
         let files = [File {
             path: path.to_owned(),
             text: text.to_owned(),
-            has_user_column: path == "crontab",
+            is_of_system: path == "crontab" || path.ends_with(".timer") || path.ends_with(".service"),
             owner: path.ends_with("cronie").then(|| "ann".to_owned()),
             ..File::default()
         }];
@@ -95,7 +95,7 @@ fn fuzz_jobs() {
                 .join("; ")
         };
         match path.rsplit('.').next() {
-            Some("timer" | "service") => said(import_systemd(&files, &context)),
+            Some("timer" | "service") => import_systemd(&files, &context).map_or_else(|error| error, said),
             Some("yaml") => import_kubernetes(&files, CronJobAction::Job, &context).map_or_else(|error| error, said),
             Some("yml") => {
                 import_kubernetes(&files, CronJobAction::Container, &context).map_or_else(|error| error, said)

@@ -43,9 +43,9 @@ pub(crate) struct Import {
     /// The files are crontabs or units of this user [default: the user that their paths name]
     #[arg(long, value_name = "NAME", value_parser = parse_user, requires = "paths")]
     pub(crate) user: Option<String>,
-    /// Each line of the crontabs names a user, as in /etc/crontab
-    #[arg(long, conflicts_with = "user", requires = "paths")]
-    pub(crate) user_column: bool,
+    /// The files are crontabs or units of the system, in which each job names its user
+    #[arg(long = "system", conflicts_with = "user", requires = "paths")]
+    pub(crate) is_of_system: bool,
     /// For kubernetes: run each Job as a Job again, or as a container on a worker's machine [default: job]
     #[arg(long = "as", value_enum, value_name = "WHAT")]
     pub(crate) carrier: Option<KubernetesJobRunMode>,
@@ -65,7 +65,7 @@ pub(crate) struct Import {
     #[arg(long, value_name = "LOG", conflicts_with_all = ["apply", "prune", "take_over"])]
     pub(crate) compare: Option<PathBuf>,
     /// Create the tasks for this machine and switch their originals off, so that no start is lost or doubled
-    #[arg(long, conflicts_with_all = ["prune", "user", "user_column"])]
+    #[arg(long, conflicts_with_all = ["prune", "user", "is_of_system"])]
     pub(crate) take_over: bool,
 }
 

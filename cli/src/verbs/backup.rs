@@ -40,7 +40,7 @@ pub(super) async fn back_up(cluster: &CommandContext, args: &Backup) -> Result<(
     let end = tokio::select! {
         // Dropping the file deletes it.
         copied = stream_backup(cluster, request, |bytes| file.write(bytes)) => copied?,
-        _ = tokio::signal::ctrl_c() => return Err(CliError::File("interrupted, no backup was written".to_owned())),
+        _ = tokio::signal::ctrl_c() => return Err(CliError::Failed("interrupted, no backup was written".to_owned())),
     };
     file.finish()?;
     let written = BackupSummary {
@@ -81,7 +81,7 @@ async fn stream_backup(
             return Ok(end);
         }
     }
-    Err(CliError::File("the backup ended early; try again".to_owned()))
+    Err(CliError::Failed("the backup ended early; try again".to_owned()))
 }
 
 /// A file that gets its name when it is complete, and is only for its owner.
@@ -129,11 +129,11 @@ impl AtomicFile {
         let kept = file.persist_noclobber(&path).map(drop);
         let kept = kept.map_err(|error| error.error);
         let kept = kept.and_then(|()| File::open(&folder)?.sync_all());
-        kept.map_err(|error| CliError::File(format!("{}: {error}", path.display())))
+        kept.map_err(|error| CliError::Failed(format!("{}: {error}", path.display())))
     }
 
     fn file_error(&self, error: &std::io::Error) -> CliError {
-        CliError::File(format!("{}: {error}", self.path.display()))
+        CliError::Failed(format!("{}: {error}", self.path.display()))
     }
 }
 

@@ -16,7 +16,7 @@ use sched_core::Timestamp;
 use sched_core::task::PolicySpec;
 use sched_document::view::Instant;
 use sched_document::{Document, name};
-use sched_import::{Context, CronJobAction, Dialect, File, IMPORT_LABEL, Job, TranslationError};
+use sched_import::{Context, CronJobAction, Dialect, IMPORT_LABEL, Job, TranslationError};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -151,7 +151,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         Some(KubernetesJobRunMode::Container) => CronJobAction::Container,
         Some(KubernetesJobRunMode::Job) | None => CronJobAction::Job,
     };
-    let files = read_files(args, dialect)?;
+    let files = sources::read(args, dialect)?;
     let zones = SystemZones::open();
     let zone = match &args.tz {
         Some(zone) => find_zone(&zones, zone).map(|_| zone.clone())?,
@@ -166,7 +166,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     };
     let mut jobs = match args.system {
         SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context).map_err(CliError::Usage)?,
-        SourceSystem::Systemd => sched_import::import_systemd(&files, &context),
+        SourceSystem::Systemd => sched_import::import_systemd(&files, &context).map_err(CliError::Usage)?,
         SourceSystem::Kubernetes => {
             sched_import::import_kubernetes(&files, carrier, &context).map_err(CliError::Usage)?
         }
@@ -205,27 +205,6 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         task.policy = PolicySpec::parse(pairs).map_err(usage_error)?;
     }
     Ok(jobs)
-}
-
-/// Reads the files, with what the flags say about their owners.
-fn read_files(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
-    if args.user.is_some() && !matches!(args.system, SourceSystem::Crontab | SourceSystem::Systemd) {
-        return Err(CliError::Usage(
-            "--user: means something only for crontabs and systemd".to_owned(),
-        ));
-    }
-    if args.user_column && args.system != SourceSystem::Crontab {
-        return Err(CliError::Usage(
-            "--user-column: means something only for crontabs".to_owned(),
-        ));
-    }
-    let paths = crate::machine::source_paths(args)?;
-    let is_owner_stated = args.user.is_some() || args.user_column;
-    let mut files = sources::read(args.system, &paths, dialect, is_owner_stated)?;
-    for file in files.iter_mut().filter(|_| is_owner_stated) {
-        (file.owner, file.has_user_column) = (args.user.clone(), args.user_column);
-    }
-    Ok(files)
 }
 
 /// Makes timers of the crontabs of a machine with systemd-cron.

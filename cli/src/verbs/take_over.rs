@@ -8,11 +8,12 @@
 //! 4. Occurrences that have passed since that instant are backfilled.
 //!
 //! Each step can be repeated, so the next take-over or undo continues from the record. A complete job is never applied again: from then
-//! on its task is the definition. A take-over that fails gives its own jobs back, as an undo does.
+//! on its task is the definition. A take-over that fails gives its own jobs back, as an undo does. A job in the crontab of a user fails
+//! alone, and stays with cron: otherwise each user could stop the take-over for all.
 
 use super::{CommandContext, document_context, import, newest_runs, to_submission, warnings};
 use crate::args::Import;
-use crate::error::{CliError, REFUSED};
+use crate::error::{CliError, UNREACHABLE};
 use crate::machine::{self, TimerState, file_error};
 use crate::view::time::now;
 use crate::{output, view};
@@ -25,11 +26,11 @@ use sched_core::task::TaskSpec;
 use sched_core::{TaskId, Timestamp};
 use sched_document::Document;
 use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
-use sched_import::{IMPORT_LABEL, Job, Origin};
+use sched_import::{CrontabPlace, IMPORT_LABEL, Job, Origin};
 use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -133,6 +134,17 @@ impl Handover {
         self.id.map_or_else(|| self.by_name(), |id| TaskRef::Id(TaskId(id)))
     }
 
+    /// Whether an error concerns only this job, because a user may have caused it.
+    fn fails_alone(&self, error: &CliError) -> bool {
+        let is_of_user = matches!(&self.origin, Origin::CronLine { path, .. } if matches!(CrontabPlace::of(path), CrontabPlace::Spool(_)));
+        is_of_user && error.exit_code() != UNREACHABLE
+    }
+
+    fn report_staying(&self, error: &CliError) {
+        let message = format!("schedcli: {} is not taken over: {error}", self.name);
+        output::print_message(&output::escape_controls(&message));
+    }
+
     fn is_among(&self, tasks: &BTreeSet<u64>) -> bool {
         self.id.is_some_and(|id| tasks.contains(&id))
     }
@@ -171,10 +183,8 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     }
     let cluster_id = running_cluster_id(cluster).await?;
     let workers = wait_for_own_worker(cluster, &host).await?;
-    for job in &planned {
-        check_handover(cluster, job, &host, &workers).await?;
-    }
-    check_users(cluster, &planned).await?;
+    let planned_names: BTreeSet<String> = planned.iter().map(|job| job.name.clone()).collect();
+    let planned = check_handovers(cluster, planned, &host, &workers).await?;
     let (mut record, _lock) = Record::open(cluster_id)?;
     if record.is_undoing {
         return Err(refuse("an undo was interrupted; repeat `schedcli import undo` first"));
@@ -187,10 +197,20 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     }
     let moved = moved?;
     warnings::print_from_node(cluster, moved.iter().map(|moved| &moved.task));
+    let moved_names: BTreeSet<String> = moved.iter().filter_map(|moved| moved.task.name.clone()).collect();
+    let staying = planned_names.difference(&moved_names).count();
     cluster.print(&moved, |moved| match moved.is_empty() {
+        true if staying > 0 => String::new(),
         true => "There is nothing more to take over.\n".to_owned(),
         false => view::format_apply_results(moved) + "\n`schedcli import undo` gives the jobs back.\n",
-    })
+    })?;
+    match staying {
+        0 => Ok(()),
+        _ => Err(CliError::Failed(format!(
+            "{staying} of {} jobs stay with cron; repeat the take-over when their causes are gone",
+            planned_names.len()
+        ))),
+    }
 }
 
 /// Gives back the jobs of a failed take-over, but not those with the `earlier` tasks. Returns a message about the state that it leaves.
@@ -288,14 +308,38 @@ async fn wait_for_own_worker(cluster: &CommandContext, host: &str) -> Result<Vec
     }
 }
 
-/// Checks that the original can be switched off, and that its task, and no other one, will run in its place.
+/// Returns the jobs that can move.
+async fn check_handovers(
+    cluster: &CommandContext,
+    planned: Vec<Handover>,
+    host: &str,
+    workers: &[v1::Worker],
+) -> Result<Vec<Handover>, CliError> {
+    let (mut passed, mut trials) = (Vec::new(), BTreeMap::new());
+    for job in planned {
+        machine::check_rights(&job.origin)?;
+        let checked = match check_handover(cluster, &job, host, workers).await {
+            Ok(()) => check_user(cluster, &job, &mut trials).await,
+            failed => failed,
+        };
+        match checked {
+            Ok(()) => passed.push(job),
+            Err(error) if job.fails_alone(&error) => job.report_staying(&error),
+            Err(CliError::Failed(why)) => return Err(refuse(&format!("{}: {why}", job.name))),
+            Err(CliError::Client(error)) => return Err(CliError::About(job.name, error)),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(passed)
+}
+
+/// Checks that the task of a job, and no other one, will run in its place.
 async fn check_handover(
     cluster: &CommandContext,
     job: &Handover,
     host: &str,
     workers: &[v1::Worker],
 ) -> Result<(), CliError> {
-    machine::check_rights(&job.origin)?;
     let (submission, _) = job.compile()?;
     let required = required_labels(&submission.spec);
     let is_suitable = |worker: &v1::Worker| {
@@ -311,7 +355,7 @@ async fn check_handover(
     };
     if !workers.iter().any(is_suitable) {
         let labels = required.join(" ");
-        return Err(refuse(&format!(
+        return Err(CliError::Failed(format!(
             "no worker with {labels} takes runs now; see `schedcli workers`"
         )));
     }
@@ -319,13 +363,9 @@ async fn check_handover(
         dry_run: true,
         ..submission.to_apply_request()
     };
-    let reply = cluster.client.call(request).await;
-    let reply = reply.map_err(|error| CliError::About(job.name.clone(), Box::new(error)))?;
-    if reply.result() != v1::ApplyResult::Created {
-        let name = &job.name;
-        return Err(refuse(&format!(
-            "task {name} exists, and its original runs too; remove one of them"
-        )));
+    if cluster.client.call(request).await?.result() != v1::ApplyResult::Created {
+        let why = "its task exists, and its original runs too; remove one of them";
+        return Err(CliError::Failed(why.to_owned()));
     }
     let imported_name = &job.name[host.len() + 1..];
     let imported = find_task(cluster, &cluster.task_ref(imported_name)).await?;
@@ -336,49 +376,57 @@ async fn check_handover(
         && spec.labels.contains_key(IMPORT_LABEL)
         && !spec.policy.iter().any(is_for_other_host)
     {
-        return Err(refuse(&format!(
+        return Err(CliError::Failed(format!(
             "task {imported_name} of an earlier import would run too; dequeue it first"
         )));
     }
     Ok(())
 }
 
-/// Runs `true` once as each user of the jobs. Only the worker knows whether its owner allows a user, and whether the account may run jobs.
-async fn check_users(cluster: &CommandContext, planned: &[Handover]) -> Result<(), CliError> {
-    let mut checked = BTreeSet::new();
-    for job in planned {
-        let spec = job.compile()?.0.spec;
-        let Ok(Action::Command(CommandAction { user, .. })) = Action::decode(&spec.action.bytes) else {
-            continue;
-        };
-        if !checked.insert(user.clone()) {
-            continue;
-        }
-        let action = CommandAction {
-            argv: vec!["true".to_owned()],
-            user,
-            ..CommandAction::default()
-        };
-        let mut trial = sched_client::task(Schedule::Now, Action::Command(action))?;
-        trial.namespace.clone_from(&spec.namespace);
-        let required = required_labels(&spec).into_iter().map(|label| ("require", label));
-        for (name, value) in required.chain([("keep_for", TRIAL_KEEP_FOR)]) {
-            trial.policy.add(name, value).map_err(CliError::usage)?;
-        }
-        let trial = cluster.client.submit(Submission::new(trial)).await?;
-        let trial = TaskRef::Id(TaskId(trial.id));
-        let outcome = cluster.client.wait_task(&trial, Some(TRIAL_TIMEOUT)).await?;
-        let problem = match outcome.run {
-            Some(run) if run.state() == v1::RunState::Finished => continue,
-            Some(run) if outcome.ended => run.reason,
-            _ => {
-                cluster.client.dequeue(&trial, true).await?;
-                format!("a trial has not ended within {} s", TRIAL_TIMEOUT.as_secs())
-            }
-        };
-        return Err(refuse(&format!("{} could not run: {problem}", job.name)));
+/// Checks that the user of a job can run commands. `trials` has the problem of each user that was tried, if there is one.
+async fn check_user(
+    cluster: &CommandContext,
+    job: &Handover,
+    trials: &mut BTreeMap<Option<String>, Option<String>>,
+) -> Result<(), CliError> {
+    let spec = job.compile()?.0.spec;
+    let Ok(Action::Command(CommandAction { user, .. })) = Action::decode(&spec.action.bytes) else {
+        return Ok(());
+    };
+    if !trials.contains_key(&user) {
+        trials.insert(user.clone(), try_user(cluster, &spec, user.clone()).await?);
     }
-    Ok(())
+    match &trials[&user] {
+        Some(problem) => Err(CliError::Failed(format!("it could not run: {problem}"))),
+        None => Ok(()),
+    }
+}
+
+/// Runs `true` as a user, and returns why that fails. Only the worker knows whether its owner allows the user, and whether the account may
+/// run jobs.
+async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String>) -> Result<Option<String>, CliError> {
+    let action = CommandAction {
+        argv: vec!["true".to_owned()],
+        user,
+        ..CommandAction::default()
+    };
+    let mut trial = sched_client::task(Schedule::Now, Action::Command(action))?;
+    trial.namespace.clone_from(&spec.namespace);
+    let required = required_labels(spec).into_iter().map(|label| ("require", label));
+    for (name, value) in required.chain([("keep_for", TRIAL_KEEP_FOR)]) {
+        trial.policy.add(name, value).map_err(CliError::usage)?;
+    }
+    let trial = cluster.client.submit(Submission::new(trial)).await?;
+    let trial = TaskRef::Id(TaskId(trial.id));
+    let outcome = cluster.client.wait_task(&trial, Some(TRIAL_TIMEOUT)).await?;
+    Ok(match outcome.run {
+        Some(run) if run.state() == v1::RunState::Finished => None,
+        Some(run) if outcome.ended => Some(run.reason),
+        _ => {
+            cluster.client.dequeue(&trial, true).await?;
+            Some(format!("a trial has not ended within {} s", TRIAL_TIMEOUT.as_secs()))
+        }
+    })
 }
 
 /// Completes the job at which an earlier take-over was interrupted, and then moves the planned ones.
@@ -391,7 +439,7 @@ async fn move_jobs(
     let interrupted: Vec<Handover> = record.jobs.iter().filter(|job| job.id.is_none()).cloned().collect();
     for job in interrupted {
         match machine::is_switched_off(&job.origin, &job.name)? {
-            true => moved.push(move_job(cluster, record, job).await?),
+            true => moved.extend(try_to_move_job(cluster, record, job).await?),
             false => record.remove(&job)?,
         }
     }
@@ -401,9 +449,35 @@ async fn move_jobs(
             job.handled_until = now();
         }
         record.put(&job)?;
-        moved.push(move_job(cluster, record, job).await?);
+        moved.extend(try_to_move_job(cluster, record, job).await?);
     }
     Ok(moved)
+}
+
+/// Moves a job of the record, or gives it back if it fails alone.
+async fn try_to_move_job(
+    cluster: &CommandContext,
+    record: &mut Record,
+    job: Handover,
+) -> Result<Option<AppliedTaskView>, CliError> {
+    match move_job(cluster, record, job.clone()).await {
+        Err(error) if job.fails_alone(&error) => {
+            let task = find_task(cluster, &job.by_name()).await?;
+            return_job(
+                cluster,
+                &Handover {
+                    id: task.as_ref().map(|task| task.id),
+                    ..job.clone()
+                },
+                task,
+            )
+            .await?;
+            record.remove(&job)?;
+            job.report_staying(&error);
+            Ok(None)
+        }
+        moved => moved.map(Some),
+    }
 }
 
 /// Carries out steps 2 to 4.
@@ -585,8 +659,6 @@ fn to_result(task: v1::Task, result: &str) -> AppliedTaskView {
     AppliedTaskView::new(ChangedTaskView::from(TaskView::new(task)), result)
 }
 
-/// Prints why a check has failed.
 fn refuse(why: &str) -> CliError {
-    output::print_message(&format!("schedcli: {why}. Nothing has changed"));
-    CliError::AlreadyReported(REFUSED)
+    CliError::Failed(format!("{why}. Nothing has changed"))
 }

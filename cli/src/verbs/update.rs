@@ -22,7 +22,7 @@ pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> R
         return read_change_write(cluster, args, None).await;
     }
     let draft = tempfile::NamedTempFile::with_suffix(".yaml");
-    let draft = draft.map_err(|error| CliError::File(format!("a temporary file: {error}")))?;
+    let draft = draft.map_err(|error| CliError::Failed(format!("a temporary file: {error}")))?;
     let outcome = read_change_write(cluster, args, Some(draft.path())).await;
     if outcome.is_err()
         && draft.path().metadata().is_ok_and(|file| file.len() > 0)

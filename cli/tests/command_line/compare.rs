@@ -8,7 +8,7 @@ async fn compare(flags: &str, log: &[u8]) -> CliOutput {
     let crontab = folder.path().join("crontab");
     std::fs::write(&crontab, "* * * * * ann sync\n").expect("written");
     let line = format!(
-        "import crontab {} --user-column --from debian --tz UTC --compare - {flags}",
+        "import crontab {} --system --from debian --tz UTC --compare - {flags}",
         crontab.display()
     );
     run_at("127.0.0.1:1", &line, log).await

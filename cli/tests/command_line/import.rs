@@ -69,10 +69,10 @@ async fn plan_shows_user_command_and_both_permissions() {
         "--allow-users root",
         "updates 1 tasks",
     ];
-    assert_contains_all(&import("--user-column", crontab).await.expect_success(), &parts);
+    assert_contains_all(&import("--system", crontab).await.expect_success(), &parts);
     let text = import("--user ann", crontab).await.expect_success();
     assert_contains_all(&text, &["as ann: root cronic a"]);
-    import("--user-column -o json", crontab)
+    import("--system -o json", crontab)
         .await
         .assert_stderr_contains("cronic ends with 0");
 }

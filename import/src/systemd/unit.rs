@@ -11,31 +11,64 @@ const INERT_SETTINGS: [(&str, &[&str]); 3] = [
     ("Service", &["SyslogIdentifier"]),
 ];
 
+/// Largest unit of a user with its drop-ins, in bytes. The cost of its variables grows with the square of its size.
+const USER_UNIT_BYTES_MAX: usize = 16 * 1024;
+
 /// The instance of systemd that runs a unit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Manager<'a> {
+pub enum Manager<'a> {
+    /// That of the system.
     System,
-    /// That of a user, whose name may be unknown.
+    /// That of a user; without a name, that of each user.
     User(Option<&'a str>),
 }
 
 impl<'a> Manager<'a> {
-    fn of(file: &'a File) -> Self {
+    /// Returns the manager that the path of a file names, which can be that of a copy.
+    pub fn of(path: &'a str) -> Option<Self> {
+        let mut folders: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+        folders.pop();
+        folders.pop_if(|folder| is_unit_subfolder(folder));
         // The first of these folders counts, and the first `home`: a user chooses the names of all folders below it.
-        let folders: Vec<&str> = file.path.split('/').collect();
-        let own = folders
-            .iter()
-            .position(|folder| matches!(*folder, ".config" | ".local"));
-        if own.is_none() && file.owner.is_none() && !file.path.contains("systemd/user/") {
-            return Self::System;
+        let is_in_home = |folder: &&str| matches!(*folder, ".config" | ".local");
+        match (folders.iter().position(is_in_home), &folders[..]) {
+            (Some(own), _) => match folders[..own] {
+                ["root"] if path.starts_with('/') => Some(Self::User(Some("root"))),
+                [ref above @ .., "home", name] if !above.contains(&"home") => Some(Self::User(Some(name))),
+                _ => None,
+            },
+            (None, [.., "systemd", "system"]) => Some(Self::System),
+            (None, [.., "etc" | "run" | "lib" | "share" | "xdg", "systemd", "user"]) => Some(Self::User(None)),
+            (None, _) => None,
         }
-        let owner = match folders[..own.unwrap_or(0)] {
-            ["", "root"] => Some("root"),
-            [ref above @ .., "home", name] if !above.contains(&"home") => Some(name),
-            _ => None,
-        };
-        Self::User(file.owner.as_deref().or(owner))
     }
+
+    fn of_file(file: &'a File) -> Result<Self, String> {
+        match (file.owner.as_deref(), Self::of(&file.path), file.is_of_system) {
+            (Some(owner), ..) => Ok(Self::User(Some(owner))),
+            (_, Some(Self::User(_)), true) => Err(format!(
+                "--system: {} is the unit of a user, who could name any other",
+                file.path
+            )),
+            (_, Some(manager), _) => Ok(manager),
+            (_, None, true) => Ok(Self::System),
+            (_, None, false) => Err(format!(
+                "{}: its path does not say whose unit it is; give --user NAME, or --system",
+                file.path
+            )),
+        }
+    }
+}
+
+/// Whether systemd reads a folder with this name in a folder of units.
+pub fn is_unit_subfolder(name: &str) -> bool {
+    matches!(name.rsplit_once('.'), Some((_, "d" | "wants" | "requires" | "upholds")))
+}
+
+/// Whether a path is that of a link which enables a unit. Only its name counts.
+pub fn is_unit_link(path: &str) -> bool {
+    let folder = path.rsplit('/').skip(1).find(|name| !matches!(*name, "" | "."));
+    folder.is_some_and(|folder| is_unit_subfolder(folder) && !folder.ends_with(".d"))
 }
 
 /// Returns the place of a file in systemd's search path. The lowest one wins.
@@ -59,12 +92,15 @@ pub(super) struct Units<'a> {
     folders: BTreeMap<&'a str, Vec<&'a File>>,
     /// Links by the names of the units that they enable.
     links: BTreeMap<&'a str, &'a File>,
+    /// A file that could not be read. It may change any of the units.
+    pub(super) refused: Option<&'a File>,
 }
 
 impl<'a> Units<'a> {
     /// Sorts files by their managers. Those for all users belong to each user that is known.
-    pub(super) fn by_manager(files: &'a [File]) -> Vec<Self> {
-        let mut files: Vec<(Manager<'_>, &File)> = files.iter().map(|file| (Manager::of(file), file)).collect();
+    pub(super) fn by_manager(files: &'a [File]) -> Result<Vec<Self>, String> {
+        let files = files.iter().map(|file| Ok((Manager::of_file(file)?, file)));
+        let mut files = files.collect::<Result<Vec<_>, String>>()?;
         files.sort_by_key(|(_, file)| (search_rank(file), &file.path));
         let mut managers: BTreeSet<Manager<'_>> = files.iter().map(|(manager, _)| *manager).collect();
         if matches!(managers.last(), Some(Manager::User(Some(_)))) {
@@ -77,7 +113,7 @@ impl<'a> Units<'a> {
                 files.iter().filter(|(of, _)| is_own(*of)).map(|(_, file)| *file),
             )
         };
-        managers.into_iter().map(of_manager).collect()
+        Ok(managers.into_iter().map(of_manager).collect())
     }
 
     fn new(manager: Manager<'a>, files: impl Iterator<Item = &'a File>) -> Self {
@@ -86,9 +122,11 @@ impl<'a> Units<'a> {
             files: BTreeMap::new(),
             folders: BTreeMap::new(),
             links: BTreeMap::new(),
+            refused: None,
         };
         for file in files {
-            let is_link = file.is_unit_link();
+            units.refused = units.refused.or(file.refusal.is_some().then_some(file));
+            let is_link = is_unit_link(&file.path);
             if is_link {
                 units.links.insert(file.name(), file);
             }
@@ -136,12 +174,6 @@ impl<'a> Units<'a> {
         if file.text.is_empty() {
             return Err("is masked there, or a link to a missing file".to_owned());
         }
-        let mut unit = Unit::read(file);
-        let rivals = files
-            .iter()
-            .filter(|other| search_rank(other) == search_rank(file) && other.text != file.text);
-        unit.others
-            .extend(rivals.map(|other| format!("{}, another file with the same name", other.path)));
         let names = drop_in_names(name);
         let in_folders = |ending: &'static str| {
             let files = names
@@ -159,6 +191,16 @@ impl<'a> Units<'a> {
             )
         });
         drop_ins.dedup_by_key(|file| file.name());
+        let bytes = file.text.len() + drop_ins.iter().map(|file| file.text.len()).sum::<usize>();
+        if self.manager != Manager::System && bytes > USER_UNIT_BYTES_MAX {
+            return Err(format!("has more than {USER_UNIT_BYTES_MAX} bytes with its drop-ins"));
+        }
+        let mut unit = Unit::read(file);
+        let rivals = files
+            .iter()
+            .filter(|other| search_rank(other) == search_rank(file) && other.text != file.text);
+        unit.others
+            .extend(rivals.map(|other| format!("{}, another file with the same name", other.path)));
         for file in drop_ins {
             let drop_in = Unit::read(file);
             unit.lines.extend(drop_in.lines);
@@ -216,7 +258,6 @@ struct Line {
 
 /// The settings of a unit. Reading one marks it as understood.
 pub(super) struct Unit {
-    pub(super) path: String,
     lines: Vec<Line>,
     /// Lines that are not settings, and files that were not read.
     others: Vec<String>,
@@ -243,11 +284,7 @@ impl Unit {
                 others.push(format!("the line {line:?}"));
             }
         }
-        Self {
-            path: file.path.clone(),
-            lines,
-            others,
-        }
+        Self { lines, others }
     }
 
     fn lines<'a>(&'a self, section: &str, names: &[&str]) -> Vec<&'a Line> {
@@ -317,13 +354,6 @@ impl Unit {
         self.lines(section, &[name])
             .pop()
             .is_some_and(|line| !line.value.is_empty())
-    }
-
-    /// Whether a setting has the specifier for the home of the manager's user.
-    pub(super) fn uses_home(&self) -> bool {
-        self.lines
-            .iter()
-            .any(|line| line.value.replace("%%", "").contains("%h"))
     }
 
     /// Returns all that was not understood. Sections other than `[Unit]` and the main one are named.

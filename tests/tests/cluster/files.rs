@@ -200,14 +200,7 @@ fn import_prunes_only_jobs_that_have_left_the_source() {
         let import = async |first: &str, more: &[&str]| {
             let path = write(cluster, "crontab", &format!("{first}\n0 4 * * * root /bin/sync b\n"))?;
             let flags = [
-                "import",
-                "crontab",
-                &path,
-                "--user-column",
-                "--from",
-                "cronie",
-                "--tz",
-                "UTC",
+                "import", "crontab", &path, "--system", "--from", "cronie", "--tz", "UTC",
             ];
             cluster.cli(&[&flags[..], more].concat()).await
         };
@@ -249,15 +242,7 @@ fn second_import_updates_and_does_not_duplicate() {
         let import = async |text: &str, more: &[&str]| -> Result<BTreeMap<String, String>> {
             let path = write(cluster, "crontab", text)?;
             let flags = [
-                "import",
-                "crontab",
-                &path,
-                "--user-column",
-                "--from",
-                "debian",
-                "--tz",
-                "UTC",
-                "--apply",
+                "import", "crontab", &path, "--system", "--from", "debian", "--tz", "UTC", "--apply",
             ];
             let reply = cluster.json(&[&flags[..], more].concat()).await?;
             results_by_name(&reply)

@@ -2,11 +2,14 @@
 
 use crate::{SCENARIO_TIMEOUT, is_root, words};
 use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
 use sched_tests::cli::{self, CliOutput};
 use sched_tests::{Cluster, Plan, scenario};
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, symlink};
 use std::path::PathBuf;
+use std::process::Stdio;
+use tokio::io::AsyncReadExt as _;
 
 const NOBODY: u32 = 65_534;
 const TAKE_OVER: &str = "import crontab --from cronie --tz UTC --require host=web1 --take-over";
@@ -34,6 +37,14 @@ async fn planned_users(cluster: &Cluster, arguments: &str) -> Result<Vec<String>
     Ok(tasks.as_array().context("a list")?.iter().map(user).collect())
 }
 
+/// Returns a user as whom commands can run. A node that is not root can start them only as its own.
+async fn allow_a_user(cluster: &Cluster) -> Result<String> {
+    let own = String::from_utf8(std::process::Command::new("id").arg("-un").output()?.stdout)?;
+    let user = if own.trim() == "root" { "daemon" } else { own.trim() };
+    let allow = ["namespace", "set", "default", "--users", user];
+    cluster.cli_ok(&allow).await.map(|_| user.to_owned())
+}
+
 fn machine_plan() -> Plan {
     Plan::nodes(1).with_arg("--labels=host=web1")
 }
@@ -45,7 +56,7 @@ fn crontab_of_a_user_cannot_name_root() {
             let path = write(cluster, &format!("{folder}/nobody"), 0o600, b"@yearly root id -un\n")?;
             let users = planned_users(cluster, "--from cronie").await?;
             ensure!(users == ["nobody"], "{folder}: {users:?}");
-            for flag in ["--user-column", "--user=root"] {
+            for flag in ["--system", "--user=root"] {
                 let said = run_on_machine(cluster, &format!("{TAKE_OVER} {} {flag}", path.display())).await?;
                 said.expect_failure(2, &["cannot be used with"])?;
             }
@@ -100,12 +111,7 @@ fn crontab_of_an_unusual_name_runs_as_that_user_or_not_at_all() {
 #[test]
 fn bytes_in_one_crontab_stop_neither_take_over_nor_undo() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        // A node that is not root can start commands only as its own user.
-        let own = String::from_utf8(std::process::Command::new("id").arg("-un").output()?.stdout)?;
-        let user = if own.trim() == "root" { "daemon" } else { own.trim() };
-        cluster
-            .cli_ok(&["namespace", "set", "default", "--users", user])
-            .await?;
+        let user = allow_a_user(cluster).await?;
         let lines = &b"@yearly true  \n@monthly true\nA={param:X}\n@yearly false\nA=(hidden)\n@yearly id\n"[..];
         let crontab = write(cluster, &format!("var/spool/cron/{user}"), 0o600, lines)?;
         let mode = fs::metadata(&crontab)?.mode();
@@ -114,7 +120,7 @@ fn bytes_in_one_crontab_stop_neither_take_over_nor_undo() {
 
         let plan = run_on_machine(cluster, TAKE_OVER).await?.expect_success()?;
         ensure!(
-            plan.contains("taken over") && plan.matches("has a zero byte").count() == 2,
+            plan.contains("taken over") && plan.contains("has a zero byte") && plan.contains("too large"),
             "{plan}"
         );
         let comment = &b"# caf\xe9\n"[..];
@@ -126,11 +132,55 @@ fn bytes_in_one_crontab_stop_neither_take_over_nor_undo() {
 }
 
 #[test]
-fn files_below_a_folder_of_a_user_choose_no_other_user_and_show_no_other_file() {
+fn crontab_of_one_user_keeps_no_other_from_being_taken_over() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        if !is_root() {
-            return Ok(());
-        }
+        let user = allow_a_user(cluster).await?;
+        let (spool, line) = (format!("var/spool/cron/{user}"), b"@yearly true\n");
+        let crontab = write(cluster, &spool, 0o600, line)?;
+        run_on_machine(cluster, TAKE_OVER).await?.expect_success()?;
+
+        // One user repeats a line that is taken over, one is not allowed, and one has more variables with each job.
+        write(cluster, &spool, 0o600, &[&fs::read(&crontab)?[..], line].concat())?;
+        write(cluster, "var/spool/cron/nobody", 0o600, line)?;
+        let growing: String = (0..900).map(|n| format!("V{n}=x\n@yearly true\n")).collect();
+        write(cluster, "var/spool/cron/bin", 0o600, growing.as_bytes())?;
+        let of_system = format!("@yearly {user} id\n");
+        let of_system = write(cluster, "etc/cron.d/app", 0o644, of_system.as_bytes())?;
+        let said = run_on_machine(cluster, TAKE_OVER).await?;
+        let parts = ["its original runs too", "nobody", "2 of 3 jobs stay"];
+        ensure!(parts.iter().all(|part| said.stderr.contains(part)), "{said}");
+        ensure!(said.stdout.contains("too many variables"), "{said}");
+        ensure!(fs::read_to_string(of_system)?.starts_with("# taken over"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn crontab_that_changes_during_a_take_over_stays_alone() {
+    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
+        let user = allow_a_user(cluster).await?;
+        let crontab = write(cluster, &format!("var/spool/cron/{user}"), 0o600, b"@yearly true\n")?;
+        let of_system = format!("@yearly {user} id\n");
+        let of_system = write(cluster, "etc/cron.d/app", 0o644, of_system.as_bytes())?;
+        // The take-over prints its plan, and then waits for the node.
+        cluster.nodes[0].signal(Signal::STOP)?;
+        let mut command = cluster.command_at(0, &words(TAKE_OVER))?;
+        command.env("SCHED_IMPORT_ROOT", cluster.file("machine"));
+        let mut take_over = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        take_over.stdout.as_mut().context("its output")?.read_u8().await?;
+        fs::write(&crontab, "@yearly other\n")?;
+        cluster.nodes[0].signal(Signal::CONT)?;
+        let said = String::from_utf8(take_over.wait_with_output().await?.stderr)?;
+        ensure!(said.contains("has changed meanwhile"), "{said}");
+        ensure!(fs::read_to_string(of_system)?.starts_with("# taken over"), "{said}");
+        run_on_machine(cluster, "import undo").await?.expect_success()?;
+        Ok(())
+    });
+}
+
+#[test]
+fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
+    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
         let (timer, service) = (
             &b"[Timer]\nOnCalendar=yearly\n"[..],
             &b"[Service]\nExecStart=/bin/id\n"[..],
@@ -138,48 +188,55 @@ fn files_below_a_folder_of_a_user_choose_no_other_user_and_show_no_other_file() 
         let private = write(cluster, "private.conf", 0o600, b"[Service]\nEnvironment=A=canary\n")?;
         write(cluster, "home/bob/.config/systemd/user/b.timer", 0o644, timer)?;
         write(cluster, "home/bob/.config/systemd/user/b.service", 0o644, service)?;
+        let for_all = &b"[Service]\nExecStartPre=/bin/echo by-ann\n"[..];
+        let mut files = Vec::new();
         for (path, content) in [
-            ("x/a.timer", timer),
-            ("x/a.service", service),
-            ("x/a.service.d/zero.conf", b"\0"),
-            (
-                "y/systemd/user/service.d/all.conf",
-                b"[Service]\nExecStartPre=/bin/echo by-ann\n",
-            ),
+            ("notes/a.timer", timer),
+            ("notes/a.service", service),
+            (".config/systemd/user/a.timer", timer),
+            (".config/systemd/user/a.service", service),
+            (".config/systemd/user/a.service.d/empty.conf", b""),
+            (".config/systemd/user/lib/systemd/user/service.d/all.conf", for_all),
+            ("lib/systemd/user/service.d/all.conf", for_all),
             ("cron.d/job", b"@yearly root id\n"),
         ] {
-            chown(
-                write(cluster, &format!("home/ann/{path}"), 0o644, content)?,
-                Some(NOBODY),
-                None,
+            files.push(write(cluster, &format!("home/ann/{path}"), 0o644, content)?);
+        }
+        for number in 0..=10_000 {
+            write(
+                cluster,
+                &format!("home/eve/.config/systemd/user/{number}.conf"),
+                0o644,
+                b"",
             )?;
         }
         let ann = cluster.file("machine/home/ann");
-        symlink(private, ann.join("x/a.service.d/link.conf"))?;
+        symlink(private, ann.join(".config/systemd/user/a.service.d/link.conf"))?;
         symlink(ann.join("cron.d"), ann.join("crontab.txt"))?;
         let spool = write(cluster, "var/spool/cron/crontabs/root", 0o600, b"@yearly echo canary\n")?;
         symlink(spool.parent().context("a folder")?, ann.join("cron"))?;
-        lchown(&ann, Some(NOBODY), None)?;
 
-        for (arguments, user) in [
-            ("systemd HOME", "b@bob"),
-            ("systemd HOME/ann/x --user ann", "as ann"),
-            ("crontab HOME/ann/crontab.txt --from debian", ""),
-            ("crontab HOME/ann/cron --from debian --user ann", ""),
-        ] {
+        let check = async |arguments: &str, part: &str| {
+            let arguments = arguments.replace("UNITS", ".config/systemd/user");
             let arguments = arguments.replace("HOME", &cluster.file("machine/home").to_string_lossy());
-            let said = run_on_machine(cluster, &format!("import {arguments} --tz UTC")).await?;
-            ensure!(
-                said.stdout.contains(user) && said.stderr.contains("not imported"),
-                "{said}"
-            );
-            let tasks = run_on_machine(cluster, &format!("import {arguments} --tz UTC -o json"))
-                .await?
-                .stdout;
-            ensure!(
-                !["\"root\"", "canary", "by-ann"].iter().any(|part| tasks.contains(part)),
-                "{tasks}"
-            );
+            let said = run_on_machine(cluster, &format!("import {arguments} --tz UTC -o json")).await?;
+            let is_leaked = |part: &&str| said.stdout.contains(part);
+            ensure!(!["\"root\"", "canary", "by-ann"].iter().any(is_leaked), "{said}");
+            ensure!(said.to_string().contains(part), "{said}");
+            Ok(())
+        };
+        // At first the files are a copy, in which all have one owner.
+        check("systemd HOME/ann/UNITS HOME/bob/UNITS HOME/eve/UNITS", "b@bob").await?;
+        for _ in 0..2 {
+            check("systemd HOME", "no job").await?;
+            check("systemd HOME/ann/notes", "--user").await?;
+            check("systemd HOME/ann/UNITS --system", "user").await?;
+            check("systemd HOME/ann/UNITS --user ann", "may be private").await?;
+            check("crontab HOME/ann/crontab.txt --from debian", "--user").await?;
+            check("crontab HOME/ann/cron --from debian --user ann", "may be private").await?;
+            if is_root() {
+                (files.iter().chain([&ann])).try_for_each(|path| lchown(path, Some(NOBODY), None))?;
+            }
         }
         Ok(())
     });
