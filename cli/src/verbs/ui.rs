@@ -77,15 +77,18 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
     let link = format!("http://127.0.0.1:{port}{LOGIN_LINK_PREFIX}{}", proxy.code);
     output::write(format!("{link}\n").as_bytes())?;
     output::print_hint("The link works once. Stop the dashboard with Ctrl-C.");
-    if output::is_terminal() && !args.no_open {
-        open_browser(&link);
-    }
+    // Each user of the machine can read the arguments of the browser, and could be faster.
+    let is_link_public = output::is_terminal() && !args.no_open && open_browser(&link);
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, peer)) = listener.accept().await else {
             // Too many files are open. Some connection will end.
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
+        if is_link_public && !proxy.is_used.load(Ordering::Acquire) && is_of_other_user(peer.port(), port) {
+            output::print_message("schedcli: refused a connection of another user; if it is yours, use --no-open");
+            continue;
+        }
         let proxy = proxy.clone();
         tokio::spawn(async move {
             let service = service_fn(|request| {
@@ -100,8 +103,8 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
     }
 }
 
-/// Opens a link in the user's browser, if there is one. The link is printed anyway.
-fn open_browser(link: &str) {
+/// Opens a link in the user's browser, and returns whether there is one.
+fn open_browser(link: &str) -> bool {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let mut command = Command::new(opener);
     let quiet = command
@@ -109,7 +112,22 @@ fn open_browser(link: &str) {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    let _ = quiet.spawn();
+    quiet.spawn().is_ok()
+}
+
+/// Whether a connection between two ports of 127.0.0.1 may come from a user other than this one. Only Linux lists the owners of sockets.
+fn is_of_other_user(from: u16, to: u16) -> bool {
+    let Ok(sockets) = std::fs::read_to_string("/proc/net/tcp") else {
+        return false;
+    };
+    let own = [Some(nix::unistd::getuid().to_string()), std::env::var("SUDO_UID").ok()];
+    let ends = [from, to].map(|port| format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets())));
+    let is_own = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        // State 1 is "established". The owner of a closed socket is shown as root.
+        [_, from, to, "01", _, _, _, uid, ..] => ends == [from, to] && own.iter().flatten().any(|own| own == uid),
+        _ => false,
+    };
+    !sockets.lines().any(is_own)
 }
 
 fn text_response(status: StatusCode, text: &str) -> Response<Body> {
@@ -300,6 +318,15 @@ mod tests {
                 "{method} {pairs:?}"
             );
         }
+    }
+
+    #[test]
+    fn connection_is_own_only_if_the_kernel_says_so() {
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
+        let to = listener.local_addr().expect("bound");
+        let stream = std::net::TcpStream::connect(to).expect("connected");
+        assert!(!is_of_other_user(stream.local_addr().expect("bound").port(), to.port()));
+        assert!(is_of_other_user(1, to.port()));
     }
 
     #[test]
