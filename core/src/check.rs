@@ -871,7 +871,7 @@ impl State {
                 let absent = decode_record(table, key, Kind::Absent, value)?;
                 self.absent.insert(key.to_vec(), absent);
             }
-            Table::Groups if is_in_key_range(key, Key::groups_range()) => {
+            Table::Groups if is_in_key_range(key, Key::groups_range(None)) => {
                 let room = decode_record(table, key, Kind::GroupCapacity, value)?;
                 self.groups.insert(key.to_vec(), room);
             }

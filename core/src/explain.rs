@@ -584,9 +584,13 @@ fn explain_failure(run: &Run, lines: &mut Vec<String>) {
 }
 
 fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
-    let (sessions, wanted) = (load_sessions(view)?, describe_worker_requirements(run));
+    let (mut sessions, wanted) = (load_sessions(view)?, describe_worker_requirements(run));
     if sessions.is_empty() {
         return Ok(format!("{wanted}: no worker is connected"));
+    }
+    sessions.retain(|(_, session)| session.namespaces.allows(&run.namespace));
+    if sessions.is_empty() {
+        return Ok(format!("{wanted}: no connected worker has access to its namespace"));
     }
     let demands = WorkerRequirements::from_run(run);
     let mut fit = sessions
@@ -594,14 +598,6 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         .filter(|(_, session)| demands.allows_session(session))
         .peekable();
     if fit.peek().is_none() {
-        let has_access = sessions
-            .iter()
-            .any(|(_, session)| session.namespaces.allows(&run.namespace));
-        let access = if has_access {
-            ""
-        } else {
-            " or has access to its namespace"
-        };
         let dedicated = sessions.iter().filter(|(_, session)| session.dedicated);
         let dedicated: Vec<&str> = dedicated.map(|(_, session)| session.worker.as_str()).collect();
         let dedicated = if dedicated.is_empty() || !run.policy.placement.require.is_empty() {
@@ -613,7 +609,7 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
             )
         };
         return Ok(format!(
-            "{wanted}: none of the connected workers ({}) matches{access}{dedicated}",
+            "{wanted}: none of the connected workers ({}) matches{dedicated}",
             sessions.len()
         ));
     }

@@ -1,5 +1,7 @@
 //! Hashes that are the same on every node and in every release: keys on disk, jitter and `H` in cron expressions depend on them.
 
+use sha2::{Digest, Sha256};
+
 /// 64-bit FNV-1a.
 #[derive(Clone, Copy)]
 pub(crate) struct Fnv(u64);
@@ -30,7 +32,13 @@ pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Returns the FNV-1a hash of some bytes.
+/// Returns the first 64 bits of SHA-256. It can stand for a name, because nobody finds a second name with the hash of a given one.
+pub fn identity_hash(bytes: &[u8]) -> u64 {
+    let digest = Sha256::digest(bytes);
+    u64::from_be_bytes(std::array::from_fn(|index| digest[index]))
+}
+
+/// Returns the FNV-1a hash of some bytes. Anyone can compute a collision in seconds.
 pub fn stable_hash(bytes: &[u8]) -> u64 {
     let mut hash = Fnv::default();
     hash.add(bytes);

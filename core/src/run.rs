@@ -1,7 +1,7 @@
 //! Runs: single occurrences of tasks, with their states, attempts and results.
 
 use crate::children::{Child, Children};
-use crate::hash::Fnv;
+use crate::hash::identity_hash;
 use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId, TaskId};
 use crate::limits;
 use crate::rate::Rate;
@@ -564,8 +564,7 @@ impl Run {
 
     /// Returns the part of the ready list to which the run belongs: 0 if any worker can take it, otherwise a hash of its requirements. Its
     /// namespace is one of them, unless it is `default`, because workers can be limited to namespaces. So
-    /// runs that no worker can take do not block others. A hash collision only affects the order of runs: each run is still placed by its
-    /// own requirements.
+    /// runs that no worker can take do not block others.
     pub fn worker_requirements_key(&self) -> u64 {
         if self.is_parent() {
             return PARENT_CLASS;
@@ -581,39 +580,39 @@ impl Run {
         {
             return 0;
         }
-        let mut hash = Fnv::default();
+        let mut bytes = Vec::new();
         for (tag, labels) in [(1, &self.policy.placement.require), (2, &self.policy.placement.prefer)] {
             for (label, value) in labels {
-                hash.add(&[tag]);
-                hash.add(label.as_bytes());
-                hash.add(&[0]);
-                hash.add(value.as_bytes());
-                hash.add(&[0]);
+                bytes.push(tag);
+                bytes.extend(label.as_bytes());
+                bytes.push(0);
+                bytes.extend(value.as_bytes());
+                bytes.push(0);
             }
         }
         if let Some(worker) = avoids {
-            hash.add(&[3]);
-            hash.add(worker.as_bytes());
-            hash.add(&[0]);
+            bytes.push(3);
+            bytes.extend(worker.as_bytes());
+            bytes.push(0);
         }
         if let Some(queue) = &self.queue {
-            hash.add(&[4]);
-            hash.add(queue.as_bytes());
-            hash.add(&[0]);
+            bytes.push(4);
+            bytes.extend(queue.as_bytes());
+            bytes.push(0);
         }
         if let Some(worker) = self.required_worker() {
-            hash.add(&[6]);
-            hash.add(worker.as_bytes());
-            hash.add(&[0]);
+            bytes.push(6);
+            bytes.extend(worker.as_bytes());
+            bytes.push(0);
         }
         if self.origin.is_backfill() {
-            hash.add(&[7]);
+            bytes.push(7);
         }
         if !is_default {
-            hash.add(&[5]);
-            hash.add(self.namespace.as_bytes());
+            bytes.push(5);
+            bytes.extend(self.namespace.as_bytes());
         }
-        hash.finish().clamp(1, PARENT_CLASS - 1)
+        identity_hash(&bytes).clamp(1, PARENT_CLASS - 1)
     }
 }
 

@@ -88,7 +88,7 @@ fn task_options(shared: &SharedNodeState) -> TaskOptions {
     TaskOptions {
         rules: config.owner.clone(),
         data_dir: config.data_dir.clone(),
-        is_local: config.listen.ip().is_loopback() && config.peer_listen.ip().is_loopback(),
+        is_local: config.is_local(),
     }
 }
 

@@ -9,20 +9,20 @@
 //! The counts are in memory, so a new leader begins them anew.
 
 use parking_lot::Mutex;
-use sched_core::hash::stable_hash;
+use sched_core::hash::identity_hash;
 use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Holders without a place whose last turn is remembered: as many namespaces as can have rules.
 const IDLE_HOLDERS_MAX: usize = sched_core::limits::NAMESPACES_MAX as usize;
 
-/// A namespace, a token or a receiver, as a hash. Two with the same hash have one share.
+/// A namespace, a token or a receiver, as a hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Holder(pub(crate) u64);
 
 impl Holder {
     pub(crate) fn from_name(name: &str) -> Self {
-        Self(stable_hash(name.as_bytes()))
+        Self(identity_hash(name.as_bytes()))
     }
 }
 
@@ -98,6 +98,14 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_with_the_same_fnv_hash_are_different_holders() {
+        let names = ["ops all", "http://127.0.0.1:21601/SVUesm21H133}$r namespace shop"];
+        let [one, other] = names.map(|name| sched_core::hash::stable_hash(name.as_bytes()));
+        assert_eq!(one, other);
+        assert_ne!(Holder::from_name(names[0]), Holder::from_name(names[1]));
+    }
 
     #[test]
     fn each_holder_leaves_as_many_places_as_it_has() {

@@ -66,13 +66,18 @@ fn redact_values(action: &mut Action) {
 /// Hides the query of an address, its password, and a user without a password, which is a token.
 fn redact_url(url: &str) -> String {
     let (base, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
-    let mut shown = mask_passwords(base);
+    let mut shown = base.to_owned();
     if let Some((scheme, rest)) = base.split_once("://")
         && let Some((login, _)) = rest.split('/').next().and_then(|authority| authority.rsplit_once('@'))
-        && login.split_once(':').is_none_or(|(_, password)| password.is_empty())
     {
-        shown = format!("{scheme}://{REDACTED_VALUE}{}", &rest[login.len()..]);
+        let hidden = match login.split_once(':').filter(|(_, password)| !password.is_empty()) {
+            Some((user, _)) => format!("{user}:{MASK}"),
+            None => REDACTED_VALUE.to_owned(),
+        };
+        shown = format!("{scheme}://{hidden}{}", &rest[login.len()..]);
     }
+    // The path can hold another address.
+    let mut shown = mask_passwords(&shown);
     if !query.is_empty() {
         shown.extend(["?", REDACTED_VALUE]);
     }
@@ -236,6 +241,10 @@ mod tests {
             (
                 http(|http| http.url = "https://example.org/?from=https://ann:key@example.com/".to_owned()),
                 "action.http: the query is hidden",
+            ),
+            (
+                http(|http| http.url = "https://ann:k'ey@example.org/".to_owned()),
+                "action.http: the password is hidden",
             ),
             (
                 http(|http| http.url = "https://key@example.org/".to_owned()),

@@ -22,12 +22,12 @@ impl AuditLogPart {
 
     /// Returns the part for the accepted calls of a kind.
     pub(crate) fn for_call(call: Call) -> Self {
-        let role = call.permission().map(|needed| needed.role);
-        match role {
-            // People can sign on as often as they like, which must not push the changes of admins out of the log.
-            _ if call == Call::SignOn => Self::Tasks,
-            Some(Role::Operator | Role::Admin | Role::Node) => Self::Cluster,
-            _ if call == Call::Login => Self::Cluster,
+        // What people and the operators of one namespace can do as often as they like must not push the changes of admins out of the log.
+        match call.permission() {
+            Some(needed) if needed.everywhere && needed.role.includes(Role::Operator) && call != Call::SignOn => {
+                Self::Cluster
+            }
+            Some(needed) if needed.role == Role::Node => Self::Cluster,
             _ => Self::Tasks,
         }
     }

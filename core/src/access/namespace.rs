@@ -217,7 +217,11 @@ impl NamespaceRules {
     /// # Errors
     /// Names the allowed domains.
     pub fn check_recipient(&self, address: &str) -> Result<(), Rejection> {
-        let domain = address.rsplit_once('@').map_or(address, |(_, domain)| domain);
+        // Relays pass `ann%other.org@example.org` and `other.org!ann@example.org` on to the other domain.
+        let domain = match address.rsplit_once('@') {
+            Some((local, domain)) if !local.contains(['%', '!']) => domain,
+            _ => address,
+        };
         if self.mail_domains.allows(&domain.to_ascii_lowercase()) {
             return Ok(());
         }

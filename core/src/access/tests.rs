@@ -36,6 +36,7 @@ fn rules_of_a_namespace_limit_its_tasks() {
     for (rules, activity, part) in [
         (&rules, command(Some("db")), "user \"db\", only root, www"),
         (&rules, http("10.0.0.1"), "rule is http public"),
+        (&rules, mail(&["a%example.com@example.org"]), "only example.org"),
         (
             &rules,
             mail(&["a@example.org", "b@example.com"]),

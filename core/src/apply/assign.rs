@@ -129,7 +129,7 @@ fn assign_one<V: View>(
         run: item.run,
         token,
         session: holder,
-        namespace: hash::stable_hash(old.namespace.as_bytes()),
+        namespace: hash::identity_hash(old.namespace.as_bytes()),
     });
     if is_first_start {
         ctx.record_first_start(&status, &old);

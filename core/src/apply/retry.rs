@@ -32,6 +32,9 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
     if old.state == TaskState::Terminated {
         return Err(wrong_task_state(id.task, &old, "runs of a dequeued task cannot be retried").into());
     }
+    if !old.uses_task_quota() {
+        ctx.require_task_quota(&old.namespace)?;
+    }
     let place = ctx.manual_run_state(id.task, &old, &old_run.origin)?;
     let mut run = old_run.clone();
     begin_new_round(&mut run);

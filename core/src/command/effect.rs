@@ -33,7 +33,7 @@ pub enum LeaderHint {
         token: AttemptToken,
         /// Session that holds it.
         session: SessionId,
-        /// [`crate::hash::stable_hash`] of the namespace, for which the slot counts.
+        /// [`crate::hash::identity_hash`] of the namespace, for which the slot counts.
         namespace: u64,
     },
     /// A session no longer holds the attempt.

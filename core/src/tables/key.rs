@@ -834,9 +834,14 @@ impl Key<'_> {
         (vec![TAG_FOLLOWED], vec![TAG_FOLLOWED + 1])
     }
 
-    /// Returns the range of the capacity records of all groups.
-    pub fn groups_range() -> (Vec<u8>, Vec<u8>) {
-        (vec![TAG_GROUP], vec![TAG_GROUP + 1])
+    /// Returns the range of the capacity records of the groups of one namespace, or of all.
+    pub fn groups_range(namespace: Option<&str>) -> (Vec<u8>, Vec<u8>) {
+        let Some(namespace) = namespace else {
+            return (vec![TAG_GROUP], vec![TAG_GROUP + 1]);
+        };
+        let mut prefix = Vec::new();
+        push_tagged_texts(&mut prefix, TAG_GROUP, &[namespace]);
+        prefix_range(prefix)
     }
 
     /// Returns the range of the start logs that expire at or before `until`.

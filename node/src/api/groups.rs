@@ -35,18 +35,21 @@ fn read_page(
     mut after: Vec<u8>,
     limit: usize,
 ) -> Result<ListGroupsReply, StorageFault> {
-    let (first, to) = Key::groups_range();
-    let mut page = Page::new(limit);
-    loop {
-        let from = first.clone().max([after.as_slice(), &[0]].concat());
-        let pairs = view.scan(Table::Groups, &from, &to, limit + 1)?;
-        let is_last = pairs.len() <= limit;
-        for (key, value) in pairs {
+    // Only the caller's namespaces are read, because the cursor shows the last key.
+    let ranges = match access.rights.all_namespaces().names() {
+        Some(names) => names.iter().map(|name| Key::groups_range(Some(name))).collect(),
+        None => vec![Key::groups_range(None)],
+    };
+    let (mut page, mut cursor) = (Page::new(limit), String::new());
+    'ranges: for (first, to) in ranges {
+        let from = first.max([after.as_slice(), &[0]].concat());
+        if from >= to {
+            continue;
+        }
+        for (key, value) in view.scan(Table::Groups, &from, &to, limit + 1)? {
             if page.is_full() {
-                return Ok(ListGroupsReply {
-                    groups: page.into_items(),
-                    cursor: encode_cursor(&(0, after)),
-                });
+                cursor = encode_cursor(&(0, after));
+                break 'ranges;
             }
             page.count_read();
             let capacity: GroupCapacity = decode_record(Table::Groups, &key, Kind::GroupCapacity, &value)?;
@@ -61,13 +64,11 @@ fn read_page(
             }
             after = key;
         }
-        if is_last {
-            return Ok(ListGroupsReply {
-                groups: page.into_items(),
-                cursor: String::new(),
-            });
-        }
     }
+    Ok(ListGroupsReply {
+        groups: page.into_items(),
+        cursor,
+    })
 }
 
 #[cfg(test)]

@@ -243,6 +243,11 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
             shared.counters.notices_sent.add(count);
             (true, None)
         }
+        // The notifications of one namespace must not take those of the others with them.
+        SendOutcome::Refused(answer) if answer.is_too_large && batch.way.items_max > 1 => {
+            batch.way.items_max /= 2;
+            return false;
+        }
         SendOutcome::Later(problem) if shared.clock.now().millis_since(newest) < NOTICE_AGE_MS_MAX => {
             tracing::info!(receiver, tries, %problem, "notification failed, will retry");
             let delay = retry_delay(tries).max(problem.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
@@ -288,7 +293,7 @@ fn compose(shared: &SharedNodeState, way: &Way, numbers: &[u64]) -> Option<(Comp
     }
     notices.first()?;
     let composed = Endpoint::resolve(shared, &view, &way.namespace, &way.to).map(|endpoint| {
-        let parts = notices.chunks(formats::items_max(endpoint.format));
+        let parts = notices.chunks(formats::items_max(endpoint.format).min(way.items_max));
         (
             endpoint,
             parts.map(|part| Message::new(shared, &view, part.to_vec())).collect(),

@@ -59,10 +59,11 @@ impl AssignedAttempt {
                 "running run {id} has no attempt {token}"
             )));
         };
-        // The action is the task's newest one, and this worker was chosen for another queue. It must get neither its secrets nor its payload.
-        if run.queue != task.spec.action.queue {
-            let reason = "its task has got another queue or kind of action".to_owned();
-            // A snoozed run moves to the new queue. A child stays with its worker.
+        // The action is the task's newest one. A worker that was chosen for another place must get neither its secrets nor its payload.
+        let require = state::read_task_status(view, id.task)?.map(|status| status.policy.run.placement.require);
+        if run.queue != task.spec.action.queue || require.is_some_and(|new| new != run.policy.placement.require) {
+            let reason = "its task has got another queue, kind of action or required label".to_owned();
+            // A snoozed run moves to the new place. A child stays with its worker.
             let verdict = match run.parent() {
                 None => Verdict::Snooze { delay_ms: 1, reason },
                 Some(_) => Verdict::Failure { reason },

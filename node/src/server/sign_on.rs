@@ -253,7 +253,7 @@ fn display_name(identity: &Identity) -> String {
         .find(is_fit);
     found
         .cloned()
-        .unwrap_or_else(|| format!("{:016x}", hash::stable_hash(identity.subject.as_bytes())))
+        .unwrap_or_else(|| format!("{:016x}", hash::identity_hash(identity.subject.as_bytes())))
 }
 
 fn describe_unmatched(mut identity: Identity) -> String {

@@ -255,3 +255,31 @@ fn receiver_gets_nothing_during_the_pause_that_it_asks_for() {
         Ok(())
     });
 }
+
+#[test]
+fn message_that_is_too_large_for_its_receiver_is_split() {
+    static ACCEPTED: parking_lot::Mutex<String> = parking_lot::Mutex::new(String::new());
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let receiver = sched_tests::http::Server::start(|request| {
+            if request.contains("flood") && request.contains("victim") {
+                return ("413 Content Too Large", String::new());
+            }
+            ACCEPTED.lock().push_str(request);
+            ("200 OK", String::new())
+        })
+        .await?;
+        cluster.cli_ok(&["channel", "set", "ops", &receiver.url]).await?;
+        cluster.cli_ok(&["shutdown"]).await?;
+        for name in ["flood", "victim"] {
+            cluster
+                .enqueue(&["-n", name, "--notify", "ops", "--sample", "fail"])
+                .await?;
+        }
+        cluster.cli_ok(&["start"]).await?;
+        eventually("both are accepted", MESSAGE_TIMEOUT, async || {
+            ensure!(["flood", "victim"].iter().all(|name| ACCEPTED.lock().contains(name)));
+            Ok(())
+        })
+        .await
+    });
+}

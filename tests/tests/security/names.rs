@@ -201,7 +201,11 @@ fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
 fn worker_gets_no_action_of_a_queue_that_it_does_not_serve() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (token, node) = (token_in(cluster, "worker", "shop").await?, &cluster.nodes[0]);
-        for (journal, first, queues) in [(1, "--sample ok", vec![]), (2, "--queue a", vec!["a".to_owned()])] {
+        for (journal, first, queues, change) in [
+            (1, "--sample ok", vec![], "--queue b"),
+            (2, "--queue a", vec!["a".to_owned()], "--queue b"),
+            (3, "--sample ok", vec![], "--require impostor=other"),
+        ] {
             let name = format!("w{journal}");
             let hello = pb::Hello {
                 queues,
@@ -212,7 +216,7 @@ fn worker_gets_no_action_of_a_queue_that_it_does_not_serve() {
                 .enqueue(&words(&format!("-n shop --require impostor={name} {first}")))
                 .await?;
             worker.wait_for_attempt().await?;
-            cluster.cli_ok(&words(&format!("update {id} --queue b"))).await?;
+            cluster.cli_ok(&words(&format!("update {id} {change}"))).await?;
 
             let mut worker = FakeWorker::open_session(node, &token, hello).await?;
             let is_end = |message: &pb::ToWorker| !message.runs.is_empty() || !message.recorded.is_empty();
@@ -224,11 +228,23 @@ fn worker_gets_no_action_of_a_queue_that_it_does_not_serve() {
                     .is_empty(),
                 "{first}"
             );
-            // The run is not lost: it waits for a worker of its new queue.
+            // The run is not lost: it waits for a worker of its new place.
             cluster
                 .wait_for_state(&format!("{id}:1"), "PENDING", EVENT_TIMEOUT)
                 .await?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn name_of_a_queue_cannot_put_its_runs_before_those_of_another_namespace() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster.cli_ok(&words("namespace set bank --running-max 20")).await?;
+        // With FNV-1a, the requirements of this run had the hash of those of all plain runs of `bank`.
+        cluster.enqueue(&words("-n shop --queue byrOa/xr47p3?.9")).await?;
+        let id = cluster.enqueue(&words("-n bank --sample ok")).await?;
+        let run = format!("{id}:1");
+        cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await.map(drop)
     });
 }

@@ -9,13 +9,13 @@ use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
-use prost::bytes::{Buf as _, BufMut as _};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use sched_core::access::Role;
 use sched_core::call::{Call, ExpectedCallDuration};
+use sched_proto::rpc::BytesCodec;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_proto::{v1, worker as pb};
 use sched_tests::impostor::{FakeWorker, hello};
@@ -25,7 +25,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Code, Request, Status};
 
 const WIRE: &str = include_str!("../../../proto/testdata/wire.txt");
@@ -42,44 +41,6 @@ const BANK_TASKS: [&str; 6] = [
     "--name canary-queued --queue canary --group canary:1",
     "--name canary-idle --queue idle",
 ];
-
-/// Passes encoded messages on as they are.
-#[derive(Clone)]
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Vec<u8>;
-    type Decode = Vec<u8>;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, message: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&message);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining()).to_vec()))
-    }
-}
 
 /// Returns the three words of each line of [`WIRE`] that begins with a name and a dot, without these.
 fn members_of(name: &str) -> impl Iterator<Item = [&'static str; 3]> {
@@ -193,7 +154,7 @@ async fn send(link: Link, path: String, request: Vec<u8>, leaks: Leaks) -> bool 
             .map_err(|error| Status::unknown(error.to_string()))?;
         let path = path.parse().map_err(|_| Status::unknown("an invalid path"))?;
         let mut replies = client
-            .server_streaming(Request::new(request), path, RawCodec)
+            .server_streaming(Request::new(request.into()), path, BytesCodec)
             .await?
             .into_inner();
         while let Some(reply) = replies.message().await? {

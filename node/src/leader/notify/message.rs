@@ -4,7 +4,7 @@ use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
 use crate::state;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
-use sched_core::hash::stable_hash;
+use sched_core::hash::identity_hash;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::notice::{Event, Notification, Stage};
 use sched_core::problem::ProblemKind;
@@ -100,7 +100,7 @@ impl Item {
 
 /// Returns an id that every receiver accepts.
 pub(super) fn hash_to_id(text: &str) -> String {
-    format!("{:016x}", stable_hash(text.as_bytes()))
+    format!("{:016x}", identity_hash(text.as_bytes()))
 }
 
 /// The content of one request or mail.

@@ -41,6 +41,8 @@ pub(super) struct Answer {
     pub(super) body: String,
     /// The pause that the receiver asks for.
     pub(super) retry_after: Option<Duration>,
+    /// Whether the receiver has refused the size of the message.
+    pub(super) is_too_large: bool,
 }
 
 impl Answer {
@@ -160,6 +162,7 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
                     status: format!("answered {status}"),
                     body,
                     retry_after,
+                    is_too_large: status == StatusCode::PAYLOAD_TOO_LARGE,
                 },
             )
         }
