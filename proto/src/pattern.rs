@@ -1,15 +1,13 @@
 //! Regular expressions in tasks. The code that accepts them and the code that uses them compile them the same way.
 
-pub use regex::bytes::Regex;
-
-use regex::bytes::RegexBuilder;
+use regex::bytes::{Regex, RegexBuilder};
 
 /// Memory of a compiled expression: a short text can ask for very much.
 const COMPILED_BYTES_MAX: usize = 1024 * 1024;
 /// The same for the pattern of a parameter, which the leader compiles at the start of a run.
 const VALUE_COMPILED_BYTES_MAX: usize = 128 * 1024;
 
-/// Compiles an expression. Matching takes time in proportion to the searched text, whatever the expression is.
+/// Compiles an expression. Matching takes time in proportion to the searched text and to the size of the compiled expression.
 ///
 /// # Errors
 /// Describes the problem, and what would be accepted.

@@ -75,6 +75,11 @@ impl Credentials {
         Self::new(Source::Key(path.to_owned()))
     }
 
+    /// Whether these are the user's own cluster key, that of a cluster which the user has started on this machine.
+    pub fn is_own_cluster_key(&self, environment: Environment<'_>) -> bool {
+        matches!(&self.source, Source::Key(path) if Some(path) == paths::user_cluster_key_path(environment).as_ref())
+    }
+
     /// Finds the credentials. The first of these counts:
     ///
     /// 1. `context`, which the user has named in this call

@@ -205,8 +205,8 @@ impl WorkerConfig {
         Duration::from_millis(self.drain_ms)
     }
 
-    /// Whether the cluster can only be reached from this machine.
-    pub(crate) fn is_cluster_loopback_only(&self) -> bool {
+    /// Whether all addresses of the cluster are loopback addresses.
+    pub(crate) fn joins_by_loopback(&self) -> bool {
         self.join.iter().all(|address| is_loopback(address))
     }
 
@@ -253,7 +253,7 @@ mod tests {
             (config.slots, config.drain_ms, config.name.as_str()),
             (SLOTS_DEFAULT, 10_000, "")
         );
-        assert!(config.is_cluster_loopback_only());
+        assert!(config.joins_by_loopback());
         let no_dir = WorkerSettings {
             data_dir: None,
             ..settings("127.0.0.1:1")

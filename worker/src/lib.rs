@@ -29,6 +29,7 @@ mod detached;
 pub mod executors;
 mod host;
 pub mod journal;
+mod offload;
 mod orphans;
 pub mod output;
 mod results;
@@ -129,7 +130,7 @@ pub struct TaskOptions {
     pub rules: OwnerRules,
     /// The data folder of this process, which contains the worker's.
     pub data_dir: PathBuf,
-    /// Whether all addresses of the cluster are loopback addresses. Then it belongs to the user who has started it.
+    /// Whether the cluster belongs to the user of this process, and is on this machine only.
     pub is_local: bool,
 }
 

@@ -4,6 +4,7 @@
 //! belongs to the worker. A command of another user owns only the files in it, and can neither replace them nor add any.
 
 use crate::detached::format_token;
+use crate::offload::NamespaceThreads;
 use crate::wire::Job;
 use parking_lot::Mutex;
 use sched_core::AttemptToken;
@@ -27,6 +28,9 @@ pub(crate) const INPUTS_FOLDER: &str = "inputs";
 /// Longest file name on Linux.
 const FILE_NAME_BYTES_MAX: usize = 255;
 
+/// A process that a command has left behind can hold the lock of its result file, for which a deletion waits.
+static DELETE_THREADS: NamespaceThreads = NamespaceThreads::new(16);
+
 /// The user of an attempt's files.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FileUser {
@@ -47,16 +51,18 @@ pub(crate) struct ResultFolders {
 }
 
 impl ResultFolders {
-    /// Opens the folders of a worker, and deletes all but those of these attempts.
+    /// Opens the folders of a worker, and deletes all but those of these attempts in the background.
     pub(crate) fn open(worker_dir: &Path, used: BTreeSet<AttemptToken>) -> io::Result<Self> {
         let dir = worker_dir.join(FOLDER);
         let is_root = rustix::process::geteuid().is_root();
         create_folder(&dir, if is_root { 0o711 } else { 0o700 })?;
         let kept: BTreeSet<PathBuf> = used.iter().map(|token| dir.join(format_token(*token))).collect();
-        for found in fs::read_dir(&dir)? {
-            let path = found?.path();
-            if !kept.contains(&path) {
-                delete_folder(&path);
+        let found = fs::read_dir(&dir)?.map(|found| Ok(found?.path()));
+        for path in found.collect::<io::Result<BTreeSet<PathBuf>>>()?.difference(&kept) {
+            // Its attempt may come again, and needs the name.
+            let aside = dir.join(format!("old-{:016x}", rand::random::<u64>()));
+            if fs::rename(path, &aside).is_ok() {
+                delete_in_background(aside);
             }
         }
         let used = Mutex::new(used);
@@ -112,8 +118,7 @@ impl ResultFolders {
     /// Deletes the folder of an attempt whose end is recorded, in the background.
     pub(crate) fn delete(&self, token: AttemptToken) {
         if self.used.lock().remove(&token) {
-            let path = self.path(token);
-            drop(spawn_blocking(move || delete_folder(&path)));
+            delete_in_background(self.path(token));
         }
     }
 }
@@ -139,6 +144,10 @@ fn file_name(task: &str) -> OsString {
 fn create_folder(path: &Path, mode: u32) -> io::Result<()> {
     fs::create_dir_all(path)?;
     fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
+fn delete_in_background(path: PathBuf) {
+    drop(tokio::spawn(DELETE_THREADS.offload("", move || delete_folder(&path))));
 }
 
 fn delete_folder(path: &Path) {

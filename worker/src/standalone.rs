@@ -284,7 +284,8 @@ impl StandaloneWorker {
             tasks: TaskOptions {
                 rules: config.owner.clone(),
                 data_dir: folder.dir.clone(),
-                is_local: config.is_cluster_loopback_only(),
+                // A shared cluster, too, can be reached by loopback.
+                is_local: config.joins_by_loopback() && credentials.is_own_cluster_key(&|name| std::env::var_os(name)),
             },
             tracer: tracer.clone(),
             mail: config.mail.options(move || known.cluster()),

@@ -104,7 +104,7 @@ async fn run(cluster: &Cluster, namespace: &str, script: &str) -> Result<String>
 }
 
 #[test]
-fn commands_that_do_not_start_block_no_other_namespace() {
+fn commands_that_do_not_start_block_no_other_namespace_and_keep_their_time_limit() {
     /// Holds a lease on a file, so that the kernel lets each start of it wait for 45 s.
     const HOLD: &str = "import fcntl, signal, sys; signal.signal(signal.SIGIO, signal.SIG_IGN); file = open(sys.argv[1]); \
                         fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK); print(flush=True); sys.stdin.read()";
@@ -135,7 +135,30 @@ fn commands_that_do_not_start_block_no_other_namespace() {
             cluster
                 .wait_for_state(&format!("{id}:1"), "FINISHED", EVENT_TIMEOUT)
                 .await?;
+            let limited = ["--time-limit=1s", "--", &script.to_string_lossy()];
+            let id = cluster.enqueue(&limited).await?;
+            let run = cluster
+                .wait_for_state(&format!("{id}:1"), "FAILED", EVENT_TIMEOUT)
+                .await?;
+            ensure!(run.to_string().contains("time limit"), "{run}");
             Ok(holder.kill().await?)
         },
     );
+}
+
+#[test]
+fn command_that_holds_the_lock_of_its_output_ends_at_its_time_limit() {
+    /// Fills the pipe, and then waits for a socket in a call that keeps the pipe's lock.
+    const HOLD: &str = "import fcntl, os, socket; fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20); ends = socket.socketpair(); \
+                        os.write(1, b'.' * 900000); os.splice(ends[0].fileno(), 1, 1)";
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let id = cluster
+            .enqueue(&["--time-limit=2s", "--", "/usr/bin/python3", "-c", HOLD])
+            .await?;
+        let run = cluster
+            .wait_for_state(&format!("{id}:1"), "FAILED", 3 * EVENT_TIMEOUT)
+            .await?;
+        ensure!(run.to_string().contains("time limit"), "{run}");
+        Ok(())
+    });
 }

@@ -5,6 +5,7 @@ use super::process::ProcessGroup;
 use super::{Executor, Outcome, not_started, secrets};
 use crate::WorkerClock;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
+use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
 use crate::results::{FileUser, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
@@ -12,11 +13,12 @@ use crate::supervisor::{
     NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager,
     cause_from_stop_reason, order_from_stop_signal,
 };
-use crate::users::{CommandUsers, ProcessContext};
+use crate::users::{CommandUsers, ProcessContext, inspect_as};
 use crate::wire::Job;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use rustix::io::Errno;
 use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_proto::action::{Action, CommandAction, ProcessLimits};
@@ -54,6 +56,12 @@ const START_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 const START_REQUESTS_MAX: u32 = 3;
 /// As much as a pipe holds.
 const READ_BYTES: usize = 64 * 1024;
+
+/// Longest wait for a look at the files of a command that has failed.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A path of a task can lead to a mount that hangs, or to a folder whose lock one of its processes holds.
+static FILE_THREADS: NamespaceThreads = NamespaceThreads::new(16);
 
 /// What every process of a worker finds around it. Nothing else of the daemon's environment is passed on.
 #[derive(Clone, Debug)]
@@ -112,7 +120,12 @@ impl CommandExecutor {
         {
             return self.adopt(supervision, (&record, file), action, stop, output).await;
         }
-        let (place, input) = match self.prepare(job, action).await {
+        let prepared = tokio::select! {
+            biased;
+            prepared = self.prepare(job, action) => prepared,
+            () = stop.wait_for_urgency(StopUrgency::Terminate) => return Outcome::stopped_before_start(stop),
+        };
+        let (place, input) = match prepared {
             Ok(prepared) => prepared,
             Err(reason) => return Outcome::failure(reason),
         };
@@ -131,7 +144,7 @@ impl CommandExecutor {
             None => run_unsupervised(birth, stop, output).await.map(Some),
         };
         match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
-            Some(ended) => self.outcome_from_process_end(job, action, ended, Some(&place)),
+            Some(ended) => self.judge_with_inspection(job, action, ended, place).await,
             None => Outcome::stopped_before_start(stop),
         }
     }
@@ -151,30 +164,59 @@ impl CommandExecutor {
             ProcessEnd::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
             _ => Outcome {
                 ended_at: at.map(|at| record.started.to_wall_clock_time(at)),
-                ..self.outcome_from_process_end(&record.job, action, ended, None)
+                ..Self::outcome_from_process_end(&record.job, action, ended)
             },
         }
     }
 
-    /// Judges the end of a process. An adopted one has no `context`, so its files are not inspected.
-    fn outcome_from_process_end(
+    /// Judges the end of a process, and looks in its files for the cause if its program may not have started.
+    async fn judge_with_inspection(
         &self,
         job: &Job,
         action: &CommandAction,
         ended: ProcessOutcome,
-        context: Option<&ProcessContext>,
+        context: ProcessContext,
     ) -> Outcome {
-        let (program, path) = (action.argv.first().map_or("", String::as_str), &self.surroundings.path);
-        let place = context.and_then(|context| {
-            let (dir, user) = (
-                context.dirs.last().or(context.entry.as_ref())?,
-                context.credentials.as_ref(),
-            );
-            Some(StartPlace { dir, path, user })
-        });
+        let (errno, is_suspect) = match (&ended.end, ended.why) {
+            (ProcessEnd::NotStarted(e), _) => (Errno::from_io_error(e), true),
+            (ProcessEnd::Exited(status), None) => (
+                None,
+                status
+                    .code()
+                    .is_some_and(|code| NOT_EXECUTED_EXIT_CODES.contains(&code)),
+            ),
+            _ => (None, false),
+        };
+        let mut outcome = Self::outcome_from_process_end(job, action, ended);
+        let Some(Verdict::Failure { reason }) = outcome.verdict.as_mut().filter(|_| is_suspect) else {
+            return outcome;
+        };
+        let (program, path, plain) = (
+            action.argv.first().cloned(),
+            self.surroundings.path.clone(),
+            reason.clone(),
+        );
+        let inspect = move || {
+            let (program, dir) = (program?, context.dirs.last().or(context.entry.as_ref())?);
+            let place = StartPlace { dir, path: &path };
+            inspect_as(context.credentials.as_ref(), || match errno {
+                Some(errno) => not_started::explain_start_error(&program, place, errno),
+                None => not_started::crlf_shebang_hint(&program, place).map(|why| format!("{plain}: {why}")),
+            })?
+        };
+        if let Ok(Some(Some(explained))) =
+            timeout(INSPECTION_TIMEOUT, FILE_THREADS.offload(&job.namespace, inspect)).await
+        {
+            *reason = explained;
+        }
+        outcome
+    }
+
+    fn outcome_from_process_end(job: &Job, action: &CommandAction, ended: ProcessOutcome) -> Outcome {
+        let program = action.argv.first().map_or("", String::as_str);
         let outcome = match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => Outcome::detached(),
-            (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, place, &e),
+            (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, &e),
             (ProcessEnd::Unknown, _) => {
                 Outcome::failure("the exit code is not known: the supervisor of the process was killed, and it with it")
             }
@@ -182,17 +224,7 @@ impl CommandExecutor {
                 Outcome::stopped_with_cause(cause_from_stop_reason(why, job)).with_code(shell_exit_code(status))
             }
             (ProcessEnd::Exited(status), None) => {
-                let mut outcome =
-                    outcome_from_status(status, &action.success_codes, &action.limits.unwrap_or_default());
-                if let Some(Verdict::Failure { reason }) = &mut outcome.verdict
-                    && status
-                        .code()
-                        .is_some_and(|code| NOT_EXECUTED_EXIT_CODES.contains(&code))
-                    && let Some(why) = place.and_then(|place| not_started::crlf_shebang_hint(program, place))
-                {
-                    *reason = format!("{reason}: {why}");
-                }
-                outcome
+                outcome_from_status(status, &action.success_codes, &action.limits.unwrap_or_default())
             }
         };
         Outcome {
@@ -258,10 +290,9 @@ impl CommandExecutor {
         }
         let (users, namespace) = (self.users.clone(), job.namespace.clone());
         let (user, dir) = (user.clone(), dir.clone());
-        let place =
-            tokio::task::spawn_blocking(move || users.process_context(&namespace, user.as_deref(), dir.as_deref()))
-                .await;
-        Ok((place.map_err(|e| e.to_string())??, input))
+        let find = move || users.process_context(&namespace, user.as_deref(), dir.as_deref());
+        let place = FILE_THREADS.offload(&job.namespace, find).await;
+        Ok((place.ok_or("the worker stops")??, input))
     }
 
     /// Describes the process, and returns the pipe that its output and its errors share, so that their order is kept.

@@ -3,13 +3,14 @@
 //! A name can resolve to anything, and to something else a moment later. So the check is part of the connection: the client looks the name up
 //! itself, and dials only the addresses that have passed.
 
+use crate::offload::NamespaceThreads;
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, redirect};
 use sched_core::egress::EgressRule;
 use sched_core::text::format_error_chain;
 use std::error::Error;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 /// Until a connection is made; the timeout of the whole exchange may be shorter.
@@ -23,6 +24,13 @@ type BoxedError = Box<dyn Error + Send + Sync>;
 
 /// The clients in use, the last used one last.
 static CLIENTS: Mutex<Vec<(EgressRule, Client)>> = Mutex::new(Vec::new());
+/// A lookup blocks its thread for as long as the name's owner likes.
+static LOOKUP_THREADS: NamespaceThreads = NamespaceThreads::new(32);
+
+tokio::task_local! {
+    /// The namespace whose http task makes a request. Requests of the leader have none, and share one limit.
+    pub(super) static REQUEST_NAMESPACE: String;
+}
 
 /// Returns a client that reaches only the addresses that a rule allows, whatever a URL or a name says.
 ///
@@ -83,7 +91,9 @@ async fn resolve(reach: EgressRule, name: Name) -> Result<Addrs, BoxedError> {
     if name.as_str() == BLOCKED_HOST {
         return Err(format!("the namespace does not allow requests to this address; its rule is http {reach}").into());
     }
-    let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
+    let namespace = REQUEST_NAMESPACE.try_with(String::clone).unwrap_or_default();
+    let lookup = LOOKUP_THREADS.offload(&namespace, move || (name.as_str(), 0).to_socket_addrs());
+    let found = lookup.await.ok_or("the process stops")??;
     Ok(Box::new(filter_allowed(&reach, found)?.into_iter()))
 }
 

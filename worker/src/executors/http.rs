@@ -5,8 +5,10 @@
 //!
 //! An address may hold secrets, in its path too: reasons name the host at most.
 
+use super::egress::REQUEST_NAMESPACE;
 use super::{Executor, Outcome, egress_client, format_timeout, secrets};
 use crate::WorkerClock;
+use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
@@ -20,7 +22,7 @@ use reqwest::{Client, Method, Request, Response, StatusCode, Url};
 use sched_core::Timestamp;
 use sched_core::text::format_error_chain;
 use sched_proto::action::{Action, Header, HttpAction};
-use sched_proto::pattern::{Regex, compile_pattern};
+use sched_proto::pattern::compile_pattern;
 use std::io::{self, Read};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -39,6 +41,9 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const RETRY_AFTER_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// For an answer that asks for a delay of nothing, or until a moment that has passed.
 const RETRY_AFTER_MS_DEFAULT: u64 = 10 * 1000;
+
+/// Matching a large expression can take minutes, and decompressing seconds.
+static ANSWER_THREADS: NamespaceThreads = NamespaceThreads::new(1);
 
 /// Sends requests.
 pub struct HttpExecutor {
@@ -67,14 +72,6 @@ impl HttpExecutor {
         let Action::Http(action) = &job.action else {
             return Outcome::failure(format!("not http: {}", job.action.name()));
         };
-        let expect = match action.expect.as_deref().map(compile_pattern).transpose() {
-            Ok(expect) => expect,
-            Err(problem) => return Outcome::failure(format!("expected body: {problem}")),
-        };
-        let expect_headers = match compile_header_patterns(&action.expect_headers) {
-            Ok(expect_headers) => expect_headers,
-            Err(problem) => return Outcome::failure(format!("expected header: {problem}")),
-        };
         let client = match egress_client(&job.rules.egress_rule()) {
             Ok(client) => client,
             Err(reason) => return Outcome::failure(reason),
@@ -84,36 +81,48 @@ impl HttpExecutor {
             Err(reason) => return Outcome::failure(reason),
         };
         let host = format_host_and_port(request.url());
-        let mut response = match client.execute(request).await {
+        let mut response = match REQUEST_NAMESPACE
+            .scope(job.namespace.clone(), async { client.execute(request).await })
+            .await
+        {
             Ok(response) => response,
             Err(e) => return Outcome::failure(format!("{host}: {}", format_error_chain(&e.without_url()))),
         };
         let status = response.status();
-        let mut outcome = outcome_from_response(
-            status,
-            response.headers(),
-            &action.success_statuses,
-            self.clock.wall_clock_time(),
-        );
-        if outcome.verdict == Outcome::success().verdict
-            && let Some(problem) = find_header_mismatch(response.headers(), &expect_headers)
-        {
-            outcome = Outcome::failure(format!("answered {status}, but {problem}"));
-        }
+        let now = self.clock.wall_clock_time();
+        let outcome = outcome_from_response(status, response.headers(), &action.success_statuses, now);
         output.keep_head_for_report();
-        // The verdict stands by the status; only a success needs its whole answer to be one.
-        let succeeded = outcome.verdict == Outcome::success().verdict;
-        let keeps_body = expect.is_some() || action.keep_result;
-        match (read_body(&mut response, output, keeps_body).await, expect) {
-            (Err(problem), _) if succeeded => Outcome::failure(problem),
-            (Ok(body), Some(expect)) if succeeded && !expect.is_match(&body) => Outcome::failure(format!(
-                "answered {status}, but the body does not match {:?}",
-                expect.as_str()
-            )),
-            (Ok(result), _) if succeeded && action.keep_result => Outcome { result, ..outcome },
-            _ => outcome,
+        let has_expectations = action.expect.is_some() || !action.expect_headers.is_empty();
+        let body = read_body(
+            &job.namespace,
+            &mut response,
+            output,
+            action.expect.is_some() || action.keep_result,
+        )
+        .await;
+        match body {
+            // The verdict stands by the status; only a success needs its whole answer to be one.
+            _ if outcome.verdict != Outcome::success().verdict => outcome,
+            Err(problem) => Outcome::failure(problem),
+            Ok(body) if has_expectations => {
+                let (action, headers) = (action.clone(), std::mem::take(response.headers_mut()));
+                let judge = move || match check_expectations(&action, &headers, &body) {
+                    Ok(()) => success(&action, body),
+                    Err(problem) => Outcome::failure(format!("answered {status}, but {problem}")),
+                };
+                let judged = ANSWER_THREADS.offload(&job.namespace, judge).await;
+                judged.unwrap_or_else(Outcome::stopped)
+            }
+            Ok(body) => success(action, body),
         }
         .with_code(i32::from(status.as_u16()))
+    }
+}
+
+fn success(action: &HttpAction, body: Vec<u8>) -> Outcome {
+    Outcome {
+        result: if action.keep_result { body } else { Vec::new() },
+        ..Outcome::success()
     }
 }
 
@@ -235,29 +244,28 @@ fn outcome_from_response(status: StatusCode, headers: &HeaderMap, success: &[u32
     }
 }
 
-/// Names of headers with the expressions that one of their values must match.
-fn compile_header_patterns(expected: &[Header]) -> Result<Vec<(&str, Regex)>, String> {
-    expected
-        .iter()
-        .map(|header| Ok((header.name.as_str(), compile_pattern(&header.value)?)))
-        .collect()
-}
-
-/// Says which of the expected headers is not there, or is not as expected.
-fn find_header_mismatch(headers: &HeaderMap, expected: &[(&str, Regex)]) -> Option<String> {
-    let is_met = |(name, regex): &&(&str, Regex)| {
-        let mut values = headers.get_all(*name).into_iter();
-        values.any(|value| regex.is_match(value.as_bytes()))
-    };
-    let (name, regex) = expected.iter().find(|expected| !is_met(expected))?;
-    Some(match headers.get(*name) {
-        None => format!("without header {name}"),
-        Some(value) => {
-            let value = String::from_utf8_lossy(value.as_bytes());
-            let pattern = regex.as_str();
-            format!("header {name} is {value:.200?} and does not match {pattern:?}")
+/// Checks the headers and the body of an answer. Blocks.
+fn check_expectations(action: &HttpAction, headers: &HeaderMap, body: &[u8]) -> Result<(), String> {
+    for Header { name, value: pattern } in &action.expect_headers {
+        let regex = compile_pattern(pattern)?;
+        let Some(first) = headers.get(name) else {
+            return Err(format!("without header {name}"));
+        };
+        if !headers
+            .get_all(name)
+            .iter()
+            .any(|value| regex.is_match(value.as_bytes()))
+        {
+            let value = String::from_utf8_lossy(first.as_bytes());
+            return Err(format!("header {name} is {value:.200?} and does not match {pattern:?}"));
         }
-    })
+    }
+    match &action.expect {
+        Some(pattern) if !compile_pattern(pattern)?.is_match(body) => {
+            Err(format!("the body does not match {pattern:?}"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the delay that an overloaded server asks for with `Retry-After`, in milliseconds: at most a day.
@@ -294,7 +302,12 @@ fn parse_http_date(text: &str) -> Option<Timestamp> {
 }
 
 /// Passes the beginning of the body on to the output, decompressed, and returns it when it is to be kept.
-async fn read_body(response: &mut Response, output: &mut OutputWriter, keep: bool) -> Result<Vec<u8>, String> {
+async fn read_body(
+    namespace: &str,
+    response: &mut Response,
+    output: &mut OutputWriter,
+    keep: bool,
+) -> Result<Vec<u8>, String> {
     let encoding = response.headers().get(CONTENT_ENCODING).cloned();
     let encoding = encoding
         .as_ref()
@@ -314,7 +327,8 @@ async fn read_body(response: &mut Response, output: &mut OutputWriter, keep: boo
         room -= take;
     }
     let Some(encoding) = encoding else { return Ok(kept) };
-    let (text, problem) = encoding.decode(&kept);
+    let decoded = ANSWER_THREADS.offload(namespace, move || encoding.decode(&kept));
+    let (text, problem) = decoded.await.ok_or("the worker stops")?;
     output.write(&text).await;
     match problem {
         // What was not read is missing at its end.

@@ -209,8 +209,9 @@ impl MailExecutor {
         for address in cc {
             message = message.cc(mailbox(address)?);
         }
+        // Some relays take a dot between two bare carriage returns for the end of the mail, and what follows for commands.
         message
-            .body(text.clone())
+            .body(text.replace("\r\n", "\n").replace('\r', "\n"))
             .map_err(|e| format!("no mail can be made of it: {}", format_error_chain(&e)))
     }
 }

@@ -1,10 +1,8 @@
 //! Why a program could not be started, in words that say what to change: the system's own name the wrong thing.
 
 use super::Outcome;
-use crate::users::inspect_as;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::{ACCOUNT_REFUSED_ERRNO, SESSION_FAILED_ERRNO};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -20,18 +18,16 @@ const NOT_TRIED_RETRY_DELAY_MS: u64 = 1_000;
 /// The first line of a script is read so far, as the kernel does.
 const FIRST_LINE_BYTES_MAX: u64 = 255;
 
-/// Where and as whom a program was to start.
+/// Where a program was to start.
 #[derive(Clone, Copy)]
 pub(super) struct StartPlace<'a> {
     pub(super) dir: &'a Path,
     /// `PATH`.
     pub(super) path: &'a OsStr,
-    /// The user, if it is not the worker's.
-    pub(super) user: Option<&'a Credentials>,
 }
 
-/// Returns the outcome of a run whose program was not started. Without a place, it does not look for the cause.
-pub(super) fn outcome_from_start_error(program: &str, place: Option<StartPlace<'_>>, error: &io::Error) -> Outcome {
+/// Returns the outcome of a run whose program was not started.
+pub(super) fn outcome_from_start_error(program: &str, error: &io::Error) -> Outcome {
     let passing = [
         Errno::AGAIN,
         Errno::NOMEM,
@@ -60,16 +56,16 @@ pub(super) fn outcome_from_start_error(program: &str, place: Option<StartPlace<'
         Some(errno) if passing.contains(&errno) => {
             Outcome::snooze(NO_RESOURCES_DELAY_MS, format!("{program:?} cannot be started: {error}"))
         }
-        errno => {
-            let reason = errno
-                .zip(place)
-                .and_then(|(errno, place)| inspect_as(place.user, || explain_start_error(program, place, errno))?);
-            Outcome::failure(reason.unwrap_or_else(|| format!("{program:?} cannot be started: {error}")))
-        }
+        _ => Outcome::failure(format!("{program:?} cannot be started: {error}")),
     }
 }
 
-fn explain_start_error(program: &str, StartPlace { dir, path, .. }: StartPlace<'_>, errno: Errno) -> Option<String> {
+/// Looks for the cause of an error in the program's files. Blocks.
+pub(super) fn explain_start_error(
+    program: &str,
+    StartPlace { dir, path }: StartPlace<'_>,
+    errno: Errno,
+) -> Option<String> {
     let file = find_program(program, dir, path);
     // A folder of `PATH` that is closed to the task's user makes the system say so of any program that it does not find.
     let errno = match (errno, &file) {
@@ -108,7 +104,7 @@ fn read_shebang(file: &Path) -> Option<String> {
 }
 
 /// Opens a file that belongs to a task, unless it is something else. A script can replace itself by a named pipe, and opening that would
-/// wait forever: here a thread on which a whole node depends.
+/// wait forever.
 fn open_regular(path: &Path) -> io::Result<File> {
     let open = |flags: OFlags, path: &Path| {
         let flags = flags.bits().cast_signed();
@@ -126,9 +122,7 @@ fn open_regular(path: &Path) -> io::Result<File> {
 /// Says that the first line of a script ends as on Windows. An interpreter with arguments, as in `#!/usr/bin/env bash`, starts even so, and
 /// fails because of the last one.
 pub(super) fn crlf_shebang_hint(program: &str, place: StartPlace<'_>) -> Option<String> {
-    let line = inspect_as(place.user, || {
-        read_shebang(&find_program(program, place.dir, place.path)?)
-    })??;
+    let line = read_shebang(&find_program(program, place.dir, place.path)?)?;
     let line = line.strip_suffix('\r')?;
     Some(format!(
         "the first line of {program:?}, #!{line}, ends as on Windows; sed -i 's/\\r$//' removes such ends"
@@ -153,12 +147,13 @@ fn describe_missing_interpreter(program: &str, file: &Path) -> String {
     }
 }
 
-/// Finds the file as the system does: by `PATH` unless the name has a slash.
+/// Finds the file as the system does: by `PATH` unless the name has a slash. The result has no links: one through `/proc/self` would lead
+/// to the worker's open files, past folders that are closed to the user.
 fn find_program(program: &str, dir: &Path, path: &OsStr) -> Option<PathBuf> {
     if program.contains('/') {
-        return Some(dir.join(program)).filter(|file| file.exists());
+        return dir.join(program).canonicalize().ok();
     }
-    let mut files = std::env::split_paths(path).map(|folder| dir.join(folder).join(program));
+    let mut files = std::env::split_paths(path).filter_map(|folder| dir.join(folder).join(program).canonicalize().ok());
     files.find(|file| file.is_file())
 }
 
@@ -178,7 +173,6 @@ mod tests {
                 StartPlace {
                     dir: dir.path(),
                     path: OsStr::new(""),
-                    user: None,
                 },
             )
         };

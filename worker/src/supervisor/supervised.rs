@@ -4,18 +4,19 @@ use super::{Lease, StartPermit, Supervisor, SupervisorManager, is_connection_los
 use rustix::net::{SendFlags, send};
 use rustix::process::{Pid, Signal, kill_process_group};
 use sched_core::run::ResourceUsage;
-use sched_supervisor::{RunCgroup, StopReason, SupervisorCommand};
+use sched_supervisor::{RunCgroup, StopReason, SupervisorCommand, kill_processes_of};
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Longer than any message of a supervisor.
 const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
-/// What cannot be killed is waited for, with a line in the log this often: a process in the middle of a broken disk or mount.
-const UNKILLABLE_WARN_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after an order to kill at which the worker kills the processes itself, and between repetitions. A process can block its supervisor
+/// by holding the lock of their pipe. One in the middle of a broken disk or mount cannot be killed, and is waited for.
+const DIRECT_KILL_INTERVAL: Duration = Duration::from_secs(3);
 /// Until the process has started, its supervisor and the fork server are continued this often: they can be stopped at any moment.
 const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -75,8 +76,8 @@ pub(crate) struct SupervisedProcess {
     end: Option<ProcessEnd>,
     why: Option<StopReason>,
     usage: Option<ResourceUsage>,
-    /// Whether the supervisor was told to kill.
-    is_killed: bool,
+    /// When the worker kills the processes, if the supervisor was told to.
+    direct_kill_at: Option<Instant>,
     /// The supervisor has ended, or is idle and may have another run.
     closed: bool,
 }
@@ -102,7 +103,7 @@ impl SupervisedProcess {
             end: None,
             why: None,
             usage: None,
-            is_killed: false,
+            direct_kill_at: None,
             closed: false,
         }
     }
@@ -139,16 +140,21 @@ impl SupervisedProcess {
             // An error shows in the reading.
             _ = self.supervisor.socket.readable() => self.read_supervisor_messages(),
             () = sleep(SIGCONT_INTERVAL), if !has_started => self.supervision.resume_if_stopped(&self.supervisor),
-            () = sleep(UNKILLABLE_WARN_INTERVAL), if self.is_killed => {
-                tracing::warn!(process = ?self.main, "processes of a run do not die; waiting for them");
-            }
+            () = sleep_until(self.direct_kill_at.unwrap_or_else(Instant::now)), if self.direct_kill_at.is_some() => self.kill_directly(),
         }
+    }
+
+    fn kill_directly(&mut self) {
+        let killed = self.supervisor.pid.map(|pid| kill_processes_of(pid, self.leaf.clone()));
+        tracing::warn!(process = ?self.main, ?killed, "processes of a run do not die; killing them again");
+        self.direct_kill_at = Some(Instant::now() + DIRECT_KILL_INTERVAL);
     }
 
     /// Gives an order.
     pub(crate) fn give_order(&mut self, order: SupervisorCommand) {
         self.send(&format!("order {}", order.code()));
-        self.is_killed = matches!(order, SupervisorCommand::Kill(_));
+        self.direct_kill_at =
+            matches!(order, SupervisorCommand::Kill(_)).then(|| Instant::now() + DIRECT_KILL_INTERVAL);
         // One that was stopped hears nothing.
         if !self.closed {
             self.supervision.resume_if_stopped(&self.supervisor);

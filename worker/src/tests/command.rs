@@ -548,14 +548,11 @@ async fn broken_program_fails_with_specific_hint() {
 
 #[test]
 fn missing_program_is_reported_despite_inaccessible_path_entries() {
-    let error = std::io::Error::from(rustix::io::Errno::ACCESS);
-    use super::not_started::StartPlace;
+    use super::not_started::{StartPlace, explain_start_error};
     let (dir, path) = (Path::new("/"), OsStr::new("/usr/bin"));
-    let outcome = super::not_started::outcome_from_start_error(
-        "no-such-program",
-        Some(StartPlace { dir, path, user: None }),
-        &error,
+    let reason = explain_start_error("no-such-program", StartPlace { dir, path }, rustix::io::Errno::ACCESS);
+    assert_eq!(
+        reason.unwrap(),
+        "there is no program \"no-such-program\" on this worker"
     );
-    let expected = failure("there is no program \"no-such-program\" on this worker");
-    assert_eq!(outcome.verdict, Some(expected));
 }

@@ -141,7 +141,7 @@ fn mail_from(sender: Option<&str>) -> Action {
         to: vec!["ann@example.org".into(), "bob@example.org".into()],
         cc: vec!["cy@example.org".into()],
         subject: "Bücher".into(),
-        text: "The books\n.are closed.\n".into(),
+        text: "The books\r.are closed.\n".into(),
     })
 }
 

@@ -120,6 +120,11 @@ impl WorkFolders {
         if let Some(owner) = owner
             && meta.uid() != owner.uid
         {
+            // The namespace has got an account. An empty folder keeps its former id from being given out again.
+            if is_reserved_id(meta.uid()) {
+                let record = self.others.join(format!("~former-{}", meta.uid()));
+                create_private_dir(&record).and_then(|()| chown(&record, Some(meta.uid()), None))?;
+            }
             chown(&path, Some(owner.uid), Some(owner.gid))?;
         }
         Ok(path)
@@ -148,6 +153,18 @@ fn folder_name(namespace: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn id_of_a_namespace_that_gets_an_account_is_not_given_out_again() {
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let folders = WorkFolders::create(dir.path()).unwrap();
+        let former = folders.reserve_id("bank", |_| true).unwrap();
+        folders.get_or_create("bank", Some(&Credentials::default())).unwrap();
+        assert!(folders.reserve_id("shop", |id| id == former).is_err());
+    }
 
     #[test]
     fn each_namespace_has_its_own_folder() {

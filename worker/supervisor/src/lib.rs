@@ -60,6 +60,7 @@ pub use request::{Files, send_request};
 pub use result::{RESULT_VARIABLE, read_result};
 pub use server::{ForkServer, main};
 pub use spec::ProcessSpec;
+pub use tree::kill_processes_of;
 
 /// Time between two looks at an attempt file, by a supervisor without its worker and by the worker that has adopted it.
 pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);

@@ -3,7 +3,9 @@
 //! Programs differ in which characters they escape, and where they break lines. So the text is decoded, once for each [`Spelling`].
 
 use data_encoding::{BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
 
 /// Shorter values occur by chance, and replacing them would show where they do.
 const SECRET_BYTES_MIN: usize = 8;
@@ -70,12 +72,7 @@ impl SecretRedactor {
 
     /// Returns other bytes without secrets. The text so far is not affected.
     pub fn redact_other(&self, bytes: &[u8]) -> Vec<u8> {
-        let restart = |scanner: &Scanner| {
-            Scanner::for_texts(
-                scanner.spelling,
-                scanner.patterns.iter().map(|pattern| pattern.text.clone()),
-            )
-        };
+        let restart = |scanner: &Scanner| Scanner::for_patterns(scanner.spelling, scanner.patterns.clone());
         let mut fresh = Self {
             scanners: self.scanners.iter().map(restart).collect(),
             ..Self::default()
@@ -116,7 +113,11 @@ enum Spelling {
 /// Finds secrets in one spelling.
 struct Scanner {
     spelling: Spelling,
-    patterns: Vec<Pattern>,
+    patterns: Arc<Patterns>,
+    /// The node of the longest beginning of a pattern with which the decoded text ends.
+    node: u32,
+    /// The newest range of the whole text that is marked. A secret that overlaps itself would otherwise be marked again for each byte.
+    marked: Range<usize>,
     /// Position in the whole text up to which it is decoded.
     position: usize,
     /// Positions of the newest decoded bytes.
@@ -139,13 +140,16 @@ impl Scanner {
             Spelling::Base64 => (0..3).map(|before| base64_fragment(value, before)).collect(),
             Spelling::Hex => vec![HEXLOWER.encode(value).into_bytes()],
         });
-        Self::for_texts(spelling, texts.filter(|text| text.len() >= SECRET_BYTES_MIN))
+        let patterns = Patterns::new(texts.filter(|text| text.len() >= SECRET_BYTES_MIN));
+        Self::for_patterns(spelling, Arc::new(patterns))
     }
 
-    fn for_texts(spelling: Spelling, texts: impl Iterator<Item = Vec<u8>>) -> Self {
+    fn for_patterns(spelling: Spelling, patterns: Arc<Patterns>) -> Self {
         Self {
             spelling,
-            patterns: texts.map(Pattern::new).collect(),
+            patterns,
+            node: ROOT,
+            marked: 0..0,
             position: 0,
             starts: Vec::new(),
             digits: 0,
@@ -160,17 +164,22 @@ impl Scanner {
         while let Some(length) = self.decode_next(&held[self.position - offset..], &mut decoded) {
             for byte in decoded.drain(..) {
                 self.starts.push(self.position);
-                for pattern in &mut self.patterns {
-                    if pattern.feed_byte(byte) {
-                        let start = self.starts[self.starts.len() - pattern.text.len()];
-                        is_secret[start - offset..self.position + length - offset].fill(true);
+                self.node = self.patterns.next_node(self.node, byte);
+                let found = self.patterns.node(self.node).found as usize;
+                if found > 0 {
+                    let (start, end) = (self.starts[self.starts.len() - found], self.position + length);
+                    if !self.marked.contains(&start) {
+                        self.marked = start..start;
                     }
+                    is_secret[self.marked.end - offset..end - offset].fill(true);
+                    self.marked.end = end;
                 }
             }
             self.position += length;
         }
-        let open = self.patterns.iter().map(|pattern| pattern.matched).max();
-        self.starts.drain(..self.starts.len() - open.unwrap_or(0));
+        self.node = self.patterns.open_node(self.node);
+        let open = self.patterns.node(self.node).depth as usize;
+        self.starts.drain(..self.starts.len() - open);
         self.starts.first().unwrap_or(&self.position) - offset
     }
 
@@ -261,45 +270,95 @@ fn base64_fragment(value: &[u8], before: usize) -> Vec<u8> {
     text.as_bytes()[first.min(last)..last].to_vec()
 }
 
-/// A text to find, by the algorithm of Knuth, Morris and Pratt: it looks at each byte once, so that parts can have any size.
-struct Pattern {
-    text: Vec<u8>,
-    /// For each length of a match, the length of the next shorter one.
-    shorter: Vec<usize>,
-    /// Length of the beginning of `text` with which the text so far ends.
-    matched: usize,
+/// The node of the empty text. It is no other node's child or sibling, so there it stands for none.
+const ROOT: u32 = 0;
+
+/// Texts to find, by the algorithm of Aho and Corasick (1975). It looks at each byte once, so that parts can have any size, and its time does
+/// not grow with the number of texts.
+struct Patterns(Vec<Node>);
+
+/// The beginning of one or more texts.
+#[derive(Default)]
+struct Node {
+    /// Its last byte, and its length.
+    byte: u8,
+    depth: u32,
+    first_child: u32,
+    next_sibling: u32,
+    /// The longest other node with which it ends.
+    shorter: u32,
+    /// Length of the longest whole text with which it ends, or 0.
+    found: u32,
 }
 
-impl Pattern {
-    /// Returns a pattern for a text that is not empty.
-    fn new(text: Vec<u8>) -> Self {
-        let mut shorter = vec![0; text.len() + 1];
-        let mut matched = 0;
-        for at in 1..text.len() {
-            while matched > 0 && text[at] != text[matched] {
-                matched = shorter[matched];
-            }
-            matched += usize::from(text[at] == text[matched]);
-            shorter[at + 1] = matched;
+impl Patterns {
+    fn new(texts: impl Iterator<Item = Vec<u8>>) -> Self {
+        let mut tree = Self(vec![Node::default()]);
+        for text in texts {
+            let last = text
+                .iter()
+                .fold(ROOT, |parent, byte| tree.get_or_add_child(parent, *byte));
+            tree.0[last as usize].found = tree.node(last).depth;
         }
-        Self {
-            text,
-            shorter,
-            matched: 0,
+        let mut parents = VecDeque::from_iter(tree.children(ROOT));
+        while let Some(parent) = parents.pop_front() {
+            for child in Vec::from_iter(tree.children(parent)) {
+                let shorter = tree.next_node(tree.node(parent).shorter, tree.node(child).byte);
+                let found = tree.node(child).found.max(tree.node(shorter).found);
+                (tree.0[child as usize].shorter, tree.0[child as usize].found) = (shorter, found);
+                parents.push_back(child);
+            }
+        }
+        tree
+    }
+
+    fn get_or_add_child(&mut self, parent: u32, byte: u8) -> u32 {
+        self.child(parent, byte).unwrap_or_else(|| {
+            let child = self.0.len() as u32;
+            let node = Node {
+                byte,
+                depth: self.node(parent).depth + 1,
+                next_sibling: std::mem::replace(&mut self.0[parent as usize].first_child, child),
+                ..Node::default()
+            };
+            self.0.push(node);
+            child
+        })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.len() == 1
+    }
+
+    fn node(&self, node: u32) -> &Node {
+        &self.0[node as usize]
+    }
+
+    fn children(&self, parent: u32) -> impl Iterator<Item = u32> {
+        let first = Some(self.node(parent).first_child);
+        std::iter::successors(first, |child| Some(self.node(*child).next_sibling)).take_while(|child| *child != ROOT)
+    }
+
+    fn child(&self, parent: u32, byte: u8) -> Option<u32> {
+        self.children(parent).find(|child| self.node(*child).byte == byte)
+    }
+
+    fn next_node(&self, mut node: u32, byte: u8) -> u32 {
+        loop {
+            match self.child(node, byte) {
+                Some(child) => return child,
+                None if node == ROOT => return ROOT,
+                None => node = self.node(node).shorter,
+            }
         }
     }
 
-    /// Takes the next byte, and returns whether the text is complete with it.
-    fn feed_byte(&mut self, byte: u8) -> bool {
-        while self.matched > 0 && self.text[self.matched] != byte {
-            self.matched = self.shorter[self.matched];
+    /// Returns the longest end of a node that a text continues.
+    fn open_node(&self, mut node: u32) -> u32 {
+        while node != ROOT && self.node(node).first_child == ROOT {
+            node = self.node(node).shorter;
         }
-        self.matched += usize::from(self.text[self.matched] == byte);
-        let is_complete = self.matched == self.text.len();
-        if is_complete {
-            self.matched = self.shorter[self.matched];
-        }
-        is_complete
+        node
     }
 }
 
@@ -317,7 +376,7 @@ mod tests {
 
     #[test]
     fn secrets_are_masked_across_chunk_boundaries() {
-        let table: [(&[&str], &str, &str); 10] = [
+        let table: [(&[&str], &str, &str); 12] = [
             (&["correct horse"], "a correct horse b", "a *** b"),
             (&["correct horse\n"], "correct horse", "***"),
             (&["correct horse"], "correct hors", "correct hors"),
@@ -328,6 +387,9 @@ mod tests {
             // The second begins within the first.
             (&["0123456789", "6789abcdef"], "0123456789abcdef.", "***."),
             (&["0123456789", "6789abcdef"], "0123456789abcde.", "***abcde."),
+            // The second lies within the first.
+            (&["-0123456789-", "12345678"], ".-0123456789-.", ".***."),
+            (&["-0123456789-", "12345678"], ".-0123456789.", ".-0***9."),
             (&["short"], "short", "short"),
             (
                 &["first line\r\n  second line\n}"],

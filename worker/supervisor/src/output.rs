@@ -36,6 +36,8 @@ impl<'a> Output<'a> {
     /// Returns the output, and the pipe for the process.
     pub(crate) fn new(file: &'a AttemptFile, worker: OwnedFd, secrets: &[Vec<u8>]) -> io::Result<(Self, PipeWriter)> {
         let (source, sink) = io::pipe()?;
+        // A process can open the pipe for reading too, and take the bytes that `poll` has announced.
+        ioctl_fionbio(&source, true)?;
         ioctl_fionbio(&worker, true)?;
         let output = Self {
             file,
@@ -82,7 +84,7 @@ impl<'a> Output<'a> {
         let Some(source) = &self.source else { return };
         let mut part = Vec::with_capacity(CHUNK_BYTES);
         match read(source, spare_capacity(&mut part)) {
-            Err(Errno::INTR) => {}
+            Err(Errno::AGAIN | Errno::INTR) => {}
             Ok(0) | Err(_) => self.source = None,
             Ok(_) => self.append_redacted(&part),
         }
@@ -116,5 +118,19 @@ impl<'a> Output<'a> {
         if let Some(worker) = self.worker.filter(|_| !self.pending.is_empty()) {
             let _ = ioctl_fionbio(&worker, false).map(|()| File::from(worker).write_all(&self.pending));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pipe_that_a_process_has_emptied_does_not_block_the_supervisor() {
+        let file = AttemptFile::from(tempfile::tempfile().unwrap());
+        let (_reader, worker) = io::pipe().unwrap();
+        let (mut output, _sink) = Output::new(&file, worker.into(), &[]).unwrap();
+        output.transfer_next_chunk();
+        assert!(!output.is_closed());
     }
 }

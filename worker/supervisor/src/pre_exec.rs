@@ -7,7 +7,10 @@ use rustix::process::{
     Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
     setsid, umask,
 };
-use rustix::thread::{Gid, Uid, clear_ambient_capability_set, set_thread_gid, set_thread_groups, set_thread_res_uid};
+use rustix::thread::{
+    Gid, Uid, capabilities, clear_ambient_capability_set, set_capabilities, set_thread_gid, set_thread_groups,
+    set_thread_res_uid,
+};
 use std::ffi::CString;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -113,6 +116,7 @@ impl PreExec {
             chdir(folder)?;
         }
         if let Some((uid, gid, groups)) = &self.credentials {
+            leave_session_keyring();
             set_thread_groups(groups)?;
             set_thread_gid(*gid)?;
             // The saved id stays root until the start of the program replaces it. Until then this process can share the supervisor's memory,
@@ -120,6 +124,10 @@ impl PreExec {
             set_thread_res_uid(*uid, *uid, None)?;
             // The kernel does this by itself only when the saved id changes, too.
             clear_ambient_capability_set()?;
+            // For the same reason. With them, a program would get its file capabilities even under `NoNewPrivileges`.
+            let mut sets = capabilities(None)?;
+            sets.permitted = sets.effective;
+            set_capabilities(None, sets)?;
         }
         // After the change of user, so that the user's access rights apply.
         enter_working_dir(&self.dirs)?;
@@ -133,6 +141,18 @@ impl PreExec {
         }
         apply_limits(self.limits)
     }
+}
+
+/// Gives this process a session keyring of its own. It would otherwise share the keys of that of the worker's service with all commands.
+fn leave_session_keyring() {
+    // SAFETY: the call reads no memory without a name. It fails where keyrings are disabled, as in containers.
+    unsafe {
+        libc::syscall(
+            libc::SYS_keyctl,
+            libc::KEYCTL_JOIN_SESSION_KEYRING,
+            std::ptr::null::<u8>(),
+        )
+    };
 }
 
 /// Changes to the last of the folders that this process may enter.

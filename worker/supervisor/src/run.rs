@@ -77,6 +77,9 @@ pub(crate) fn supervise(
         worker,
         &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()),
     );
+    let limit = spec.time_limit.map(|limit| started + limit);
+    // The time limit also ends a start that hangs.
+    let is_late = limit.is_some_and(|limit| limit <= clock::time_since_boot());
     let watch = TreeMonitor {
         spec,
         tree,
@@ -90,13 +93,13 @@ pub(crate) fn supervise(
         has_session: session.is_some(),
         deadlines: Deadlines {
             lease: spec.lease,
-            limit: spec.time_limit.map(|limit| started + limit),
+            limit,
         },
         grace: spec.grace,
         inbox: Vec::new(),
         reaper: Reaper::default(),
         ended: None,
-        why: None,
+        why: is_late.then_some(StopReason::Limit),
         kill_at: None,
         killing: None,
         left: Vec::new(),
@@ -392,7 +395,7 @@ impl TreeMonitor<'_> {
         if is_first {
             // A process that has ended by itself keeps its result.
             self.reap_children();
-            self.why = self.ended.is_none().then_some(why);
+            self.why = self.why.or(self.ended.is_none().then_some(why));
             self.kill_at = Some(clock::time_since_boot() + self.grace);
         }
         if order == SupervisorCommand::Kill(why) && self.killing.is_none() {

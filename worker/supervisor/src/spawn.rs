@@ -17,10 +17,13 @@ use std::convert::Infallible;
 use std::ffi::{CString, OsString, c_char, c_int, c_void};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
 use std::{io, ptr};
 
 /// Stack of the new process, without the copy of the arguments that `execvp` makes for a script. The longest path needs 4 KiB of it.
 const STACK_BYTES: usize = 64 * 1024;
+/// Longest time from the creation of a process to the start of its program. A home folder may have to be mounted first.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 unsafe extern "C" {
     /// The environment of this process. `execvp` takes `PATH` from it, and passes it on.
@@ -34,6 +37,7 @@ struct SpawnContext<'a> {
     input: BorrowedFd<'a>,
     output: BorrowedFd<'a>,
     birth: &'a PreExec,
+    timeout: Duration,
     /// Set by the new process if its program has not started.
     error: Option<Errno>,
 }
@@ -59,6 +63,7 @@ pub(crate) fn spawn(
         input,
         output,
         birth,
+        timeout: START_TIMEOUT.min(spec.time_limit.unwrap_or(START_TIMEOUT)),
         error: None,
     };
     // The type has the alignment of a stack.
@@ -105,6 +110,34 @@ extern "C" fn begin(start: *mut c_void) -> c_int {
     libc::EXIT_FAILURE
 }
 
+/// Kills this process after a time, unless it has started a program: `execve` deletes such timers. The supervisor cannot enforce deadlines
+/// while it waits, and the user can stop the process or delay its access to files.
+fn kill_unless_started_within(timeout: Duration) {
+    // SAFETY: zeros are valid for both structs, and the pointers outlive the calls. These are plain system calls, because older C libraries
+    // allocate in `timer_create`.
+    unsafe {
+        let (mut event, mut time): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
+        (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGKILL);
+        time.it_value.tv_sec = (timeout.as_secs() + 1).cast_signed();
+        let mut timer: c_int = 0;
+        if libc::syscall(
+            libc::SYS_timer_create,
+            libc::CLOCK_MONOTONIC,
+            &raw mut event,
+            &raw mut timer,
+        ) == 0
+        {
+            libc::syscall(
+                libc::SYS_timer_settime,
+                timer,
+                0,
+                &raw const time,
+                ptr::null_mut::<c_void>(),
+            );
+        }
+    }
+}
+
 impl SpawnContext<'_> {
     fn execute(&self) -> io::Result<Infallible> {
         for (file, number) in [(self.input, 0), (self.output, 1), (self.output, 2)] {
@@ -115,6 +148,7 @@ impl SpawnContext<'_> {
         }
         // SAFETY: the default action runs no code. Rust programs ignore this signal, and the new program would inherit that.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
+        kill_unless_started_within(self.timeout);
         self.birth.apply()?;
         // SAFETY: the arguments and the environment are texts that end with a zero byte, in lists that end with a null pointer. The first
         // argument exists. The C library searches `PATH` with buffers on the stack.

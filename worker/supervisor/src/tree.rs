@@ -10,6 +10,14 @@ use std::path::Path;
 /// Maximum number of remaining processes reported by name.
 const NAMES_MAX: usize = 8;
 
+/// Kills the current processes of a run from outside its supervisor.
+///
+/// # Errors
+/// The process table cannot be read, or a process cannot be signalled.
+pub fn kill_processes_of(supervisor: Pid, leaf: Option<RunCgroup>) -> io::Result<()> {
+    ProcessTree { supervisor, leaf }.kill()
+}
+
 /// The process tree of a run.
 #[derive(Debug)]
 pub(crate) struct ProcessTree {

@@ -134,7 +134,8 @@ fn add_run_identity_env_vars(container: &mut Value, job: &Job) {
         .into_iter()
         .filter(|(name, _)| is_of_run(name))
         .chain(trace);
-    let variables = identity.map(|(name, value)| json!({ "name": name, "value": value }));
+    // Kubernetes would replace `$(NAME)` in a parameter by another variable, which may hold a secret. It reads `$$` as `$`.
+    let variables = identity.map(|(name, value)| json!({ "name": name, "value": value.replace('$', "$$") }));
     match container["env"].as_array_mut() {
         Some(env) => env.extend(variables),
         None => container["env"] = variables.collect(),
@@ -145,6 +146,16 @@ fn add_run_identity_env_vars(container: &mut Value, job: &Job) {
 mod tests {
     use super::*;
     use crate::tests::{command, job as attempt};
+
+    #[test]
+    fn parameter_cannot_refer_to_another_variable() {
+        let mut job = attempt(3, command(&["x"]));
+        job.params = [("p".to_owned(), "$(HOME)".to_owned())].into();
+        let mut container = json!({});
+        add_run_identity_env_vars(&mut container, &job);
+        let expected = json!({ "name": "SCHED_PARAM_p", "value": "$$(HOME)" });
+        assert!(container["env"].as_array().unwrap().contains(&expected), "{container}");
+    }
 
     #[test]
     fn job_is_limited_to_one_pod_and_keeps_other_template_fields() {

@@ -1,0 +1,65 @@
+//! Blocking work that a task causes, limited for each namespace.
+//!
+//! Such work cannot be cancelled, so it can outlive its run. Without a limit, one namespace could take all threads of the process.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use tokio::sync::Semaphore;
+
+/// Threads for one kind of work.
+pub(crate) struct NamespaceThreads {
+    per_namespace: usize,
+    in_use: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+}
+
+impl NamespaceThreads {
+    pub(crate) const fn new(per_namespace: usize) -> Self {
+        Self {
+            per_namespace,
+            in_use: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    /// Does the work as soon as the namespace has a free thread. Returns `None` if the runtime stops.
+    pub(crate) async fn offload<T: Send + 'static>(
+        &self,
+        namespace: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let permit = self.threads_of(namespace).acquire_owned().await.ok()?;
+        let with_permit = move || (work(), permit).0;
+        tokio::task::spawn_blocking(with_permit).await.ok()
+    }
+
+    fn threads_of(&self, namespace: &str) -> Arc<Semaphore> {
+        let mut in_use = self.in_use.lock();
+        in_use.retain(|_, threads| threads.strong_count() > 0);
+        in_use.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let threads = Arc::new(Semaphore::new(self.per_namespace));
+            in_use.insert(namespace.to_owned(), Arc::downgrade(&threads));
+            threads
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+
+    #[tokio::test]
+    async fn abandoned_work_keeps_the_thread_of_its_own_namespace() {
+        let (threads, (release, released)) = (NamespaceThreads::new(1), std::sync::mpsc::channel::<()>());
+        assert!(
+            threads
+                .offload("shop", move || released.recv())
+                .now_or_never()
+                .is_none()
+        );
+        assert_eq!(threads.threads_of("shop").available_permits(), 0);
+        assert_eq!(threads.offload("bank", || 1).await, Some(1));
+        drop(release);
+        assert_eq!(threads.offload("shop", || 2).await, Some(2));
+    }
+}
