@@ -144,6 +144,15 @@ fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+/// Returns `User` of a service, which may be empty. systemd also knows the drop-ins of generators and of `systemctl set-property`.
+pub(crate) fn user_of_service(service: &str) -> Result<Option<String>, CliError> {
+    let shown = systemctl(&["show", "--property=User", "--", service])?;
+    Ok(shown
+        .lines()
+        .find_map(|line| line.strip_prefix("User="))
+        .map(str::to_owned))
+}
+
 /// The state of a timer. Its times have whole seconds.
 pub(crate) struct TimerState {
     is_loaded: bool,

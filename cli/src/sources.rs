@@ -25,6 +25,8 @@ const USER_FILE_BYTES_MIN: u64 = 4096;
 const ENTRIES_MAX: usize = 10_000;
 /// Maximum depth of folders with manifests.
 const DEPTH_MAX: usize = 8;
+/// Maximum number of links that lead to each other.
+const LINKS_MAX: usize = 4;
 
 /// Reads the files of an import. `dialect` is the cron of this machine.
 pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
@@ -162,6 +164,11 @@ impl Reader<'_> {
     }
 
     fn read_crontab_of_machine(&self, path: &Path) -> io::Result<File> {
+        // Cron checks the file that it has opened. Here it is checked, read and later rewritten by its path.
+        if path.is_symlink() && !is_fixed(path, LINKS_MAX) {
+            let why = io::Error::other("is a link that leads through a folder or file which another user can change");
+            return Ok(self.decode_or_refuse(path, Err(why)));
+        }
         // A user can delete a crontab at any time.
         let checked = open_regular(path).and_then(|file| Ok((file, find_cron_refusal(path, self.dialect)?)));
         let (bytes, why) = match checked {
@@ -244,6 +251,20 @@ fn find_author(path: &Path) -> Option<u32> {
     })
 }
 
+/// Whether only root and this user can change where a path leads, through all its links.
+fn is_fixed(path: &Path, links_left: usize) -> bool {
+    let mut steps = path.ancestors().filter(|step| !step.as_os_str().is_empty());
+    steps.all(
+        |step| match (step.symlink_metadata(), step.read_link(), step.parent()) {
+            (Ok(of), ..) if of.uid() != 0 && of.uid() != Uid::effective().as_raw() => false,
+            (Ok(_), Ok(target), Some(folder)) => links_left > 0 && is_fixed(&folder.join(target), links_left - 1),
+            // In a sticky folder, only the owner of an entry can replace it.
+            (Ok(of), ..) => of.mode() & 0o022 == 0 || (of.is_dir() && of.mode() & 0o1000 != 0),
+            (Err(_), ..) => false,
+        },
+    )
+}
+
 /// Returns the name of an account, if the path is in its home.
 fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
     let user = User::from_uid(Uid::from_raw(uid)).ok()??;
@@ -266,7 +287,10 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
                 .symlink_metadata()
                 .is_ok_and(|of| of.is_dir() && of.mode() & 0o001 != 0)
         };
-        Ok(file.metadata()?.mode() & 0o004 != 0 && target.ancestors().skip(1).all(is_open))
+        // A file of another mount namespace has a path that means another file here.
+        let (of, here) = (file.metadata()?, target.metadata()?);
+        let is_same = (of.dev(), of.ino()) == (here.dev(), here.ino());
+        Ok(is_same && of.mode() & 0o004 != 0 && target.ancestors().skip(1).all(is_open))
     };
     match is_own || is_public()? {
         true => Ok(file),
@@ -274,7 +298,7 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
     }
 }
 
-/// Adds the files of a folder, in the order of their names. Links to folders are not followed, so that there are no cycles.
+/// Adds the files of a folder, in the order of their names. Links to folders are followed only where systemd does, so that there are no cycles.
 fn walk(
     system: SourceSystem,
     folder: &Path,
@@ -289,7 +313,7 @@ fn walk(
     entries.sort_by_key(std::fs::DirEntry::file_name);
     for entry in entries {
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        if entry.file_type()?.is_dir() {
+        if entry.file_type()?.is_dir() || (system == SourceSystem::Systemd && path.is_dir()) {
             let is_read = match system {
                 SourceSystem::Crontab => false,
                 SourceSystem::Systemd => depth == 1 && is_unit_subfolder(&name),
@@ -423,6 +447,18 @@ mod tests {
             assert_eq!(files[0].text, "é", "{bytes:?}");
             assert_eq!(files[0].has_bom, bytes.len() > 2, "{bytes:?}");
         }
+    }
+
+    #[test]
+    fn drop_ins_in_a_linked_folder_are_read() {
+        let (folder, other) = (
+            tempfile::tempdir().expect("a folder"),
+            tempfile::tempdir().expect("a folder"),
+        );
+        std::fs::write(other.path().join("user.conf"), "a").expect("written");
+        std::os::unix::fs::symlink(other.path(), folder.path().join("a.service.d")).expect("a link");
+        let files = read(SourceSystem::Systemd, &[folder.path().to_owned()]).expect("readable");
+        assert_eq!(files.len(), 1);
     }
 
     #[test]

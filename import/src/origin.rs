@@ -31,6 +31,8 @@ pub enum Origin {
         service: String,
         /// The description of that unit. Some versions of systemd log it in place of the name.
         description: String,
+        /// `User` of that unit, which may be empty; `None` with `DynamicUser`.
+        user: Option<String>,
         /// `AccuracySec`.
         accuracy_ms: u64,
     },

@@ -45,9 +45,9 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>,
             let stem = name.trim_end_matches(".timer");
             let mut draft = JobDraft {
                 source: path.to_owned(),
-                // Users name their units, and must not replace the task of another.
+                // Users name their units, and must not replace the task of another. No name of a unit has a tilde.
                 name: match units.manager {
-                    Manager::User(Some(user)) => format!("{stem}@{user}"),
+                    Manager::User(Some(user)) => format!("{stem}~{user}"),
                     _ => stem.to_owned(),
                 },
                 ..JobDraft::default()
@@ -101,7 +101,10 @@ fn convert_timer(
     }
     let description = unit.last_value("Unit", "Description").unwrap_or_default();
     let accuracy = timer.peek("Timer", "AccuracySec").and_then(parse_time_span);
+    let user = Specifiers::new(&service, manager).expand(unit.peek("Service", "User").unwrap_or_default());
+    let is_dynamic = unit.accept_off("Service", "DynamicUser");
     draft.origin = Some(Origin::Timer {
+        user: user.ok().filter(|_| !is_dynamic),
         path: draft.source.clone(),
         unit: name.to_owned(),
         service: service.clone(),

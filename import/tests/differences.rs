@@ -141,6 +141,17 @@ fn units_of_users_do_not_run_as_root() {
 }
 
 #[test]
+fn root_runs_no_program_that_systemd_would_not() {
+    let own_path = "[Service]\nUser=ann\nEnvironment=PATH=/srv/bin\nExecStart=/bin/a %H\nExecStartPre=+";
+    let files = |service| [("a.timer", TIMER), ("a.service", service)];
+    let (searched, absolute) = (format!("{own_path}b"), format!("{own_path}/bin/b"));
+    assert_reported(&files(&searched), "root absolute");
+    assert!(command(&import(&files(&absolute))[0]).argv[2].contains("command -p uname"));
+    let of_alias = [("b.service", SERVICE), ("b.service.d/1.conf", "[Service]\nUser=ann")];
+    assert!(import(&[files(SERVICE), of_alias].concat())[0].task.is_none());
+}
+
+#[test]
 fn path_of_a_crontab_decides_the_user_and_its_content_does_not() {
     for (path, user) in [
         ("crontabs/ann", "ann"),

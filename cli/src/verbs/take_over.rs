@@ -250,10 +250,16 @@ fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Ha
             let why = "stays with cron: it tests for systemd, which usually has a timer for the same work";
             (None, command.contains("/run/systemd/system").then_some(why))
         }
-        Origin::Timer { unit, .. } => {
-            let state = TimerState::read(unit)?;
-            let why = "stays with systemd: the timer is not active";
-            (state.handled_until, (!state.is_active).then_some(why))
+        Origin::Timer {
+            unit, service, user, ..
+        } => {
+            let (state, shown) = (TimerState::read(unit)?, machine::user_of_service(service)?);
+            let has_other_user = user.as_ref().zip(shown).is_some_and(|(read, shown)| *read != shown);
+            let why = match state.is_active {
+                true => has_other_user.then_some("stays with systemd: its service has another user than its files say"),
+                false => Some("stays with systemd: the timer is not active"),
+            };
+            (state.handled_until, why)
         }
     };
     let is_single = !task.schedule.is_periodic();

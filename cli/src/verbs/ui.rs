@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use sched_client::Client;
 use std::convert::Infallible;
 use std::error::Error;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -85,7 +85,7 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        if is_link_public && !proxy.is_used.load(Ordering::Acquire) && is_of_other_user(peer.port(), port) {
+        if is_link_public && !proxy.is_used.load(Ordering::Acquire) && is_of_other_user(peer, port) {
             output::print_message("schedcli: refused a connection of another user; if it is yours, use --no-open");
             continue;
         }
@@ -115,13 +115,17 @@ fn open_browser(link: &str) -> bool {
     quiet.spawn().is_ok()
 }
 
-/// Whether a connection between two ports of 127.0.0.1 may come from a user other than this one. Only Linux lists the owners of sockets.
-fn is_of_other_user(from: u16, to: u16) -> bool {
+/// Whether a connection to a port of 127.0.0.1 may come from a user other than this one. Only Linux lists the owners of sockets.
+fn is_of_other_user(from: SocketAddr, to: u16) -> bool {
+    if from.ip() != Ipv4Addr::LOCALHOST {
+        return true;
+    }
     let Ok(sockets) = std::fs::read_to_string("/proc/net/tcp") else {
         return false;
     };
     let own = [Some(nix::unistd::getuid().to_string()), std::env::var("SUDO_UID").ok()];
-    let ends = [from, to].map(|port| format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets())));
+    let ends =
+        [from.port(), to].map(|port| format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets())));
     let is_own = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
         // State 1 is "established". The owner of a closed socket is shown as root.
         [_, from, to, "01", _, _, _, uid, ..] => ends == [from, to] && own.iter().flatten().any(|own| own == uid),
@@ -325,8 +329,10 @@ mod tests {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let to = listener.local_addr().expect("bound");
         let stream = std::net::TcpStream::connect(to).expect("connected");
-        assert!(!is_of_other_user(stream.local_addr().expect("bound").port(), to.port()));
-        assert!(is_of_other_user(1, to.port()));
+        let from = stream.local_addr().expect("bound");
+        assert!(!is_of_other_user(from, to.port()));
+        assert!(is_of_other_user(([127, 0, 0, 1], 1).into(), to.port()));
+        assert!(is_of_other_user(([127, 0, 0, 2], from.port()).into(), to.port()));
     }
 
     #[test]

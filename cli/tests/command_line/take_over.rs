@@ -146,6 +146,15 @@ async fn user_that_the_worker_cannot_become_stops_the_take_over() {
 }
 
 #[tokio::test]
+async fn timer_stays_if_systemd_knows_another_user() {
+    let machine = Machine::start().await;
+    machine.write("properties", "User=stranger\n");
+    let ran = machine.take_over(TIMERS).await;
+    assert_contains_all(&ran.stdout, &["has another user than its files say"]);
+    assert!(machine.states().await.is_empty());
+}
+
+#[tokio::test]
 async fn undo_keeps_the_task_of_a_deleted_line() {
     let machine = Machine::start().await;
     machine.take_over(CRON).await.expect_success();

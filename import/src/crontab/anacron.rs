@@ -44,7 +44,11 @@ fn convert_line(source: String, (line, user): (&str, &str), variables: &Variable
     let [period, delay, name] = [(); 3].map(|()| words.next().unwrap_or_default());
     let mut draft = JobDraft {
         source,
-        name: format!("anacrontab-{name}"),
+        // A user must not replace the task of root.
+        name: match user {
+            "root" => format!("anacrontab-{name}"),
+            _ => format!("anacrontab-{name}~{user}"),
+        },
         schedule: format!("{period} {delay}"),
         has_unknown_times: true,
         ..JobDraft::default()

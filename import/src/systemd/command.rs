@@ -5,16 +5,16 @@ use crate::shell;
 use std::collections::BTreeMap;
 
 /// Values of specifiers that are known only when a command starts. In a text, a noncharacter of Unicode stands for each, until [`quote`]
-/// replaces it by these words of a shell.
+/// replaces it by these words of a shell. They ignore the `PATH` of the service, which may have folders of a lesser user.
 const LATE_VALUES: [(char, &str); 8] = [
     (HOME, "\"$HOME\""),
-    (USER, "\"$(id -un)\""),
-    (USER_ID, "\"$(id -u)\""),
-    (GROUP, "\"$(id -gn)\""),
-    (GROUP_ID, "\"$(id -g)\""),
-    (HOST, "\"$(uname -n)\""),
-    (SHORT_HOST, "\"$(uname -n | cut -d. -f1)\""),
-    (MACHINE_ID, "\"$(cat /etc/machine-id)\""),
+    (USER, "\"$(command -p id -un)\""),
+    (USER_ID, "\"$(command -p id -u)\""),
+    (GROUP, "\"$(command -p id -gn)\""),
+    (GROUP_ID, "\"$(command -p id -g)\""),
+    (HOST, "\"$(command -p uname -n)\""),
+    (SHORT_HOST, "\"$(command -p uname -n | command -p cut -d. -f1)\""),
+    (MACHINE_ID, "\"$(command -p cat /etc/machine-id)\""),
 ];
 const HOME: char = '\u{fdd0}';
 const USER: char = '\u{fdd1}';

@@ -46,6 +46,13 @@ pub(super) fn convert_service(
     // If one command keeps the rights of root, the task has them, and the other commands give them up.
     let is_split = specifiers.manager == Manager::System && commands.iter().any(|(_, command)| command.is_privileged);
     let lesser_user = user.clone().filter(|user| is_split && user != "root");
+    let is_root = |command: &Command| user.as_deref() == Some("root") || (is_split && command.is_privileged);
+    let is_searched = |command: &&Command| is_root(command) && !command.program.contains('/') && env["PATH"] != PATH;
+    if let Some(Command { program, .. }) = commands.iter().map(|(_, command)| command).find(is_searched) {
+        return Err(format!(
+            "runs {program} as root, and would look for it in the PATH of its service, unlike systemd; give its absolute path"
+        ));
+    }
     if let Some(user) = &lesser_user {
         draft.differences.push(format!(
             "runs as root for its commands with the prefix + or !, which get root's HOME, USER, LOGNAME and groups; runuser starts the others as {user}"

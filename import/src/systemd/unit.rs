@@ -217,11 +217,12 @@ impl<'a> Units<'a> {
             .iter()
             .filter(|(other, files)| **other != file.name() && files[0].text == file.text);
         let of_aliases = aliases.filter_map(|(alias, _)| self.folders.get(format!("{alias}.d").as_str()));
-        unit.others.extend(
-            of_aliases
-                .flatten()
-                .map(|file| format!("{}, if that is for an alias", file.path)),
-        );
+        for file in of_aliases.flatten() {
+            if file.text.contains("User") {
+                return Err(format!("may get its user from {}, if that is for an alias", file.path));
+            }
+            unit.others.push(format!("{}, if that is for an alias", file.path));
+        }
         Ok(unit)
     }
 }

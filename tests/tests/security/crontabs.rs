@@ -72,6 +72,10 @@ fn crontab_with_a_wrong_owner_or_mode_is_skipped_in_every_dialect() {
         write(cluster, "etc/cron.d/good", 0o644, b"@yearly daemon true\n")?;
         write(cluster, "etc/cron.d/writable", 0o666, b"@yearly root true\n")?;
         write(cluster, "var/spool/cron/crontabs/bin", 0o666, b"@yearly true\n")?;
+        // Others could replace this file after the check, or by a link before an undo.
+        let linked = write(cluster, "srv/app/cron", 0o644, b"@yearly root true\n")?;
+        fs::set_permissions(cluster.file("machine/srv/app"), fs::Permissions::from_mode(0o777))?;
+        symlink(linked, cluster.file("machine/etc/cron.d/linked"))?;
         if is_root() {
             let of_system = write(cluster, "etc/cron.d/foreign", 0o644, b"@yearly root true\n")?;
             let of_root = write(cluster, "var/spool/cron/crontabs/root", 0o600, b"@yearly true\n")?;
@@ -226,7 +230,7 @@ fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
             Ok(())
         };
         // At first the files are a copy, in which all have one owner.
-        check("systemd HOME/ann/UNITS HOME/bob/UNITS HOME/eve/UNITS", "b@bob").await?;
+        check("systemd HOME/ann/UNITS HOME/bob/UNITS HOME/eve/UNITS", "b~bob").await?;
         for _ in 0..2 {
             check("systemd HOME", "no job").await?;
             check("systemd HOME/ann/notes", "--user").await?;
