@@ -225,7 +225,7 @@ pub(crate) struct SetSecret {
     /// The secret's name
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
-    /// Hosts to which http tasks may send it [default: all]
+    /// Hosts to which http tasks may send it, or any [default: as before, or any]
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     pub(crate) hosts: Vec<String>,
 }

@@ -11,7 +11,7 @@ use sched_core::access::NamespaceRules;
 use sched_core::egress::EgressRule;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_document::view::NamespaceView;
-use sched_proto::convert::access::{rules_from_wire, rules_to_wire};
+use sched_proto::convert::access::{explicit_allow_list, rules_from_wire, rules_to_wire};
 
 /// How often the rules are read again because they changed in between.
 const CONFLICT_RETRIES_MAX: usize = 5;
@@ -108,7 +108,7 @@ impl RulesChange {
         validate_names("--notify", &args.notify)?;
         Ok(Self {
             actions: parse_allow_list("--actions", &args.actions)?,
-            users: parse_allow_list("--users", &args.users)?,
+            users: parse_allow_list("--users", &args.users)?.map(explicit_allow_list),
             http: match args.http.as_deref() {
                 None => None,
                 Some("default") => Some(None),

@@ -27,6 +27,7 @@ use sched_proto::v1::{
     self, DeleteCalendarReply, DeleteCalendarRequest, GetCalendarReply, GetCalendarRequest, ListCalendarsReply,
     ListCalendarsRequest, SetCalendarReply, SetCalendarRequest,
 };
+use sched_worker::executors::on_behalf_of;
 use std::sync::LazyLock;
 
 /// Maximum number of a calendar's users in a reply.
@@ -107,7 +108,8 @@ async fn fetch_source(
     let Some(_place) = FETCHES.try_take(Holder::from_name(namespace)) else {
         return Err(status::overloaded("the leader is reading other calendars", 500).into());
     };
-    let reading = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now).await;
+    let reading = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now);
+    let reading = on_behalf_of(namespace, reading).await;
     Ok(reading.map_err(|problem| status::invalid_field("url", problem))?)
 }
 

@@ -17,6 +17,7 @@ use sched_core::command::Command;
 use sched_core::limits::SOURCE_PROBLEM_CHARS_MAX;
 use sched_core::tables::{Key, View, read_record};
 use sched_core::{StorageFault, Timestamp};
+use sched_worker::executors::on_behalf_of;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -45,7 +46,8 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             let Some(due) = due else { break };
             let _place = turns.take(Holder::from_name(&due.namespace));
             let (source, description) = (due.source.clone(), due.calendar.spec.description.clone());
-            let found = calendar_fetch::read(&shared.zones, &due.rules, (description, source), due.now).await;
+            let found = calendar_fetch::read(&shared.zones, &due.rules, (description, source), due.now);
+            let found = on_behalf_of(&due.namespace, found).await;
             if let Ok(reading) = &found
                 && !reading.warnings.is_empty()
             {

@@ -15,7 +15,7 @@ use crate::state;
 use sched_core::tables::{Key, View, scan_waiting_queue};
 use sched_core::text::format_error_chain;
 use sched_core::{LeaderHint, StorageFault, Timestamp};
-use sched_worker::executors::egress_client;
+use sched_worker::executors::{egress_client, on_behalf_of};
 use signal::{MonitorPing, ping_for_run};
 use std::sync::Arc;
 use std::time::Duration;
@@ -169,7 +169,7 @@ async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
         if tries > 0 {
             sleep(FIRST_RETRY_DELAY * 4u32.pow(tries - 1)).await;
         }
-        match post(signal).await {
+        match on_behalf_of(&signal.namespace, post(signal)).await {
             Ok(()) => {
                 shared.counters.heartbeats_sent.add(1);
                 return;

@@ -32,6 +32,7 @@ use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
 use sched_core::tables::{Key, Table, View, decode_notice, decode_record, read_record};
 use sched_core::task::NotifyTarget;
 use sched_core::{StorageFault, TaskId, Timestamp};
+use sched_worker::executors::on_behalf_of;
 use sender::{Answer, SendOutcome, Sender};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -230,7 +231,11 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
         return true;
     };
     let outcome = match composed {
-        Ok((endpoint, messages)) => sender.send_all(&endpoint, &messages).await,
+        Ok((endpoint, messages)) => {
+            // The address of a channel is the cluster's.
+            let namespace = batch.way.to.channel().map_or(batch.way.namespace.as_str(), |_| "");
+            on_behalf_of(namespace, sender.send_all(&endpoint, &messages)).await
+        }
         // A new leader may still lack the key for the address of a channel.
         Err(problem) if batch.way.to.channel().is_some() => SendOutcome::Later(Answer::new(problem)),
         Err(problem) => SendOutcome::Refused(Answer::new(problem)),

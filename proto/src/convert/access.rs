@@ -33,11 +33,29 @@ pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<
     Ok(AllowList::from_names(names))
 }
 
+/// The only name of a list that allows all, in the fields in which an absent list means something else.
+pub const ANY_NAME: &str = "any";
+
+/// Reads a list in which [`ANY_NAME`] allows all. Returns `None` if it is absent.
+///
+/// # Errors
+/// It has too many names.
+pub fn explicit_allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<Option<AllowList>, Rejection> {
+    let read = |list: v1::AllowList| allow_list_from_wire(field, Some(list).filter(|list| list.names != [ANY_NAME]));
+    list.map(read).transpose()
+}
+
+/// Returns the wire form of a list that says [`ANY_NAME`] instead of being absent.
+pub fn explicit_allow_list(list: Option<v1::AllowList>) -> Option<v1::AllowList> {
+    let names = vec![ANY_NAME.to_owned()];
+    list.or(Some(v1::AllowList { names }))
+}
+
 /// Returns the wire form of the rules of a namespace.
 pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
     v1::NamespaceRules {
         actions: allow_list_to_wire(&rules.actions),
-        users: allow_list_to_wire(&rules.users),
+        users: explicit_allow_list(allow_list_to_wire(&rules.users)),
         http: rules.http.as_ref().map(ToString::to_string),
         mail_domains: allow_list_to_wire(&rules.mail_domains),
         tasks_max: rules.tasks_max,
@@ -55,7 +73,7 @@ pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Reje
     let http = rules.http.map(|text| text.parse::<EgressRule>()).transpose();
     Ok(NamespaceRules {
         actions: allow_list_from_wire("actions", rules.actions)?,
-        users: allow_list_from_wire("users", rules.users)?,
+        users: explicit_allow_list_from_wire("users", rules.users)?.unwrap_or(NamespaceRules::default().users),
         http: http.map_err(|problem| Rejection::invalid("http", problem))?,
         mail_domains: allow_list_from_wire("mail_domains", rules.mail_domains)?,
         tasks_max: rules.tasks_max,

@@ -237,3 +237,33 @@ async fn base64(text: &str) -> Result<String> {
     child.stdin.take().context("a pipe")?.write_all(text.as_bytes()).await?;
     Ok(String::from_utf8(child.wait_with_output().await?.stdout)?)
 }
+
+#[test]
+fn limit_that_a_request_leaves_out_is_not_lifted() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        for (flags, is_limited) in [
+            ("--hosts=api.example.org", true),
+            ("--namespace=default", true),
+            ("--hosts=any", false),
+        ] {
+            let line = format!("secret set api {flags}");
+            let set = cluster
+                .cli_with_input(&crate::words(&line), Some(b"a long value"))
+                .await?;
+            set.expect_success()?;
+            let listed = cluster.cli_ok(&["secret", "list"]).await?;
+            ensure!(listed.contains("api.example.org") == is_limited, "{flags}: {listed}");
+        }
+        let (admin, put) = (
+            crate::token(cluster, "admin", |_| {}).await?,
+            ("PUT", "/v1/namespaces/shop"),
+        );
+        let (node, json) = (&cluster.nodes[0].client, ["Content-Type: application/json"]);
+        let answer = sched_tests::http::call(node, Some(&admin), admin.cluster, put, &json, "{}").await?;
+        ensure!(answer.status == 200, "{answer:?}");
+        let said = cluster
+            .cli(&crate::words("-n shop enqueue --user daemon -- true"))
+            .await?;
+        said.expect_failure(1, &["daemon"]).map(drop)
+    });
+}

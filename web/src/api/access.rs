@@ -36,7 +36,7 @@ pub(super) fn routes() -> Vec<Route> {
             "Lists the namespaces that have rules of their own")
         .with_paged_response("namespaces"),
         route!(PUT "/namespaces/{namespace}" [SetNamespace] set_namespace(body: NamespaceRules) => NamespaceView,
-            "Sets all rules of a namespace; an absent one allows everything")
+            "Sets all rules of a namespace; an absent one allows everything, but no users")
         .with_preconditions(),
         route!(DELETE "/namespaces/{namespace}" [DeleteNamespace] delete_namespace => DeletedObject,
             "Deletes the rules of a namespace, which then follows those of `default`"),
@@ -195,7 +195,7 @@ async fn list_namespaces(input: &ParsedRequest) -> HandlerResult {
 struct NamespaceRules {
     /// Kinds of actions
     actions: Option<Vec<String>>,
-    /// Users that commands may name; root only if the list has it
+    /// Users that commands may name; none by default, and `any` for all but root
     users: Option<Vec<String>>,
     /// Addresses for http tasks and webhooks: public, private, or ranges
     http: Option<String>,
@@ -215,7 +215,7 @@ async fn set_namespace(input: &ParsedRequest, body: NamespaceRules) -> HandlerRe
     let name = input.path_param("namespace").to_owned();
     let rules = v1::NamespaceRules {
         actions: read_allow_list(body.actions),
-        users: read_allow_list(body.users),
+        users: read_allow_list(body.users.or(Some(Vec::new()))),
         http: body.http,
         mail_domains: read_allow_list(body.mail_domains),
         tasks_max: body.tasks_max,
@@ -259,7 +259,7 @@ async fn list_secrets(input: &ParsedRequest) -> HandlerResult {
 struct SetSecret {
     /// The value, which no answer repeats
     value: String,
-    /// Hosts to which http tasks may send it
+    /// Hosts to which http tasks may send it, or `any`; by default those of the last version, or all
     hosts: Option<Vec<String>>,
 }
 

@@ -283,13 +283,12 @@ fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known:
     }
 }
 
-/// Reads names, or one of the words for all and none. Without names, all are allowed.
+/// Reads names, or one of the words for all and none. Without the setting all are allowed, but an empty one allows none.
 fn parse_allow_list(names: Option<Vec<String>>) -> AllowList {
-    let names = names.unwrap_or_default().into_iter();
-    let names: Vec<String> = names.map(|name| name.trim().to_owned()).collect();
+    let Some(names) = names else { return AllowList::ANY };
+    let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).collect();
     let names: Vec<String> = names.into_iter().filter(|name| !name.is_empty()).collect();
     match names.as_slice() {
-        [] => AllowList::ANY,
         [only] if only == ALLOW_ANY_KEYWORD => AllowList::ANY,
         [only] if only == ALLOW_NONE_KEYWORD => AllowList::from_names::<String>([]),
         _ => AllowList::from_names(names),
@@ -389,6 +388,13 @@ mod tests {
                 expected,
                 "{actions} {users}"
             );
+        }
+    }
+
+    #[test]
+    fn empty_list_allows_nothing() {
+        for names in [vec![], vec![String::new()]] {
+            assert!(!parse_allow_list(Some(names)).allows("www"));
         }
     }
 

@@ -28,8 +28,12 @@ static CLIENTS: Mutex<Vec<(EgressRule, Client)>> = Mutex::new(Vec::new());
 static LOOKUP_THREADS: NamespaceThreads = NamespaceThreads::new(32);
 
 tokio::task_local! {
-    /// The namespace whose http task makes a request. Requests of the leader have none, and share one limit.
-    pub(super) static REQUEST_NAMESPACE: String;
+    static REQUEST_NAMESPACE: String;
+}
+
+/// Makes requests whose lookups of names count for a namespace. Those of the cluster itself count for the empty one.
+pub async fn on_behalf_of<T>(namespace: &str, requests: impl Future<Output = T>) -> T {
+    REQUEST_NAMESPACE.scope(namespace.to_owned(), requests).await
 }
 
 /// Returns a client that reaches only the addresses that a rule allows, whatever a URL or a name says.

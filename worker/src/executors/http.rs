@@ -5,8 +5,7 @@
 //!
 //! An address may hold secrets, in its path too: reasons name the host at most.
 
-use super::egress::REQUEST_NAMESPACE;
-use super::{Executor, Outcome, egress_client, format_timeout, secrets};
+use super::{Executor, Outcome, egress_client, format_timeout, on_behalf_of, secrets};
 use crate::WorkerClock;
 use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
@@ -81,10 +80,7 @@ impl HttpExecutor {
             Err(reason) => return Outcome::failure(reason),
         };
         let host = format_host_and_port(request.url());
-        let mut response = match REQUEST_NAMESPACE
-            .scope(job.namespace.clone(), async { client.execute(request).await })
-            .await
-        {
+        let mut response = match client.execute(request).await {
             Ok(response) => response,
             Err(e) => return Outcome::failure(format!("{host}: {}", format_error_chain(&e.without_url()))),
         };
@@ -135,8 +131,9 @@ impl Executor for HttpExecutor {
     ) -> BoxFuture<'a, Outcome> {
         async move {
             let limit = request_timeout(&job.action);
+            let exchange = on_behalf_of(&job.namespace, self.send_request_and_read_response(job, output));
             tokio::select! {
-                done = tokio::time::timeout(limit, self.send_request_and_read_response(job, output)) => done.unwrap_or_else(|_| {
+                done = tokio::time::timeout(limit, exchange) => done.unwrap_or_else(|_| {
                     Outcome::failure(format!("no full answer within {}", format_timeout(limit)))
                 }),
                 () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),

@@ -14,7 +14,7 @@ mod written;
 
 pub use command::{BaseEnvironment, CommandExecutor};
 pub use container::ContainerExecutor;
-pub use egress::egress_client;
+pub use egress::{egress_client, on_behalf_of};
 pub use http::{HttpExecutor, requested_delay_ms};
 pub use kubernetes::KubernetesExecutor;
 pub(crate) use kubernetes::PodWaitReasons;

@@ -10,7 +10,7 @@ use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::{state, status};
 use bytes::Bytes;
-use sched_core::access::{Access, EncryptedValue, Secret};
+use sched_core::access::{Access, AllowList, EncryptedValue, Secret};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
@@ -18,7 +18,7 @@ use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_core::tables::{Key, View, decode_secret, read_record};
 use sched_core::{Rejection, StorageFault, hash, validate};
-use sched_proto::convert::access::{allow_list_from_wire, secret_to_wire};
+use sched_proto::convert::access::{explicit_allow_list_from_wire, secret_to_wire};
 use sched_proto::v1::{
     DeleteSecretReply, DeleteSecretRequest, ListSecretsReply, ListSecretsRequest, SecretInfo, SetSecretReply,
     SetSecretRequest,
@@ -47,19 +47,29 @@ pub(super) async fn set(
     // The hash of a request is stored, and would help to guess the value.
     let value = std::mem::take(&mut call.value);
     let asked = RequestContext::from_request(caller, &mut call)?;
-    let hosts = allow_list_from_wire("hosts", call.hosts)?;
+    let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
     let new = NewSecret {
         namespace: namespace_or_default(call.namespace),
         name: call.name,
         value,
     };
     caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
+    // A new value keeps the limit of the old one. If that changes meanwhile, so does the version, and this is read again.
+    let old_hosts = || {
+        let old = read_record(
+            &api.replica.view(),
+            &Key::Secret(&new.namespace, &new.name),
+            Kind::Secret,
+        )
+        .or_stop();
+        old.map_or(AllowList::ANY, |old: Secret| old.hosts)
+    };
     let change = |version, value| AccessChange::SetSecret {
         namespace: new.namespace.clone(),
         name: new.name.clone(),
         version,
         value,
-        hosts: hosts.clone(),
+        hosts: hosts.clone().unwrap_or_else(old_hosts),
     };
     let version = store(api, (asked, Call::SetSecret), &new, change).await?;
     Ok(SetSecretReply { version })
