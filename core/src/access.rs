@@ -39,7 +39,7 @@ use crate::call::Call;
 use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
-use crate::session::{ACTION_KIND_QUEUE_PREFIX, Session};
+use crate::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE, Session};
 use crate::tables::{Key, SchedulerMetadata, View, read_record};
 use crate::task::Task;
 use crate::time::Timestamp;
@@ -309,6 +309,11 @@ impl Access {
         if !names.allows_by_prefix(worker) {
             return Err(denied_error(format!(
                 "the token of {name:?} is for workers whose names begin with {names}, not for {worker:?}"
+            )));
+        }
+        if queues.contains(NODE_QUEUE) && !matches!(self.principal, Principal::Key { .. }) {
+            return Err(denied_error(format!(
+                "the queue {NODE_QUEUE:?} is for the cluster itself; only the workers of nodes can serve it"
             )));
         }
         // Built-in actions get secrets. A submitter that ran them itself could read those that are only for some hosts.

@@ -33,12 +33,7 @@ pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWi
     match &item.command {
         Command::SessionOpen {
             worker, labels, queues, ..
-        } => {
-            access.check_worker(worker, labels, queues)?;
-            if queues.contains(NODE_QUEUE) && !matches!(item.principal, Principal::Key { .. }) {
-                return Err(node_queue_error("only the workers of nodes can serve it").into());
-            }
-        }
+        } => access.check_worker(worker, labels, queues)?,
         Command::Submit { spec, .. } | Command::Update { spec, .. } => {
             if matches!(item.command, Command::Submit { .. }) {
                 access.check_namespace(&spec.namespace)?;

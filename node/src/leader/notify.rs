@@ -212,6 +212,7 @@ fn find_way(
         route: Route::new(sender, &destination),
         gathers: !is_alarm,
         is_end: ended_task.is_some(),
+        is_split: false,
         items_max: if ended_task.is_some() {
             1
         } else {
@@ -230,6 +231,15 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     let Ok(Some((composed, newest))) = composed else {
         return true;
     };
+    let is_shared = |message: &Message| {
+        message
+            .items
+            .windows(2)
+            .any(|pair| pair[0].notice.namespace != pair[1].notice.namespace)
+    };
+    let has_shared = composed
+        .as_ref()
+        .is_ok_and(|(_, messages)| messages.iter().any(is_shared));
     let outcome = match composed {
         Ok((endpoint, messages)) => {
             // The address of a channel is the cluster's.
@@ -248,9 +258,9 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
             shared.counters.notices_sent.add(count);
             (true, None)
         }
-        // The notifications of one namespace must not take those of the others with them.
-        SendOutcome::Refused(answer) if answer.is_too_large && batch.way.items_max > 1 => {
-            batch.way.items_max /= 2;
+        // One namespace can make a message too large, or trip a filter. It must not take the notifications of the others with it.
+        SendOutcome::Refused(_) if has_shared => {
+            batch.way.is_split = true;
             return false;
         }
         SendOutcome::Later(problem) if shared.clock.now().millis_since(newest) < NOTICE_AGE_MS_MAX => {
@@ -297,8 +307,13 @@ fn compose(shared: &SharedNodeState, way: &Way, numbers: &[u64]) -> Option<(Comp
         notices = read_alert_state(&view, &way.to, notices, now).or_stop();
     }
     notices.first()?;
+    if way.is_split {
+        notices.sort_by(|one, other| one.namespace.cmp(&other.namespace));
+    }
     let composed = Endpoint::resolve(shared, &view, &way.namespace, &way.to).map(|endpoint| {
-        let parts = notices.chunks(formats::items_max(endpoint.format).min(way.items_max));
+        let groups = notices.chunk_by(|one, other| !way.is_split || one.namespace == other.namespace);
+        let items_max = formats::items_max(endpoint.format);
+        let parts = groups.flat_map(|group| group.chunks(items_max));
         (
             endpoint,
             parts.map(|part| Message::new(shared, &view, part.to_vec())).collect(),

@@ -11,15 +11,17 @@ use super::{LeaderTerm, Leadership, polls, propose_item};
 use crate::auth::{self, Caller};
 use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
 use crate::{state, status};
-use sched_core::access::Principal;
+use sched_core::access::{Access, Principal};
 use sched_core::call::Call;
+use sched_core::codec::Kind;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{LABELS_MAX, SESSION_ATTEMPT_TOKENS_MAX};
 use sched_core::run::truncate_reason;
 use sched_core::session::{HeldAttemptAction, JournalPosition, Session};
+use sched_core::tables::{Key, View, read_record};
 use sched_core::text::truncate_for_message;
-use sched_core::{NodeId, validate};
+use sched_core::{NodeId, StorageFault, validate};
 use sched_proto::convert::worker::{
     attempt_from_wire, attempt_to_wire, journal_position_from_wire, result_from_wire, session_open_from_wire,
     session_to_wire,
@@ -28,7 +30,7 @@ use sched_proto::v1::{Failure, FailureKind};
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
 use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, Refused, ToWorker, Welcome};
 use sched_proto::{convert, v1, worker as pb};
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -205,6 +207,21 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<F
     Some(convert::failure(FailureKind::WrongState, reason))
 }
 
+/// Whether the token that holds a worker's name could open this session too. A lesser one must not keep the name by taking it first.
+fn could_holder_open(
+    view: &impl View,
+    worker: &str,
+    labels: &BTreeMap<String, String>,
+    queues: &BTreeSet<String>,
+) -> Result<bool, StorageFault> {
+    let id = read_record(view, &Key::Worker(worker), Kind::WorkerEntry)?;
+    let Some(holder) = id.map(|id| state::session(view, id)).transpose()?.flatten() else {
+        return Ok(true);
+    };
+    let access = Access::read(view, holder.principal)?;
+    Ok(access.is_ok_and(|access| access.check_worker(worker, labels, queues).is_ok()))
+}
+
 fn invalid_hello(problem: impl ToString) -> Failure {
     convert::failure(FailureKind::Invalid, problem.to_string())
 }
@@ -261,6 +278,7 @@ pub(super) async fn open_session(
     if term
         .registry
         .is_name_taken(worker, *journal, &caller.access.rights.namespaces)
+        && could_holder_open(&shared.replica.view(), worker, labels, queues).or_stop()
     {
         shared.counters.workers_refused.add(1);
         tracing::warn!(worker, "worker refused: its name is in use");

@@ -257,12 +257,12 @@ fn receiver_gets_nothing_during_the_pause_that_it_asks_for() {
 }
 
 #[test]
-fn message_that_is_too_large_for_its_receiver_is_split() {
+fn alert_arrives_although_the_receiver_refuses_that_of_another_namespace() {
     static ACCEPTED: parking_lot::Mutex<String> = parking_lot::Mutex::new(String::new());
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let receiver = sched_tests::http::Server::start(|request| {
-            if request.contains("flood") && request.contains("victim") {
-                return ("413 Content Too Large", String::new());
+            if request.contains("flood") {
+                return ("403 Forbidden", String::new());
             }
             ACCEPTED.lock().push_str(request);
             ("200 OK", String::new())
@@ -276,8 +276,8 @@ fn message_that_is_too_large_for_its_receiver_is_split() {
                 .await?;
         }
         cluster.cli_ok(&["start"]).await?;
-        eventually("both are accepted", MESSAGE_TIMEOUT, async || {
-            ensure!(["flood", "victim"].iter().all(|name| ACCEPTED.lock().contains(name)));
+        eventually("the other alert is accepted", MESSAGE_TIMEOUT, async || {
+            ensure!(ACCEPTED.lock().contains("victim"));
             Ok(())
         })
         .await

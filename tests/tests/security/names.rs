@@ -248,3 +248,30 @@ fn name_of_a_queue_cannot_put_its_runs_before_those_of_another_namespace() {
         cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await.map(drop)
     });
 }
+
+#[test]
+fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let lesser = token(cluster, "worker", |rights| rights.queues = allow_list(&["q"])).await?;
+        let greater = token(cluster, "worker", |_| {}).await?;
+        let thief = FakeWorker::open_session(node, &lesser, hello_of_program("pay-0", 1)).await?;
+        thief.start_heartbeats();
+        let hello = pb::Hello {
+            queues: vec!["pay".to_owned()],
+            ..hello_of_program("pay-0", 2)
+        };
+        let _owner = FakeWorker::open_session(node, &greater, hello).await?;
+
+        // No token can be the worker of a node, which makes the backups.
+        let of_node = pb::Hello {
+            queues: vec![sched_core::session::NODE_QUEUE.to_owned()],
+            ..hello_of_program("n9.node", 3)
+        };
+        let thief = FakeWorker::open_session(node, &greater, hello_of_program("n9.node", 4)).await?;
+        thief.start_heartbeats();
+        FakeWorker::open_session(node, cluster.keys.admin(), of_node)
+            .await
+            .map(drop)
+    });
+}

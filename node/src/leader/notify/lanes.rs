@@ -26,6 +26,8 @@ pub(super) struct Way {
     pub(super) items_max: usize,
     /// Whether it reports the end of a run.
     pub(super) is_end: bool,
+    /// Whether each namespace gets a message of its own, because the receiver has refused a shared one.
+    pub(super) is_split: bool,
 }
 
 /// The notifications of one message. Their content is in the tables.
@@ -150,6 +152,7 @@ mod tests {
             gathers: true,
             items_max: 200,
             is_end: false,
+            is_split: false,
         }
     }
 

@@ -41,8 +41,6 @@ pub(super) struct Answer {
     pub(super) body: String,
     /// The pause that the receiver asks for.
     pub(super) retry_after: Option<Duration>,
-    /// Whether the receiver has refused the size of the message.
-    pub(super) is_too_large: bool,
 }
 
 impl Answer {
@@ -85,13 +83,14 @@ impl Sender {
         }
     }
 
-    /// Sends messages in order, up to the first one that is not accepted.
+    /// Sends messages in order, up to the first one that must be repeated. A refusal of one counts for all.
     pub(super) async fn send_all(&self, to: &Endpoint, messages: &[Message]) -> SendOutcome {
         let mut outcome = SendOutcome::Taken(Answer::default());
         for message in messages {
-            outcome = self.send(to, message).await;
-            if !matches!(outcome, SendOutcome::Taken(_)) {
-                break;
+            match self.send(to, message).await {
+                later @ SendOutcome::Later(_) => return later,
+                SendOutcome::Taken(_) if matches!(outcome, SendOutcome::Refused(_)) => {}
+                other => outcome = other,
             }
         }
         outcome
@@ -162,7 +161,6 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
                     status: format!("answered {status}"),
                     body,
                     retry_after,
-                    is_too_large: status == StatusCode::PAYLOAD_TOO_LARGE,
                 },
             )
         }
