@@ -77,14 +77,18 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
             continue;
         }
         // Metadata of the entry itself: symbolic links are not followed.
-        let meta = entry.metadata().map_err(io_error(&path, "read the owner"))?;
+        let is_exempt = exempt.contains(&path);
+        let meta = match entry.metadata() {
+            // A run can mount a file system on its folder that keeps even root out.
+            Err(_) if is_exempt => continue,
+            meta => meta.map_err(io_error(&path, "read the owner"))?,
+        };
         if meta.is_symlink() {
             return Err(foreign_file_error(
                 &path,
                 "is a symbolic link, which a data folder must not contain; remove it",
             ));
         }
-        let is_exempt = exempt.contains(&path);
         let may_be_foreign = is_exempt && rustix::process::geteuid().is_root();
         if !is_owned_by_current_user(&meta) && !may_be_foreign {
             return Err(wrong_owner_error(&path, &meta));

@@ -15,7 +15,8 @@ use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use reqwest::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, LOCATION,
+    RETRY_AFTER,
 };
 use reqwest::{Client, Method, Request, Response, StatusCode, Url};
 use sched_core::Timestamp;
@@ -90,7 +91,7 @@ impl HttpExecutor {
         output.keep_head_for_report();
         let has_expectations = action.expect.is_some() || !action.expect_headers.is_empty();
         let body = read_body(
-            &job.namespace,
+            job,
             &mut response,
             output,
             action.expect.is_some() || action.keep_result,
@@ -101,7 +102,11 @@ impl HttpExecutor {
             _ if outcome.verdict != Outcome::success().verdict => outcome,
             Err(problem) => Outcome::failure(problem),
             Ok(body) if has_expectations => {
-                let (action, headers) = (action.clone(), std::mem::take(response.headers_mut()));
+                // An expression could otherwise test guesses of a secret that the host repeats.
+                let mask = |(name, value): (&HeaderName, &HeaderValue)| {
+                    (name.clone(), output.redact(value.as_bytes().to_vec()))
+                };
+                let (action, headers) = (action.clone(), Vec::from_iter(response.headers().iter().map(mask)));
                 let judge = move || match check_expectations(&action, &headers, &body) {
                     Ok(()) => success(&action, body),
                     Err(problem) => Outcome::failure(format!("answered {status}, but {problem}")),
@@ -209,6 +214,8 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
         request.headers_mut().append(name, value);
     }
     if let Some(secret) = &action.secret_input {
+        // With a wrong length, the host would get a part of the secret, which is not masked if it is repeated.
+        request.headers_mut().remove(CONTENT_LENGTH);
         *request.body_mut() = Some(secrets::resolve_secret_ref(secret, &job.secrets)?.into());
     } else if !action.body.is_empty() {
         *request.body_mut() = Some(action.body.clone().into());
@@ -242,18 +249,16 @@ fn outcome_from_response(status: StatusCode, headers: &HeaderMap, success: &[u32
 }
 
 /// Checks the headers and the body of an answer. Blocks.
-fn check_expectations(action: &HttpAction, headers: &HeaderMap, body: &[u8]) -> Result<(), String> {
+fn check_expectations(action: &HttpAction, headers: &[(HeaderName, Vec<u8>)], body: &[u8]) -> Result<(), String> {
     for Header { name, value: pattern } in &action.expect_headers {
         let regex = compile_pattern(pattern)?;
-        let Some(first) = headers.get(name) else {
-            return Err(format!("without header {name}"));
-        };
-        if !headers
-            .get_all(name)
+        let named = headers
             .iter()
-            .any(|value| regex.is_match(value.as_bytes()))
-        {
-            let value = String::from_utf8_lossy(first.as_bytes());
+            .filter(|(found, _)| found.as_str().eq_ignore_ascii_case(name));
+        let mut values = named.map(|(_, value)| value).peekable();
+        let first = *values.peek().ok_or_else(|| format!("without header {name}"))?;
+        if !values.any(|value| regex.is_match(value)) {
+            let value = String::from_utf8_lossy(first);
             return Err(format!("header {name} is {value:.200?} and does not match {pattern:?}"));
         }
     }
@@ -298,9 +303,9 @@ fn parse_http_date(text: &str) -> Option<Timestamp> {
     Some(Timestamp::from_millis(at.as_millisecond()))
 }
 
-/// Passes the beginning of the body on to the output, decompressed, and returns it when it is to be kept.
+/// Passes the beginning of the body on to the output, decompressed and masked, and returns it when it is to be kept.
 async fn read_body(
-    namespace: &str,
+    job: &Job,
     response: &mut Response,
     output: &mut OutputWriter,
     keep: bool,
@@ -310,23 +315,31 @@ async fn read_body(
         .as_ref()
         .and_then(|encoding| Encoding::from_name(encoding.as_bytes()));
     let (mut room, mut kept) = (BODY_BYTES_MAX, Vec::new());
+    // A mask holds back what may begin a secret. If the host repeats a guess, the live output would show whether it does.
+    let is_streamed = encoding.is_none() && job.secrets.values().next().is_none();
     let broke_off = |e: reqwest::Error| format!("the answer broke off: {}", format_error_chain(&e.without_url()));
     while room > 0
         && let Some(chunk) = response.chunk().await.map_err(broke_off)?
     {
         let take = chunk.len().min(room);
-        if encoding.is_none() {
+        if is_streamed {
             output.write(&chunk[..take]).await;
         }
-        if keep || encoding.is_some() {
+        if keep || !is_streamed {
             kept.extend_from_slice(&chunk[..take]);
         }
         room -= take;
     }
-    let Some(encoding) = encoding else { return Ok(kept) };
-    let decoded = ANSWER_THREADS.offload(namespace, move || encoding.decode(&kept));
-    let (text, problem) = decoded.await.ok_or("the worker stops")?;
-    output.write(&text).await;
+    let (text, problem) = match encoding {
+        _ if is_streamed => return Ok(kept),
+        Some(encoding) => {
+            let decoded = ANSWER_THREADS.offload(&job.namespace, move || encoding.decode(&kept));
+            decoded.await.ok_or("the worker stops")?
+        }
+        None => (kept, None),
+    };
+    let text = output.redact(text);
+    output.write_masked(&text).await;
     match problem {
         // What was not read is missing at its end.
         Some(problem) if room > 0 => Err(format!("the answer cannot be decompressed: {problem}")),

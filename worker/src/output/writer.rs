@@ -136,7 +136,8 @@ impl OutputWriter {
         }
     }
 
-    async fn write_masked(&mut self, bytes: &[u8]) {
+    /// Appends bytes that [`redact`](Self::redact) has returned.
+    pub(crate) async fn write_masked(&mut self, bytes: &[u8]) {
         self.tail.push(bytes);
         if self.failed {
             return;

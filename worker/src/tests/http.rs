@@ -480,6 +480,26 @@ async fn a_damaged_compressed_answer_fails_and_an_empty_one_does_not() {
 }
 
 #[tokio::test]
+async fn expression_cannot_test_a_guess_of_a_secret() {
+    let answer = "HTTP/1.1 200 OK\r\nEcho: correct horse\r\nContent-Length: 13\r\n\r\ncorrect horse";
+    for (expect, expect_headers) in [(Some("^cor".into()), vec![]), (None, vec![header("Echo", "^cor")])] {
+        let (url, _served) = server(answer).await;
+        let mut job = http_job(
+            3,
+            HttpAction {
+                expect,
+                expect_headers,
+                secret_input: Some(secret("api", "")),
+                ..get(&url)
+            },
+        );
+        job.secrets = secrets(&[("api", "correct horse")]);
+        let reason = expect_failure(RunnerHarness::new().run(&job).await.verdict, "the guess has matched");
+        assert!(reason.contains("does not match"), "{reason}");
+    }
+}
+
+#[tokio::test]
 async fn secrets_are_sent_and_masked_in_response() {
     let echo = "HTTP/1.1 403 Forbidden\r\nContent-Length: 28\r\n\r\nunknown key: correct horse!\n";
     let (url, served) = server(echo).await;
