@@ -164,15 +164,15 @@ impl Reader<'_> {
     }
 
     fn read_crontab_of_machine(&self, path: &Path) -> io::Result<File> {
-        // Cron checks the file that it has opened. Here it is checked, read and later rewritten by its path.
+        // A take-over and an undo rewrite the file by its path.
         if path.is_symlink() && !is_fixed(path, LINKS_MAX) {
             let why = io::Error::other("is a link that leads through a folder or file which another user can change");
             return Ok(self.decode_or_refuse(path, Err(why)));
         }
         // A user can delete a crontab at any time.
-        let checked = open_regular(path).and_then(|file| Ok((file, find_cron_refusal(path, self.dialect)?)));
+        let checked = open_regular(path).and_then(|file| Ok((find_cron_refusal(path, &file, self.dialect)?, file)));
         let (bytes, why) = match checked {
-            Ok((file, why)) => (read_share(file, &mut { USER_FILE_BYTES_MAX }), why),
+            Ok((why, file)) => (read_share(file, &mut { USER_FILE_BYTES_MAX }), why),
             Err(error) if error.kind() == io::ErrorKind::NotFound => (Err(error), None),
             Err(error) => return Err(error),
         };
@@ -275,6 +275,16 @@ fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
 /// Opens a file whose content becomes a task of a user, who can then read it. So no link may lead to the private file of another.
 fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::File> {
     let file = open_regular(path)?;
+    let is_other_home = |step: &Path| {
+        step.symlink_metadata()
+            .is_ok_and(|of| of.uid() != 0 && Some(of.uid()) != author)
+    };
+    let mut below_author = path
+        .ancestors()
+        .take_while(|step| step.symlink_metadata().is_ok_and(|of| Some(of.uid()) != author));
+    if author.is_some() && below_author.any(is_other_home) {
+        return Err(io::Error::other("belongs to another user than the home around it"));
+    }
     let is_own = match author {
         Some(author) => file.metadata()?.uid() == author,
         // The files of a copy all have one owner.
@@ -382,8 +392,8 @@ fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
 }
 
 /// Returns why a cron refuses a crontab of this machine. `tests/import/owners.sh` compares these rules with the real programs.
-fn find_cron_refusal(path: &Path, dialect: Dialect) -> io::Result<Option<&'static str>> {
-    let (link, file) = (path.symlink_metadata()?, path.metadata()?);
+fn find_cron_refusal(path: &Path, opened: &std::fs::File, dialect: Dialect) -> io::Result<Option<&'static str>> {
+    let (link, file) = (path.symlink_metadata()?, opened.metadata()?);
     let (root, mode) = (machine::resolve("").metadata()?.uid(), file.mode() & 0o7777);
     let (is_debian, is_cronie) = (dialect == Dialect::Debian, dialect == Dialect::Cronie);
     let cronie_refuses_mode = (

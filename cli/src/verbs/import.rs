@@ -288,15 +288,22 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
             .chain(long)
             .chain(job.differences.clone())
             .chain(left_out)
+            .map(|line| to_one_line(&line))
             .collect();
         if !lines.is_empty() {
             // Writing into a String cannot fail.
-            let _ = write!(details, "\n{} ({})\n  {}\n", job.name, job.source, lines.join("\n  "));
+            let _ = write!(
+                details,
+                "\n{} ({})\n  {}\n",
+                job.name,
+                to_one_line(&job.source),
+                lines.join("\n  ")
+            );
         }
     }
     let without = jobs.iter().filter(|job| job.task.is_none());
     let without: Vec<String> = without
-        .map(|job| format!("  {} ({}): {}\n", job.name, job.source, job.left_out.join("; ")))
+        .map(|job| to_one_line(&format!("  {} ({}): {}", job.name, job.source, job.left_out.join("; "))) + "\n")
         .collect();
     let head = if without.is_empty() { "" } else { "\nNot imported:\n" };
     let mut tasks = jobs.iter().filter_map(|job| job.task.as_ref());
@@ -310,6 +317,11 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
         .find(|(system, _)| first.is_some_and(|first| first == system));
     let common = common.map_or("", |(_, text)| text);
     format!("{}{once}{common}{details}{head}{}", table.render(), without.concat())
+}
+
+/// Keeps the author of a job from adding lines to the plan.
+fn to_one_line(text: &str) -> String {
+    text.replace('\n', "\\n")
 }
 
 /// Writes instants on the clock of a zone; only the first one has the year.

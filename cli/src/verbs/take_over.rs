@@ -31,7 +31,8 @@ use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -75,7 +76,11 @@ impl Record {
     /// Reads the record. No other command can, until the returned lock is dropped.
     fn open(cluster: String) -> Result<(Self, File), CliError> {
         let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
-        let lock = std::fs::create_dir_all(&folder).and_then(|()| File::open(&folder));
+        // Everyone who can open the folder could hold its lock.
+        let close = |()| std::fs::set_permissions(&folder, Permissions::from_mode(0o700));
+        let lock = std::fs::create_dir_all(&folder)
+            .and_then(close)
+            .and_then(|()| File::open(&folder));
         let lock = lock.map_err(file_error(&folder))?;
         if lock.try_lock().is_err() {
             return Err(refuse("another take-over or undo runs on this machine"));
@@ -348,21 +353,30 @@ async fn check_handover(
 ) -> Result<(), CliError> {
     let (submission, _) = job.compile()?;
     let required = required_labels(&submission.spec);
-    let is_suitable = |worker: &v1::Worker| {
+    let is_suitable = |worker: &&v1::Worker| {
         let labels: Vec<String> = worker
             .labels
             .iter()
             .map(|(key, value)| format!("{key}={value}"))
             .collect();
-        let takes_runs = worker.state() == v1::WorkerState::Connected && worker.drain.is_none() && worker.slots > 0;
-        takes_runs
-            && serves_queue(&worker.queues.iter().cloned().collect(), None)
+        serves_queue(&worker.queues.iter().cloned().collect(), None)
             && required.iter().all(|wanted| labels.iter().any(|label| label == wanted))
     };
-    if !workers.iter().any(is_suitable) {
-        let labels = required.join(" ");
+    let takes_runs = |worker: &v1::Worker| {
+        worker.state() == v1::WorkerState::Connected && worker.drain.is_none() && worker.slots > 0
+    };
+    let (suitable, labels) = (workers.iter().filter(is_suitable), required.join(" "));
+    if !suitable.clone().any(takes_runs) {
         return Err(CliError::Failed(format!(
             "no worker with {labels} takes runs now; see `schedcli workers`"
+        )));
+    }
+    // Machines in different domains can have the same short name.
+    let names = BTreeSet::from_iter(suitable.map(|worker| worker.name.as_str()));
+    if names.len() > 1 {
+        return Err(CliError::Failed(format!(
+            "the workers {} all have {labels}, and it could run on each; --require another label that only this machine has",
+            Vec::from_iter(names).join(", ")
         )));
     }
     let request = v1::ApplyRequest {

@@ -161,13 +161,13 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
     }
     let name = shell_quote(&args.name);
     let file = shell_quote(&format!("{}.token", args.name.replace('/', "-")));
-    // The shell's own `echo`, so that no list of processes shows the token.
+    // A variable, or the shell's own `echo`, so that no list of processes shows the token.
     let stored = format!("(umask 077 && echo {token} > {file})");
     match args.grant.role {
         RoleArg::Node => {
             let peers = list(|node| &node.peer_address);
             Some(format!(
-                "schednode run --data-dir {name} --join {peers} --token {token}"
+                "SCHED_TOKEN={token} schednode run --data-dir {name} --join {peers}"
             ))
         }
         RoleArg::App => None,

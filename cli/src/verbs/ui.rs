@@ -85,7 +85,7 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        if is_link_public && !proxy.is_used.load(Ordering::Acquire) && is_of_other_user(peer, port) {
+        if is_link_public && is_of_other_user(peer, port) {
             output::print_message("schedcli: refused a connection of another user; if it is yours, use --no-open");
             continue;
         }

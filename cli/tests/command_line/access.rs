@@ -127,8 +127,8 @@ async fn token_create_prints_ready_to_run_command() {
         ),
         (
             "n4 --role node",
-            "schednode run --data-dir n4 --join node-1:7500,node-2:7500,node-3:7500 --token sched_",
-            "\n".to_owned(),
+            "SCHED_TOKEN=sched_",
+            " schednode run --data-dir n4 --join node-1:7500,node-2:7500,node-3:7500\n".to_owned(),
         ),
     ] {
         let shown = run_ok(&cluster, &format!("token create {arguments}")).await;

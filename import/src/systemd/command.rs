@@ -4,6 +4,8 @@ use super::unit::Manager;
 use crate::shell;
 use std::collections::BTreeMap;
 
+/// Size to which the variables of one command may be able to grow. No task has a command of that size.
+const EXPANDED_BYTES_MAX: usize = 256 * 1024;
 /// Values of specifiers that are known only when a command starts. In a text, a noncharacter of Unicode stands for each, until [`quote`]
 /// replaces it by these words of a shell. They ignore the `PATH` of the service, which may have folders of a lesser user.
 const LATE_VALUES: [(char, &str); 8] = [
@@ -182,6 +184,10 @@ pub(super) struct Command {
 
 impl Command {
     pub(super) fn read(line: &str, specifiers: Specifiers<'_>, env: &BTreeMap<String, String>) -> Result<Self, String> {
+        let longest = env.values().map(String::len).max().unwrap_or(0);
+        if line.matches('$').count().saturating_mul(longest) > EXPANDED_BYTES_MAX {
+            return Err("has a command with too many or too long variables".to_owned());
+        }
         let mut words = split_words(line, Escapes::Lenient)?.into_iter();
         let first = words.next().unwrap_or_default();
         let program = first.trim_start_matches(['@', '-', ':', '+', '!']);

@@ -73,6 +73,7 @@ pub struct Settings {
     pub cluster_key_file: Option<PathBuf>,
 
     /// Join token, from `schedcli token create NAME --role node`. It gives a new node the cluster key, through the members in `join`.
+    /// Give it in the variable: every user of the machine can read arguments, and could use it first.
     #[arg(long, env = "SCHED_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     pub token: Option<JoinToken>,
 

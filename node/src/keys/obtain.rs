@@ -24,7 +24,7 @@ pub enum KeyError {
     #[error(
         "this node has no cluster key, and not all of its addresses are on this machine. For a new cluster, run `schednode key > cluster.key` \
          once, copy the file to each node, and start it with --cluster-key-file cluster.key. For a new node of an existing cluster, run \
-         `schedcli token create NAME --role node` there, and start the node with the --join and --token that it prints"
+         `schedcli token create NAME --role node` there, and start the node with the command that it prints"
     )]
     Missing,
     /// The user has no folder for the key.

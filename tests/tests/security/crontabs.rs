@@ -1,6 +1,6 @@
 //! Users write crontabs, and must not choose as whom an import runs them. `tests/import/owners.sh` compares the rules with real crons.
 
-use crate::{SCENARIO_TIMEOUT, is_root, words};
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, is_root, words};
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use sched_tests::cli::{self, CliOutput};
@@ -243,5 +243,21 @@ fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
             }
         }
         Ok(())
+    });
+}
+
+#[test]
+fn jobs_are_not_bound_to_a_host_name_that_two_machines_have() {
+    let plan = Plan::nodes(2).with_arg("--labels=host=web1");
+    scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
+        let line = format!("@yearly {} true\n", allow_a_user(cluster).await?);
+        write(cluster, "etc/cron.d/app", 0o644, line.as_bytes())?;
+        let are_two = |workers: &serde_json::Value| workers.as_array().is_some_and(|workers| workers.len() == 2);
+        cluster
+            .wait_for_json("two workers", &["workers"], EVENT_TIMEOUT, are_two)
+            .await?;
+        let said = run_on_machine(cluster, &format!("{TAKE_OVER} -o json")).await?;
+        said.expect_failure(1, &["all have host=web1", "Nothing has changed"])
+            .map(drop)
     });
 }
