@@ -88,7 +88,7 @@ fn task_options(shared: &SharedNodeState) -> TaskOptions {
     TaskOptions {
         rules: config.owner.clone(),
         data_dir: config.data_dir.clone(),
-        is_local: config.is_local(),
+        is_local: config.is_private(),
     }
 }
 

@@ -249,12 +249,20 @@ impl Config {
         self.listen.ip().is_loopback() && self.peer_listen.ip().is_loopback() && all.all(|address| is_loopback(address))
     }
 
+    /// Whether only this machine uses the cluster. A proxy can publish one whose addresses are all local.
+    pub fn is_private(&self) -> bool {
+        let host = |url: reqwest::Url| url.host_str().map(str::to_owned);
+        let of_url = reqwest::Url::parse(&self.web_url).ok().and_then(host);
+        let mut hosts = self.web_names.iter().chain(&of_url);
+        self.is_local() && hosts.all(|host| is_loopback(&format!("{host}:0")))
+    }
+
     /// Keeps commands away from the node's user id, unless the cluster is this user's own: that of `schednode dev`, or one on this machine only.
     ///
     /// # Errors
     /// The settings allow commands that a node must not run.
     pub fn restrict_tasks(&mut self, is_dev: bool) -> Result<(), ConfigError> {
-        let is_own = is_dev || self.is_local();
+        let is_own = is_dev || self.is_private();
         self.owner
             .restrict_to_node(rustix::process::geteuid().is_root(), is_own)
     }

@@ -177,7 +177,7 @@ fn cluster_is_local_only_if_all_addresses_are_loopback() {
     let local = |change: fn(&mut Settings)| {
         let mut settings = base_settings();
         change(&mut settings);
-        Config::resolve(settings).unwrap().is_local()
+        Config::resolve(settings).unwrap().is_private()
     };
     assert!(local(|settings| {
         settings.initial_cluster = Some(vec![
@@ -188,6 +188,13 @@ fn cluster_is_local_only_if_all_addresses_are_loopback() {
     }));
     assert!(local(|settings| settings.join = Some(vec!["127.0.0.1:7501".into()])));
     assert!(!local(|settings| settings.advertise = Some("n1:7400".into())));
+    assert!(!local(|settings| settings.web_names = Some(vec!["example.org".into()])));
+    assert!(!local(
+        |settings| settings.web_url = Some("https://example.org/sched".into())
+    ));
+    assert!(local(
+        |settings| settings.web_url = Some("https://127.0.0.1:7400".into())
+    ));
     assert!(!local(|settings| {
         settings.initial_cluster = Some(vec!["127.0.0.1:7500".into(), "n2:7500".into()]);
     }));

@@ -277,13 +277,15 @@ impl WorkerRegistry {
         Ok(true)
     }
 
-    /// Whether a different worker of the same namespaces is connected under this name. A disconnected one does not count: it may be the same
-    /// worker with a new journal. Between workers of different namespaces, `apply` decides.
-    pub(crate) fn is_name_taken(&self, worker: &str, journal: u128, namespaces: &AllowList) -> bool {
+    /// Returns the sessions of other workers of the same namespaces that are connected under this name. A disconnected one does not count: it
+    /// may be the same worker with a new journal. Between workers of different namespaces, `apply` decides.
+    pub(crate) fn namesakes(&self, worker: &str, journal: u128, namespaces: &AllowList) -> Vec<SessionId> {
         let state = self.state.lock();
-        state
-            .sessions_by_name(worker)
-            .any(|entry| entry.link.is_some() && entry.journal != journal && entry.namespaces == *namespaces)
+        let is_namesake =
+            |entry: &SessionEntry| entry.link.is_some() && entry.journal != journal && entry.namespaces == *namespaces;
+        let ids = state.by_name.get(worker).into_iter().flatten().copied();
+        ids.filter(|id| state.sessions.get(id).is_some_and(is_namesake))
+            .collect()
     }
 
     /// Removes a connection from its session, unless a newer one has replaced it.
@@ -568,14 +570,6 @@ impl State {
             self.by_name.remove(&entry.worker);
         }
         Some((entry, link))
-    }
-
-    fn sessions_by_name(&self, worker: &str) -> impl Iterator<Item = &SessionEntry> {
-        self.by_name
-            .get(worker)
-            .into_iter()
-            .flatten()
-            .filter_map(|id| self.sessions.get(id))
     }
 }
 

@@ -13,13 +13,12 @@ use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
 use crate::{state, status};
 use sched_core::access::{Access, Principal};
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{LABELS_MAX, SESSION_ATTEMPT_TOKENS_MAX};
 use sched_core::run::truncate_reason;
 use sched_core::session::{HeldAttemptAction, JournalPosition, Session};
-use sched_core::tables::{Key, View, read_record};
+use sched_core::tables::View;
 use sched_core::text::truncate_for_message;
 use sched_core::{NodeId, StorageFault, validate};
 use sched_proto::convert::worker::{
@@ -207,16 +206,16 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<F
     Some(convert::failure(FailureKind::WrongState, reason))
 }
 
-/// Whether the token that holds a worker's name could open this session too. A lesser one must not keep the name by taking it first.
+/// Whether the token of a session could open another one too. A lesser token must not keep a name by taking it first.
 fn could_holder_open(
     view: &impl View,
+    holder: SessionId,
     worker: &str,
     labels: &BTreeMap<String, String>,
     queues: &BTreeSet<String>,
 ) -> Result<bool, StorageFault> {
-    let id = read_record(view, &Key::Worker(worker), Kind::WorkerEntry)?;
-    let Some(holder) = id.map(|id| state::session(view, id)).transpose()?.flatten() else {
-        return Ok(true);
+    let Some(holder) = state::session(view, holder)? else {
+        return Ok(false);
     };
     let access = Access::read(view, holder.principal)?;
     Ok(access.is_ok_and(|access| access.check_worker(worker, labels, queues).is_ok()))
@@ -275,11 +274,11 @@ pub(super) async fn open_session(
     for queue in queues {
         validate::validate_name("queues", queue).map_err(invalid_hello)?;
     }
-    if term
+    let namesakes = term
         .registry
-        .is_name_taken(worker, *journal, &caller.access.rights.namespaces)
-        && could_holder_open(&shared.replica.view(), worker, labels, queues).or_stop()
-    {
+        .namesakes(worker, *journal, &caller.access.rights.namespaces);
+    let is_no_lesser = |holder| could_holder_open(&shared.replica.view(), holder, worker, labels, queues).or_stop();
+    if namesakes.into_iter().any(is_no_lesser) {
         shared.counters.workers_refused.add(1);
         tracing::warn!(worker, "worker refused: its name is in use");
         let reason = format!("another worker named {worker:?} is connected; give this one a name of its own");

@@ -12,7 +12,9 @@ const ALARM_LIMIT: Duration = Duration::from_secs(90);
 
 #[test]
 fn pending_notification_is_delivered_after_leader_kill() {
-    let plan = Plan::nodes(3).with_option("--web-url", "https://sched.example.org");
+    let plan = Plan::nodes(3)
+        .with_option("--web-url", "https://sched.example.org")
+        .with_option("--allow-actions", "sample");
     scenario(plan, Duration::from_secs(120), async |cluster| {
         let hook = Hook::start().await?;
         hook.set_accepting(false);

@@ -261,7 +261,16 @@ fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
             queues: vec!["pay".to_owned()],
             ..hello_of_program("pay-0", 2)
         };
-        let _owner = FakeWorker::open_session(node, &greater, hello).await?;
+        drop(FakeWorker::open_session(node, &greater, hello).await?);
+        // The first session is still connected under the name when its owner restarts.
+        let restart = async || {
+            let hello = pb::Hello {
+                queues: vec!["pay".to_owned()],
+                ..hello_of_program("pay-0", 5)
+            };
+            FakeWorker::open_session(node, &greater, hello).await
+        };
+        eventually("the owner is back", EVENT_TIMEOUT, restart).await?;
 
         // No token can be the worker of a node, which makes the backups.
         let of_node = pb::Hello {

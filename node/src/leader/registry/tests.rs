@@ -77,12 +77,12 @@ fn runs_go_to_connected_workers_with_free_slots() {
     registry.slots().release(session(2), run(2), None);
     assert_eq!(registry.slots().choose_worker(&no_demands()), Some(session(2)));
     assert!(
-        registry.is_name_taken("a", 1, &AllowList::ANY)
-            && !registry.is_name_taken("a", u128::from(b'a'), &AllowList::ANY)
+        registry.namesakes("a", 1, &AllowList::ANY) == [session(1)]
+            && registry.namesakes("a", u128::from(b'a'), &AllowList::ANY).is_empty()
     );
     registry.detach_link(session(1), &a);
     assert!(
-        !registry.is_name_taken("a", 1, &AllowList::ANY),
+        registry.namesakes("a", 1, &AllowList::ANY).is_empty(),
         "it may be the same worker with a new journal"
     );
     registry.detach_link(session(2), &a);
