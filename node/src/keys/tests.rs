@@ -80,7 +80,7 @@ async fn non_local_node_does_not_start_without_a_key() {
             "schednode key > cluster.key",
             "--cluster-key-file",
             "schedcli token create",
-            "--token",
+            "the command that it prints",
         ] {
             assert!(error.contains(remedy), "{error}");
         }

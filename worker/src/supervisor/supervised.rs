@@ -76,8 +76,8 @@ pub(crate) struct SupervisedProcess {
     end: Option<ProcessEnd>,
     why: Option<StopReason>,
     usage: Option<ResourceUsage>,
-    /// When the worker kills the processes, if the supervisor was told to.
-    direct_kill_at: Option<Instant>,
+    /// When and why the worker kills the processes, if the supervisor was told to.
+    direct_kill: Option<(Instant, StopReason)>,
     /// The supervisor has ended, or is idle and may have another run.
     closed: bool,
 }
@@ -103,7 +103,7 @@ impl SupervisedProcess {
             end: None,
             why: None,
             usage: None,
-            direct_kill_at: None,
+            direct_kill: None,
             closed: false,
         }
     }
@@ -140,21 +140,26 @@ impl SupervisedProcess {
             // An error shows in the reading.
             _ = self.supervisor.socket.readable() => self.read_supervisor_messages(),
             () = sleep(SIGCONT_INTERVAL), if !has_started => self.supervision.resume_if_stopped(&self.supervisor),
-            () = sleep_until(self.direct_kill_at.unwrap_or_else(Instant::now)), if self.direct_kill_at.is_some() => self.kill_directly(),
+            () = sleep_until(self.direct_kill.map_or_else(Instant::now, |(at, _)| at)), if self.direct_kill.is_some() => self.kill_directly(),
         }
     }
 
     fn kill_directly(&mut self) {
         let killed = self.supervisor.pid.map(|pid| kill_processes_of(pid, self.leaf.clone()));
         tracing::warn!(process = ?self.main, ?killed, "processes of a run do not die; killing them again");
-        self.direct_kill_at = Some(Instant::now() + DIRECT_KILL_INTERVAL);
+        if let Some((at, why)) = &mut self.direct_kill {
+            // A blocked supervisor has read no order, and would report an end without a reason.
+            (*at, self.why) = (Instant::now() + DIRECT_KILL_INTERVAL, Some(*why));
+        }
     }
 
     /// Gives an order.
     pub(crate) fn give_order(&mut self, order: SupervisorCommand) {
         self.send(&format!("order {}", order.code()));
-        self.direct_kill_at =
-            matches!(order, SupervisorCommand::Kill(_)).then(|| Instant::now() + DIRECT_KILL_INTERVAL);
+        self.direct_kill = match order {
+            SupervisorCommand::Kill(why) => Some((Instant::now() + DIRECT_KILL_INTERVAL, why)),
+            _ => None,
+        };
         // One that was stopped hears nothing.
         if !self.closed {
             self.supervision.resume_if_stopped(&self.supervisor);
@@ -234,7 +239,7 @@ impl SupervisedProcess {
                     .parse()
                     .ok()
                     .map(|raw| ProcessEnd::Exited(ExitStatus::from_raw(raw)));
-                self.why = why.parse().ok().and_then(StopReason::from_code);
+                self.why = why.parse().ok().and_then(StopReason::from_code).or(self.why);
             }
             "idle" => {
                 self.closed = true;
