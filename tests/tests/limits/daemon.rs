@@ -62,7 +62,7 @@ async fn invalid_settings_are_rejected_by_name() -> Result<()> {
             "run --listen {listen} --peer-listen {peer_listen} --advertise node1:7400 --peer-advertise {member} --initial-cluster {member}"
         );
         let args: Vec<&str> = line.split(' ').chain(["--data-dir", &data]).collect();
-        expect_start_failure(&args, &[], &["schednode key", "--join"]).await?;
+        expect_start_failure(&args, &[], &["schednode key", "token create"]).await?;
     }
     for (more, parts) in [
         (&["--frobnicate"][..], &["--frobnicate"][..]),

@@ -318,7 +318,7 @@ mod tests {
     use sched_proto::action::{HttpAction, SampleAction};
 
     fn list(text: &str) -> Option<Vec<String>> {
-        Some(text.split(',').map(str::to_owned).collect())
+        (!text.is_empty()).then(|| text.split(',').map(str::to_owned).collect())
     }
 
     fn rules(actions: &str, users: &str) -> OwnerRules {
