@@ -15,7 +15,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Largest size of all files that are not those of users, in bytes.
+/// Largest size of all system files together, in bytes.
 const TOTAL_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Largest size of the files of one user, and of a crontab of this machine, in bytes.
 const USER_FILE_BYTES_MAX: u64 = 1024 * 1024;

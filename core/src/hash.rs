@@ -32,7 +32,7 @@ pub(crate) fn splitmix64_finalize(bits: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Returns the first 64 bits of SHA-256. It can stand for a name, because nobody finds a second name with the hash of a given one.
+/// Returns the first 64 bits of SHA-256. It is resistant to second preimages, so it can stand for a name.
 pub fn identity_hash(bytes: &[u8]) -> u64 {
     let digest = Sha256::digest(bytes);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index]))

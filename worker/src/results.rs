@@ -51,7 +51,7 @@ pub(crate) struct ResultFolders {
 }
 
 impl ResultFolders {
-    /// Opens the folders of a worker, and deletes all but those of these attempts in the background.
+    /// Opens the folders of a worker, and deletes the unused ones in the background.
     pub(crate) fn open(worker_dir: &Path, used: BTreeSet<AttemptToken>) -> io::Result<Self> {
         let dir = worker_dir.join(FOLDER);
         let is_root = rustix::process::geteuid().is_root();

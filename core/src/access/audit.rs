@@ -22,7 +22,7 @@ impl AuditLogPart {
 
     /// Returns the part for the accepted calls of a kind.
     pub(crate) fn for_call(call: Call) -> Self {
-        // What people and the operators of one namespace can do as often as they like must not push the changes of admins out of the log.
+        // Sign-ons and calls within a namespace have no limit, and must not push the changes of admins out of the log.
         match call.permission() {
             Some(needed) if needed.everywhere && needed.role.includes(Role::Operator) && call != Call::SignOn => {
                 Self::Cluster

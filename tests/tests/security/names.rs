@@ -241,7 +241,7 @@ fn worker_gets_no_action_of_a_queue_that_it_does_not_serve() {
 fn name_of_a_queue_cannot_put_its_runs_before_those_of_another_namespace() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         cluster.cli_ok(&words("namespace set bank --running-max 20")).await?;
-        // With FNV-1a, the requirements of this run had the hash of those of all plain runs of `bank`.
+        // With FNV-1a, this run had the same place in the ready list as all plain runs of `bank`.
         cluster.enqueue(&words("-n shop --queue byrOa/xr47p3?.9")).await?;
         let id = cluster.enqueue(&words("-n bank --sample ok")).await?;
         let run = format!("{id}:1");

@@ -31,7 +31,7 @@ tokio::task_local! {
     static REQUEST_NAMESPACE: String;
 }
 
-/// Makes requests whose lookups of names count for a namespace. Those of the cluster itself count for the empty one.
+/// Counts the DNS lookups of requests against the limit of a namespace. The empty namespace stands for the cluster.
 pub async fn on_behalf_of<T>(namespace: &str, requests: impl Future<Output = T>) -> T {
     REQUEST_NAMESPACE.scope(namespace.to_owned(), requests).await
 }

@@ -143,7 +143,7 @@ impl PreExec {
     }
 }
 
-/// Gives this process a session keyring of its own. It would otherwise share the keys of that of the worker's service with all commands.
+/// Gives this process a session keyring of its own. Otherwise all commands would share the keyring of the worker's service.
 fn leave_session_keyring() {
     // SAFETY: the call reads no memory without a name. It fails where keyrings are disabled, as in containers.
     unsafe {
