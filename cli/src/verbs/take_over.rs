@@ -35,6 +35,7 @@ use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use tempfile::NamedTempFile;
 
 /// The label of the tasks; its value is the machine. It replaces the label of imports, so that no `--prune` dequeues them.
 const TAKE_OVER_LABEL: &str = "taken-over";
@@ -422,11 +423,14 @@ async fn check_user(
     }
 }
 
-/// Runs `true` as a user, and returns why that fails. Only the worker knows whether its owner allows the user, and whether the account may
-/// run jobs.
+/// Runs a trial as a user, and returns why it fails. Only the worker knows whether its owner allows the user, and whether the account may
+/// run jobs. The trial looks for a new file of this machine, because a worker elsewhere can have the same host name.
 async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String>) -> Result<Option<String>, CliError> {
+    // Only root can write to `/run`, but a session may have a `/tmp` of its own.
+    let marker = NamedTempFile::new_in("/run").or_else(|_| NamedTempFile::new_in("/tmp"));
+    let marker = marker.map_err(file_error(Path::new("/tmp")))?;
     let action = CommandAction {
-        argv: vec!["true".to_owned()],
+        argv: vec!["test".to_owned(), "-e".to_owned(), marker.path().display().to_string()],
         user,
         ..CommandAction::default()
     };
@@ -441,6 +445,10 @@ async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String
     let outcome = cluster.client.wait_task(&trial, Some(TRIAL_TIMEOUT)).await?;
     Ok(match outcome.run {
         Some(run) if run.state() == v1::RunState::Finished => None,
+        Some(run) if run.exit_code == Some(1) => Some(format!(
+            "the worker {} does not see the files of this machine; set up a worker here, and --require a label that only it has",
+            run.worker
+        )),
         Some(run) if outcome.ended => Some(run.reason),
         _ => {
             cluster.client.dequeue(&trial, true).await?;

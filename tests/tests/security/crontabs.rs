@@ -261,3 +261,28 @@ fn jobs_are_not_bound_to_a_host_name_that_two_machines_have() {
             .map(drop)
     });
 }
+
+#[test]
+fn jobs_are_not_bound_to_another_machine_with_the_same_host_name() {
+    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
+        if !is_root() {
+            return Ok(());
+        }
+        let line = format!("@yearly {} true\n", allow_a_user(cluster).await?);
+        let crontab = write(cluster, "etc/cron.d/app", 0o644, line.as_bytes())?;
+        // The take-over sees other files than the worker.
+        let mut command = tokio::process::Command::new("unshare");
+        command.args(["--mount", "sh", "-c", "mount -t tmpfs other /run && exec \"$0\" \"$@\""]);
+        command
+            .arg(sched_tests::binaries::path("schedcli")?)
+            .args(words(TAKE_OVER))
+            .arg("--output=json");
+        cluster.keys.set_credentials(&mut command);
+        command.env("SCHED_ENDPOINT", &cluster.nodes[0].client);
+        command.env("SCHED_IMPORT_ROOT", cluster.file("machine"));
+        let said = cli::run(command, None).await?;
+        said.expect_failure(1, &["does not see the files of this machine", "Nothing has changed"])?;
+        ensure!(fs::read_to_string(crontab)? == line);
+        Ok(())
+    });
+}
