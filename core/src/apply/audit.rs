@@ -1,5 +1,6 @@
 //! Writes the audit log. Changes of one caller in one entry share a line.
 
+use super::authorize::call_to_authorize;
 use super::ctx::ApplyContext;
 use crate::access::{AuditLine, AuditOutcome, Principal, Refusal};
 use crate::call::Call;
@@ -72,7 +73,7 @@ pub(super) fn record_command<V: View>(ctx: &mut ApplyContext<'_, V>, item: &Comm
     let Some(object) = describe_changed_object(&item.command, reply) else {
         return;
     };
-    let call = item.command.call();
+    let call = call_to_authorize(item);
     let shared = AuditLineKey {
         log: AuditLogPart::for_call(call),
         principal: Some(item.principal),

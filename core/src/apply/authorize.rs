@@ -110,7 +110,7 @@ fn changes_node_queue_task<V: View>(ctx: &ApplyContext<'_, V>, command: &Command
 }
 
 /// Returns the call whose permission a command needs. Revoking the caller's own token is a logout, which needs no admin.
-fn call_to_authorize(item: &CommandWithOrigin) -> Call {
+pub(super) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
     match &item.command {
         Command::Access(change) => match **change {
             AccessChange::RevokeToken { id } if item.principal == Principal::Token(id) => Call::Logout,

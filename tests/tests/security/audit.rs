@@ -108,6 +108,20 @@ fn missing_and_changed_audit_lines_are_noticed() {
 }
 
 #[test]
+fn logouts_do_not_push_the_changes_of_admins_out_of_the_log() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let viewer = token(cluster, "viewer", |_| {}).await?;
+        cluster.client_as(&viewer)?.call(v1::LogoutRequest::default()).await?;
+        for (part, expected) in [(v1::AuditPart::Cluster, &[][..]), (v1::AuditPart::Tasks, &["Logout"])] {
+            let mut lines = lines(cluster, part).await?;
+            lines.retain(|line| line.principal == format!("token {}", viewer.id));
+            ensure!(lines.iter().map(|line| &line.call).eq(expected), "{part:?}: {lines:#?}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn each_backup_has_a_line_that_says_whether_it_has_the_key() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let admin = token(cluster, "admin", |request| request.name = "ann".to_owned()).await?;
