@@ -4,9 +4,10 @@
 //! ciphertext opens only in its own place. The leader opens a secret only for the worker that has the attempt.
 
 use crate::keys::Keys;
+use reqwest::Url;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use sched_core::Rejection;
-use sched_core::access::{ClusterKeyRecord, EncryptedValue, Provider};
+use sched_core::access::{AllowList, ClusterKeyRecord, EncryptedValue, Provider};
 use sched_trust::ClusterKey;
 use std::sync::Arc;
 use zeroize::Zeroizing;
@@ -97,6 +98,26 @@ pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, 
             what: "the leader does not have the newest cluster key yet; if a node was lost with it, run `schedcli cluster rotate-key`".to_owned(),
             retry_after_ms: 1000,
         })
+}
+
+/// Parses an entry of a secret's hosts: `HOST` or `HOST:PORT` for HTTPS, or one of these after `http://`.
+pub(crate) fn parse_host(entry: &str) -> Result<Url, Rejection> {
+    let scheme = if entry.contains("://") { "" } else { "https://" };
+    let is_origin =
+        |url: &Url| url.scheme().starts_with("http") && url.as_str() == url.origin().ascii_serialization() + "/";
+    let url = Url::parse(&format!("{scheme}{entry}")).ok().filter(is_origin);
+    url.filter(|_| !entry.contains('*')).ok_or_else(|| {
+        let expected = "expected for example api.example.org, api.example.org:8443 or http://10.0.0.7:8080";
+        Rejection::invalid("hosts", format!("{entry:?} is not a host; {expected}"))
+    })
+}
+
+/// Whether a secret with these hosts may go to an address. Scheme and port count, because the network reads plain HTTP, and every user of
+/// a host can listen on another port.
+pub(crate) fn may_send_to(hosts: &AllowList, address: &str) -> bool {
+    let Some(entries) = hosts.names() else { return true };
+    let mut allowed = entries.iter().filter_map(|entry| parse_host(entry).ok());
+    Url::parse(address).is_ok_and(|url| allowed.any(|host| host.origin() == url.origin()))
 }
 
 #[cfg(test)]

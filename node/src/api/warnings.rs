@@ -2,9 +2,9 @@
 
 use crate::leader::notify::{Endpoint, check_relay};
 use crate::leader::{find_secret, may_use_secret};
+use crate::secrets::may_send_to;
 use crate::shared::SharedNodeState;
 use crate::state;
-use reqwest::Url;
 use sched_core::access::{NamespaceRules, Secret};
 use sched_core::channel::{Channel, Format};
 use sched_core::problem::{Problem, ProblemId, find_receivers};
@@ -66,9 +66,7 @@ pub(super) fn for_definition(
             continue;
         };
         for name in signing_secrets(url).unwrap_or_default() {
-            let url = Url::parse(url).ok();
-            let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
-            check_secret(name, &|secret: &Secret| secret.hosts.allows(host))?;
+            check_secret(name, &|secret: &Secret| may_send_to(&secret.hosts, url))?;
         }
     }
     Ok(warnings)

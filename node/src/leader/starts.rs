@@ -9,7 +9,7 @@ use crate::secrets::{self as sealed, SecretId};
 use crate::shared::SharedNodeState;
 use crate::state;
 use bytes::Bytes;
-use sched_core::access::{ActionSummary, NamespaceRules, Secret};
+use sched_core::access::{NamespaceRules, Secret};
 use sched_core::codec::Kind as Record;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
@@ -240,7 +240,7 @@ pub(crate) fn find_secret(
     Ok(match secret {
         Some(secret) if may_get(&secret) => Ok(secret),
         Some(secret) => Err(format!(
-            "is only for http tasks to {}, without a header Host",
+            "is only for http tasks to {}, without a header Host, X-Forwarded-Host or Forwarded; a host alone means HTTPS on port 443",
             secret.hosts
         )),
         None => Err(format!(
@@ -251,11 +251,14 @@ pub(crate) fn find_secret(
 
 /// Whether the action may get a secret that is only for some hosts.
 pub(crate) fn may_use_secret(secret: &Secret, action: &Action) -> bool {
-    // A proxy in front of the allowed host would pass the request on to the site that this header names.
-    let is_host = |name: &String| name.eq_ignore_ascii_case("host");
-    let names_site = matches!(action, Action::Http(http) if http.headers.iter().map(|header| &header.name).chain(http.secret_headers.keys()).any(is_host));
-    with_action_summary(action, |activity| match activity {
-        ActionSummary::Http { host } if !names_site => secret.hosts.allows(host),
-        _ => secret.hosts.is_any(),
-    })
+    // A proxy in front of the allowed host would pass the request on to the site that such a header names.
+    let is_host =
+        |name: &String| ["host", "x-forwarded-host", "forwarded"].contains(&name.to_ascii_lowercase().as_str());
+    if let Action::Http(http) = action
+        && !http.headers.iter().any(|header| is_host(&header.name))
+        && !http.secret_headers.keys().any(is_host)
+    {
+        return sealed::may_send_to(&secret.hosts, &http.url);
+    }
+    secret.hosts.is_any()
 }

@@ -21,7 +21,7 @@ async fn call(cluster: &Cluster, token: &Token, target: (&str, &str), body: &Val
 }
 
 /// Returns the first message of a worker of the queue `q` that has no journal on disk, as those of programs.
-fn hello_of_program(name: &str, journal: u64) -> pb::Hello {
+pub(super) fn hello_of_program(name: &str, journal: u64) -> pb::Hello {
     pb::Hello {
         queues: vec!["q".to_owned()],
         journal_position: None,
@@ -162,7 +162,7 @@ fn labels_of_a_worker_that_may_not_submit_do_not_hold_back_an_application() {
 fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (app, node) = (token_in(cluster, "app", "shop").await?, &cluster.nodes[0]);
-        let set = words("secret set -n shop api --hosts localhost");
+        let set = words("secret set -n shop api --hosts http://localhost:1");
         cluster
             .cli_with_input(&set, Some(b"canary-value"))
             .await?
@@ -189,9 +189,11 @@ fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
             message.runs[0].secrets.len()
         );
 
-        let line = format!("enqueue -n shop --wait {request} --header Host:other.example");
-        let said = cluster.cli_as(&app, &words(&line)).await?;
-        ensure!(said.to_string().contains("without a header Host"), "{said}");
+        for header in ["Host:", "X-Forwarded-Host:", "Forwarded:host="] {
+            let line = format!("enqueue -n shop --wait {request} --header {header}other.example");
+            let said = cluster.cli_as(&app, &words(&line)).await?;
+            ensure!(said.to_string().contains("without a header Host"), "{said}");
+        }
         Ok(())
     });
 }

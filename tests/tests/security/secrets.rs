@@ -267,3 +267,40 @@ fn limit_that_a_request_leaves_out_is_not_lifted() {
         said.expect_failure(1, &["daemon"]).map(drop)
     });
 }
+
+#[test]
+fn secret_goes_only_to_the_scheme_and_port_of_its_hosts() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let set = async |hosts| {
+            let line = ["secret", "set", "api", "--hosts", hosts];
+            cluster.cli_with_input(&line, Some(b"a long value")).await
+        };
+        for (hosts, address, is_sent) in [
+            ("localhost", "https://localhost:1/", false),
+            ("localhost:1", "http://localhost:1/", false),
+            ("LocalHost:1", "https://localhost:1/a?b", true),
+            ("http://localhost:1", "http://localhost:2/", false),
+            ("localhost,http://localhost:1/", "http://localhost:1/", true),
+        ] {
+            set(hosts).await?.expect_success()?;
+            let id = cluster
+                .enqueue(&["--http", address, "--secret-header", "Key={api}"])
+                .await?;
+            cluster.cli(&["wait", &id.to_string()]).await?;
+            let reason = cluster.json(&["get", &format!("{id}:1")]).await?["reason"].to_string();
+            let expected = if is_sent { "refused" } else { "is only for http tasks" };
+            ensure!(reason.contains(expected), "{hosts} and {address}: {reason}");
+        }
+        for hosts in [
+            "a.example/path",
+            "ann@a.example",
+            "ftp://a.example",
+            "*.example",
+            "a.example:x",
+        ] {
+            let said = set(hosts).await?;
+            ensure!(said.stderr.contains("is not a host"), "{said}");
+        }
+        Ok(())
+    });
+}

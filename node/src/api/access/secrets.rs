@@ -48,6 +48,9 @@ pub(super) async fn set(
     let value = std::mem::take(&mut call.value);
     let asked = RequestContext::from_request(caller, &mut call)?;
     let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
+    for host in hosts.iter().filter_map(AllowList::names).flatten() {
+        crate::secrets::parse_host(host)?;
+    }
     let new = NewSecret {
         namespace: namespace_or_default(call.namespace),
         name: call.name,

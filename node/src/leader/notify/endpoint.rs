@@ -2,6 +2,7 @@
 
 use crate::leader::starts::decrypt_secret;
 use crate::rules::check_recipient;
+use crate::secrets::may_send_to;
 use crate::shared::{SharedNodeState, StopOnFault};
 use bytes::Bytes;
 use reqwest::Url;
@@ -121,9 +122,11 @@ impl Endpoint {
         view: &impl View,
         namespace: &str,
     ) -> Result<Self, String> {
-        let host = self.url.host_str().unwrap_or_default();
         for name in signing_secrets(self.url.as_str())? {
-            let value = decrypt_secret(shared, view, (namespace, name), |secret| secret.hosts.allows(host)).or_stop();
+            let value = decrypt_secret(shared, view, (namespace, name), |secret| {
+                may_send_to(&secret.hosts, self.url.as_str())
+            })
+            .or_stop();
             self.secrets
                 .push(value.map_err(|problem| format!("secret {name:?} {problem}"))?);
         }
