@@ -28,7 +28,7 @@ use tonic::Status;
 /// Maximum number of records read per page, including filtered ones.
 const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
 /// Maximum size of a page in bytes. Large payloads make pages shorter.
-const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Time after which a search returns what it has found.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
 /// Records without a match that a search always reads, so that a slow moment does not cut the answers of small clusters.

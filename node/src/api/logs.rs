@@ -342,7 +342,7 @@ impl Reader {
             limit: u32::try_from(LOGS_CHUNK_BYTES_MAX).unwrap_or(u32::MAX),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
-        let answer = timeout(wait + ANSWER_TIMEOUT, link.request_output(request)).await;
+        let answer = timeout(wait + ANSWER_TIMEOUT, link.request_output(&run.namespace, request)).await;
         let mut chunk = answer.map_err(|_| OutputError::Unreachable)??;
         // Truncate answers that are larger than requested, to limit the size of the reader's messages.
         if chunk.data.len() > LOGS_CHUNK_BYTES_MAX {

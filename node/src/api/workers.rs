@@ -87,6 +87,12 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
         worker.fault = fault.reason;
     }
     let mut workers: Vec<Worker> = found.into_values().filter(|worker| worker.name > call.cursor).collect();
+    let mut bytes = 0;
+    let fitting = workers.iter().take(limit).take_while(|worker| {
+        bytes += prost::Message::encoded_len(*worker);
+        bytes <= super::lists::PAGE_BYTES_MAX
+    });
+    let limit = fitting.count().max(1);
     let cursor = match workers.get(limit.saturating_sub(1)) {
         Some(last) if workers.len() > limit => last.name.clone(),
         _ => String::new(),

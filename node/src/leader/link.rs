@@ -1,10 +1,12 @@
 //! The leader's side of a worker connection: sends messages, and receives output that was asked for.
 
+use crate::shares::{Holder, Pool};
 use parking_lot::{Mutex, MutexGuard};
 use sched_proto::worker::{OutputChunk, OutputRequest, ToWorker};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -13,6 +15,10 @@ use tonic::Status;
 const LINK_MESSAGES_MAX: usize = 4096;
 /// Pending output requests per worker.
 const PENDING_OUTPUT_REQUESTS_MAX: usize = 256;
+/// Requests of one namespace that may wait at a worker for new output. A worker handles 64 requests at once, and all shares together are fewer.
+const WAITING_OUTPUT_REQUESTS_SHARE: usize = 24;
+/// Wait of a further request, which it spends at the leader.
+const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A worker connection.
 pub(crate) struct Link {
@@ -21,6 +27,7 @@ pub(crate) struct Link {
     gone: CancellationToken,
     outputs: Mutex<HashMap<u64, oneshot::Sender<OutputChunk>>>,
     next_output: AtomicU64,
+    waiting_outputs: Pool,
 }
 
 /// Why output could not be read from a worker.
@@ -41,6 +48,7 @@ impl Link {
             gone: CancellationToken::new(),
             outputs: Mutex::default(),
             next_output: AtomicU64::new(1),
+            waiting_outputs: Pool::new(WAITING_OUTPUT_REQUESTS_SHARE),
         };
         (Arc::new(link), rx)
     }
@@ -77,7 +85,16 @@ impl Link {
     }
 
     /// Requests a piece of output. Sets the number of the request.
-    pub(crate) async fn request_output(&self, mut request: OutputRequest) -> Result<OutputChunk, OutputError> {
+    pub(crate) async fn request_output(
+        &self,
+        namespace: &str,
+        mut request: OutputRequest,
+    ) -> Result<OutputChunk, OutputError> {
+        let place = self.waiting_outputs.try_take(Holder::from_name(namespace));
+        if place.is_none() && request.wait_ms > 0 {
+            request.wait_ms = 0;
+            tokio::time::sleep(OUTPUT_POLL_INTERVAL).await;
+        }
         let (tx, rx) = oneshot::channel();
         request.request = self.next_output.fetch_add(1, Ordering::Relaxed);
         let number = request.request;
@@ -111,6 +128,26 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn readers_beyond_the_share_of_their_namespace_do_not_wait_at_the_worker() {
+        let (link, mut rx) = Link::new();
+        let within = [("shop", 10_000); WAITING_OUTPUT_REQUESTS_SHARE];
+        for (namespace, expected_ms) in within.into_iter().chain([("shop", 0), ("bank", 10_000)]) {
+            let (link, request) = (
+                link.clone(),
+                OutputRequest {
+                    wait_ms: 10_000,
+                    ..OutputRequest::default()
+                },
+            );
+            tokio::spawn(async move { link.request_output(namespace, request).await });
+            assert_eq!(
+                rx.recv().await.unwrap().unwrap().output_requests[0].wait_ms,
+                expected_ms
+            );
+        }
+    }
 
     #[test]
     fn a_worker_that_does_not_read_is_disconnected() {

@@ -62,8 +62,8 @@ const NOTICES_PER_PAGE: usize = 1024;
 const DELETED_PER_ROUND_MAX: usize = 32 * ITEMS_PER_COMMAND_MAX;
 /// Interval at which Alertmanager gets the open problems again. It resolves those that are not repeated, and a restart forgets them.
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Problems of each kind that are repeated.
-const REPEATED_PER_KIND_MAX: usize = 2000;
+/// Problems of each kind that are repeated. Each namespace gets at most half of the places that are left.
+const REPEATED_PER_KIND_MAX: usize = 4000;
 
 /// Sends notifications until the term ends.
 pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
@@ -339,11 +339,16 @@ fn read_alert_state(
         }
     }
     for kind in ProblemKind::ALL {
-        open.extend(Problem::scan(
-            view,
-            Key::problems_range(kind as u8, None),
-            REPEATED_PER_KIND_MAX,
-        )?);
+        let ((mut from, end), mut left) = (Key::problems_range(kind as u8, None), REPEATED_PER_KIND_MAX);
+        while left > 0
+            && let Some(first) = Problem::scan(view, (from, end.clone()), 1)?.pop()
+        {
+            let range = Key::problems_range(kind as u8, Some(&first.id.namespace));
+            from = range.1.clone();
+            let of_namespace = Problem::scan(view, range, left.div_ceil(2))?;
+            left -= of_namespace.len();
+            open.extend(of_namespace);
+        }
     }
     for problem in open.into_iter().filter(|problem| problem.receivers.contains(to)) {
         let notice = Notification::for_problem(to, &problem, Stage::Opened, now);
@@ -468,6 +473,28 @@ fn retry_delay(tries: u32) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use sched_core::codec::{Kind, encode};
+    use sched_core::tables::{Change, MemTables};
+
+    #[test]
+    fn many_problems_of_one_namespace_do_not_let_the_alerts_of_another_expire() {
+        let to = NotifyTarget::Channel("ops".to_owned());
+        let put = |(number, namespace): (usize, &str)| {
+            let id = ProblemId::new(ProblemKind::ALL[0], namespace, number.to_string());
+            let mut problem = Problem::new(id, Report::default(), Timestamp::EPOCH);
+            problem.receivers.extend((namespace == "shop").then(|| to.clone()));
+            Change::Put {
+                table: problem.id.key().table(),
+                key: problem.id.key().encode(),
+                value: encode(Kind::Problem, &problem),
+            }
+        };
+        let namespaces = std::iter::repeat_n("blog", REPEATED_PER_KIND_MAX).chain(["shop"]);
+        let mut tables = MemTables::new();
+        tables.write(Vec::from_iter(namespaces.enumerate().map(put)));
+        let repeated = read_alert_state(&tables, &to, Vec::new(), Timestamp::EPOCH).unwrap();
+        assert_eq!(repeated.len(), 1);
+    }
 
     #[test]
     fn retry_delay_grows_up_to_two_minutes() {
