@@ -3,7 +3,9 @@
 //!
 //! It does not poll. The waiting queue has a part for each priority, and a round takes the highest first. Each part is read from a remembered
 //! position, its head, because below it are only deleted entries that the database has not compacted yet. When an entry is added below a head,
-//! an effect says so.
+//! an effect says so. During a backlog, namespaces take [`turns`].
+
+mod turns;
 
 use super::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
 use crate::calendars::CalendarCache;
@@ -32,6 +34,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
+use turns::{TURN_INTERVAL, Turns};
 
 /// Entries in the first read of a part. Most rounds are small; further reads grow.
 const FIRST_PAGE_ENTRIES: usize = 16;
@@ -102,6 +105,15 @@ impl TickerWaker {
     }
 }
 
+/// The due entries that a round takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    /// The first ones by priority and time.
+    Front,
+    /// Entries of the namespaces that wait behind the front.
+    OtherNamespaces,
+}
+
 /// Due entries of one round.
 #[derive(Default)]
 struct DueBatch {
@@ -142,6 +154,10 @@ impl DueBatch {
     fn len(&self) -> usize {
         self.fires.len() + self.dues.len() + self.others.len()
     }
+
+    fn has_space(&self) -> bool {
+        self.len() < ITEMS_PER_COMMAND_MAX && self.steps < SEARCH_STEPS_PER_BATCH_MAX
+    }
 }
 
 /// Runs the ticker until the term ends.
@@ -150,6 +166,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let wake = &term.ticker;
     wake.request_full_scan();
     let mut ready_before_burst = u64::MAX;
+    let mut next_turn: Option<Instant> = None;
     loop {
         sleep_until_due(&shared.clock, wake).await;
         let (began, now) = (Instant::now(), shared.clock.now());
@@ -157,7 +174,13 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         let heads = wake.take_due_priorities(now);
         let view = shared.replica.view();
         let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
-        let planned = offload(move || (planner.plan_due_batch(&view, from, now, held), planner)).await;
+        let turn_at = next_turn.take().unwrap_or(began + TURN_INTERVAL);
+        let selection = if began < turn_at {
+            Selection::Front
+        } else {
+            Selection::OtherNamespaces
+        };
+        let planned = offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner)).await;
         let Ok((round, kept)) = planned else {
             // The panic is logged. Only the cache is lost.
             planner = Planner::new(shared.zones.clone());
@@ -184,6 +207,9 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         };
         let burst = highest_due_priority(&round.heads, now);
         let settled = propose_due_batch(&shared, &term, &round).await;
+        if selection == Selection::Front && (round.full || settled == DueBatchOutcome::Some) {
+            next_turn = Some(turn_at);
+        }
         wake.merge_earliest_due_times(if settled == DueBatchOutcome::All {
             round.heads
         } else {
@@ -354,6 +380,7 @@ struct Planner {
     zone_data: String,
     recurrences: RecurrenceCache,
     calendars: CalendarCache,
+    turns: Turns,
 }
 
 impl Planner {
@@ -363,6 +390,7 @@ impl Planner {
             zone_data: String::new(),
             recurrences: RecurrenceCache::default(),
             calendars: CalendarCache::default(),
+            turns: Turns::default(),
         }
     }
 
@@ -372,6 +400,7 @@ impl Planner {
         heads: EarliestDueByPriority,
         now: Timestamp,
         held: bool,
+        selection: Selection,
     ) -> Result<DueBatch, StorageFault> {
         let meta = state::read_counters_and_flags(view)?;
         if meta.zone_data != self.zone_data {
@@ -389,6 +418,19 @@ impl Planner {
             return Ok(round);
         }
         let firing_since = meta.backlog_start_or_now(now);
+        if selection == Selection::OtherNamespaces {
+            for entry in self.turns.next_entries(view, &heads, now)? {
+                if round.has_space() {
+                    self.plan_entry(view, entry, firing_since, now, &mut round)?;
+                }
+            }
+            // The front is still due.
+            return Ok(DueBatch {
+                full: true,
+                heads,
+                ..round
+            });
+        }
         for (priority, head) in heads.into_iter().rev() {
             let head = self.add_due_entries_in_range(
                 view,
@@ -413,19 +455,15 @@ impl Planner {
         loop {
             let page = view.scan(Table::Waiting, &low, &high, limit)?;
             for (key, _) in &page {
-                let (due, what) = decode_waiting_queue_key(key)
-                    .ok_or_else(|| StorageFault::Inconsistent("key of the waiting queue".into()))?;
+                let (due, what) = decode_entry(key)?;
                 if due > now {
                     return Ok(Some(due));
                 }
-                if round.len() >= ITEMS_PER_COMMAND_MAX || round.steps >= SEARCH_STEPS_PER_BATCH_MAX {
+                if !round.has_space() {
                     round.full = true;
                     return Ok(Some(due));
                 }
-                match what {
-                    WaitingEntry::Run(run) => round.dues.push(run),
-                    WaitingEntry::Task(task) => self.plan_task(view, task, firing_since, now, round)?,
-                }
+                self.plan_entry(view, what, firing_since, now, round)?;
             }
             match page.last() {
                 Some((last, _)) if page.len() == limit => low = [last.as_slice(), &[0]].concat(),
@@ -435,17 +473,22 @@ impl Planner {
         }
     }
 
-    fn plan_task(
+    fn plan_entry(
         &mut self,
         view: &impl View,
-        id: TaskId,
+        entry: WaitingEntry,
         firing_since: Timestamp,
         now: Timestamp,
         round: &mut DueBatch,
     ) -> Result<(), StorageFault> {
-        let Some(status) = state::read_task_status(view, id)? else {
-            return Err(StorageFault::Inconsistent(format!("waiting task {id} has no record")));
+        let id = match entry {
+            WaitingEntry::Task(id) => id,
+            WaitingEntry::Run(run) => {
+                round.dues.push(run);
+                return Ok(());
+            }
         };
+        let status = read_waiting_status(view, id)?;
         if status.pause.is_some() {
             let (next, paused) = self.plan_resume(view, id, &status, now)?;
             let task = TaskRef::Id(id);
@@ -572,6 +615,15 @@ impl Planner {
         });
         Ok(())
     }
+}
+
+fn decode_entry(key: &[u8]) -> Result<(Timestamp, WaitingEntry), StorageFault> {
+    decode_waiting_queue_key(key).ok_or_else(|| StorageFault::Inconsistent("key of the waiting queue".into()))
+}
+
+fn read_waiting_status(view: &impl View, id: TaskId) -> Result<TaskStatus, StorageFault> {
+    state::read_task_status(view, id)?
+        .ok_or_else(|| StorageFault::Inconsistent(format!("waiting task {id} has no record")))
 }
 
 /// Returns the definition of a task in the waiting queue, which must have one.

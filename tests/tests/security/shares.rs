@@ -1,10 +1,12 @@
 //! One namespace cannot take what all share.
 
-use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token};
+use crate::names::hello_of_program;
+use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, token, token_in, words};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_tests::{Cluster, Plan, scenario};
+use sched_tests::impostor::FakeWorker;
+use sched_tests::{Cluster, Plan, http, scenario};
 use serde_json::json;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -18,6 +20,7 @@ const ENDLESS: [&str; 2] = ["--sample", "ok,600000"];
 const HANGING_NOTIFICATIONS: usize = 96;
 /// Timeout for an alarm, which the leader raises at its next look.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(60);
+const JSON: [&str; 1] = ["Content-Type: application/json"];
 const CALENDAR: &str = "BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nDTSTART:20900101\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n";
 
 /// A web server that never answers below `/hang`, and answers all other requests with a calendar.
@@ -260,5 +263,34 @@ fn run_beyond_the_limit_of_its_namespace_waits_also_under_a_new_leader() {
             .wait_for_state(&second, "RUNNING", EVENT_TIMEOUT)
             .await
             .map(drop)
+    });
+}
+
+#[test]
+fn task_is_fired_while_another_namespace_has_more_due_than_the_leader_can_fire() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let app = token_in(cluster, "app", "shop").await?;
+        let task = json!({"namespace": "shop", "schedule": {"every": "10ms"}, "action": {"queue": "none"}, "policy": {"priority": 1}});
+        let (node, tasks) = (&cluster.nodes[0].client, json!(vec![task; 1000]).to_string());
+        let answer = http::call(node, Some(&app), app.cluster, ("POST", "/v1/batch"), &JSON, &tasks).await?;
+        ensure!(answer.status == 200, "{answer:?}");
+        let line = words("enqueue -n bank --in 3s --sample ok --wait");
+        cluster.cli_ok(&line).await.map(drop)
+    });
+}
+
+#[test]
+fn workers_with_large_labels_do_not_break_the_list_of_all() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let (app, mut workers) = (token_in(cluster, "app", "shop").await?, Vec::new());
+        for number in 1..=34 {
+            let mut hello = hello_of_program(&format!("large-{number}"), number);
+            hello.labels = (0..32).map(|key| (format!("k{key}"), "x".repeat(4096))).collect();
+            workers.push(FakeWorker::open_session(&cluster.nodes[0], &app, hello).await?);
+        }
+        let listed = cluster.json(&["workers"]).await?;
+        let is_large = |worker: &&serde_json::Value| worker["labels"]["k0"].is_string();
+        ensure!(listed.as_array().context("a list")?.iter().filter(is_large).count() == workers.len());
+        Ok(())
     });
 }

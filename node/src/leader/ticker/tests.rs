@@ -35,7 +35,7 @@ impl TestState {
 
     fn plan(&self, planner: &mut Planner, head: i64, now: i64) -> DueBatch {
         planner
-            .plan_due_batch(&self.tables, [(0, at(head))].into(), at(now), false)
+            .plan_due_batch(&self.tables, [(0, at(head))].into(), at(now), false, Selection::Front)
             .unwrap()
     }
 }
@@ -229,7 +229,7 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
     cluster.submit(0, Schedule::At(at(1)), 1);
     let mut planner = planner();
     let held = planner
-        .plan_due_batch(&cluster.tables, [(0, at(0))].into(), at(10), true)
+        .plan_due_batch(&cluster.tables, [(0, at(0))].into(), at(10), true, Selection::Front)
         .unwrap();
     assert!(held.shut_down && held.is_empty());
     cluster.apply(5, Command::Shutdown { message: "m".into() });
@@ -261,11 +261,59 @@ fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
     let wake = TickerWaker::default();
     wake.request_full_scan();
     let round = planner()
-        .plan_due_batch(&cluster.tables, wake.take_due_priorities(at(1500)), at(1500), false)
+        .plan_due_batch(
+            &cluster.tables,
+            wake.take_due_priorities(at(1500)),
+            at(1500),
+            false,
+            Selection::Front,
+        )
         .unwrap();
     let fired: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(fired[..3], [urgent, plain, burst[0]]);
     assert_eq!(round.heads, [(-1, at(1000)), (100, at(9000))].into());
+}
+
+#[test]
+fn turns_reach_each_namespace_behind_a_backlog_and_leave_its_order_alone() {
+    let mut cluster = TestState::default();
+    let mut submit = |namespace: &str, priority, due| {
+        let mut spec = TaskSpec::new(Schedule::At(at(due)), EncodedAction::default());
+        let mut policy = Policy::default();
+        (spec.namespace, policy.run.priority) = (namespace.to_owned(), priority);
+        match cluster.apply(0, submit_command(spec, policy, NextRun::At(at(due)))) {
+            Reply::Task { id, .. } => id,
+            other => panic!("{other:?}"),
+        }
+    };
+    // More than one turn searches.
+    for _ in 0..5 * ITEMS_PER_COMMAND_MAX {
+        submit("shop", 1, 1000);
+    }
+    let beside = submit("bank", 1, 1500);
+    let below = [
+        ("bank", 0, 1000),
+        ("bank", 0, 1100),
+        ("blog", -1, 900),
+        ("blog", -1, 2001),
+    ];
+    let [first, second, of_blog, _not_due] = below.map(|(namespace, priority, due)| submit(namespace, priority, due));
+    let (mut planner, heads) = (
+        planner(),
+        BTreeMap::from([-1, 0, 1, 2].map(|priority| (priority, at(0)))),
+    );
+    for expected in [&[beside][..], &[first, of_blog, second], &[beside]] {
+        let round = planner.plan_due_batch(
+            &cluster.tables,
+            heads.clone(),
+            at(2000),
+            false,
+            Selection::OtherNamespaces,
+        );
+        let round = round.unwrap();
+        assert_eq!(Vec::from_iter(round.fires.iter().map(|item| item.task)), expected);
+        assert_eq!(round.heads, heads);
+    }
 }
 
 #[test]
