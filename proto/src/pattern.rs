@@ -6,6 +6,8 @@ use regex::bytes::{Regex, RegexBuilder};
 const COMPILED_BYTES_MAX: usize = 1024 * 1024;
 /// The same for the pattern of a parameter, which the leader compiles at the start of a run.
 const VALUE_COMPILED_BYTES_MAX: usize = 128 * 1024;
+/// Depth of groups and repetitions. The compiler recurses, and the library's own limit needs more stack than a thread has in a debug build.
+const NESTING_MAX: u32 = 32;
 
 /// Compiles an expression. Matching takes time in proportion to the searched text and to the size of the compiled expression.
 ///
@@ -25,6 +27,7 @@ pub(crate) fn compile_value_pattern(text: &str) -> Result<Regex, String> {
 /// Compiles `expression`. An error shows the `text` that the user wrote.
 fn compile(text: &str, expression: &str, bytes_max: usize) -> Result<Regex, String> {
     let compiled = RegexBuilder::new(expression)
+        .nest_limit(NESTING_MAX)
         .size_limit(bytes_max)
         .dfa_size_limit(bytes_max)
         .build();
@@ -45,7 +48,8 @@ mod tests {
         let ok = compile_pattern("(?i)status: *ok").expect("compiles");
         assert!(ok.is_match(b"\xff Status:  OK"));
         assert!(!ok.is_match(b"status: bad"));
-        for bad in ["(", "a{1000}{1000}", "[z-a]"] {
+        let nested = format!("{}a{}", "(".repeat(33), ")".repeat(33));
+        for bad in ["(", "a{1000}{1000}", "[z-a]", &nested] {
             let problem = compile_pattern(bad).expect_err(bad);
             assert!(
                 problem.contains(bad) && problem.contains("ok|done") && !problem.contains('\n'),
