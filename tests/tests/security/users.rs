@@ -1,11 +1,17 @@
 //! A task gets no user, group or file that its namespace and its worker have not given it.
 
 use crate::{EVENT_TIMEOUT, SCENARIO_TIMEOUT, check_no_tasks, is_root, token_in, words};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use sched_tests::cli::REFUSED;
 use sched_tests::{Cluster, Plan, Worker, scenario};
+use std::ffi::CString;
 use std::fs;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::process::Stdio;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::{Child, Command};
 
 /// Starts a worker with the label `own`, which runs as root.
 fn start_worker(cluster: &mut Cluster, users: &str) -> Result<Worker> {
@@ -132,4 +138,82 @@ fn many_namespaces_do_not_use_up_the_users_of_a_worker() {
         ensure!(id.is_some_and(|id| id > *used.end()), "{said}");
         Ok(())
     });
+}
+
+/// A FUSE file system without a server, which keeps root out. `fusermount3` lets each account leave one on a folder that it owns.
+struct DeadMount(String);
+
+impl DeadMount {
+    fn on(folder: &str, device: &fs::File) -> Result<Self> {
+        let options = CString::new(format!("fd={},rootmode=40000,user_id=1,group_id=1", device.as_raw_fd()))?;
+        mount("dead", folder, "fuse", MountFlags::empty(), options.as_c_str())?;
+        Ok(Self(folder.to_owned()))
+    }
+}
+
+impl Drop for DeadMount {
+    fn drop(&mut self) {
+        // The worker has usually removed it.
+        let _ = unmount(&self.0, UnmountFlags::DETACH);
+    }
+}
+
+#[test]
+fn mount_on_a_work_folder_stops_neither_other_namespaces_nor_the_worker() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let device = || fs::File::options().read(true).write(true).open("/dev/fuse");
+        if !is_root() || device().inspect_err(|e| eprintln!("NOT RUN: /dev/fuse: {e}")).is_err() {
+            return Ok(());
+        }
+        let mut worker = start_worker(cluster, "any")?;
+        let said = run(cluster, &["--", "pwd"]).await?;
+        let folder = said.split_whitespace().last().unwrap_or_default();
+        let _mount = DeadMount::on(folder, &device()?)?;
+        let said = run(cluster, &words("--namespace bank -- pwd")).await?;
+        ensure!(said.ends_with("/bank\n"), "{said}");
+
+        worker.signal(rustix::process::Signal::TERM)?;
+        worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
+        let _mount = DeadMount::on(folder, &device()?)?;
+        worker.start(cluster)?;
+        let said = run(cluster, &["--", "pwd"]).await?;
+        ensure!(said.ends_with("/work\n"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn cancel_frees_the_slot_of_a_process_whose_debugger_never_collects_it() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        if !is_root() {
+            return Ok(());
+        }
+        let id = cluster.enqueue(&["--", "sh", "-c", "echo $$; exec sleep 600"]).await?;
+        let run = format!("{id}:1");
+        let (_logs, pid) = start_until_first_line(cluster.command_at(0, &["logs", "--follow", &run])?).await?;
+        // 0x4206 is PTRACE_SEIZE.
+        let script =
+            format!("import ctypes, signal; print(ctypes.CDLL(None).ptrace(0x4206, {pid}, 0, 0)); signal.pause()");
+        let mut debugger = Command::new("python3");
+        debugger.args(["-uc", &script]);
+        let (_debugger, result) = start_until_first_line(debugger).await?;
+        ensure!(result == "0", "not attached");
+
+        cluster.cli_ok(&["cancel", &run]).await?;
+        cluster.cli(&["wait", &run]).await?;
+        let output = cluster.cli_ok(&["logs", &run]).await?;
+        ensure!(
+            output.contains("have not ended") && output.matches(&pid).count() == 2,
+            "{output}"
+        );
+        Ok(())
+    });
+}
+
+/// Starts a program, and waits for its first line. Dropping the child kills it.
+async fn start_until_first_line(mut command: Command) -> Result<(Child, String)> {
+    let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let output = BufReader::new(child.stdout.as_mut().context("a pipe")?);
+    let line = output.lines().next_line().await?.context("no output")?;
+    Ok((child, line))
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// Longer than any message of a supervisor.
 const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
 /// Time after an order to kill at which the worker kills the processes itself, and between repetitions. A process can block its supervisor
-/// by holding the lock of their pipe. One in the middle of a broken disk or mount cannot be killed, and is waited for.
+/// by holding the lock of their pipe.
 const DIRECT_KILL_INTERVAL: Duration = Duration::from_secs(3);
 /// Until the process has started, its supervisor and the fork server are continued this often: they can be stopped at any moment.
 const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,6 +1,7 @@
 //! The folders in which commands start: one for each namespace.
 
 use parking_lot::Mutex;
+use rustix::mount::{UnmountFlags, unmount};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::text::hex;
 use sched_supervisor::pre_exec::Credentials;
@@ -21,6 +22,8 @@ pub(super) const FURTHER_IDS: RangeInclusive<u32> = 0x7000_0000..=0x7ffd_ffff;
 const PLAIN_NAME_BYTES_MAX: usize = 100;
 /// The right of all users to pass through a folder.
 const PASS_BITS: u32 = 0o011;
+/// Mounts that are detached from one folder at a time: the default of `mount_max` in fuse.conf.
+const STACKED_MOUNTS_MAX: usize = 1000;
 
 /// The folders of a worker.
 #[derive(Debug)]
@@ -37,9 +40,14 @@ impl WorkFolders {
     /// Returns the folders of a worker, and creates that of the default namespace.
     pub(crate) fn create(dir: &Path) -> io::Result<Self> {
         let default = dir.join("work");
-        create_private_dir(&default)?;
         let others = dir.join("namespaces");
         create_private_dir(&others)?;
+        // A mount can hide the folder. The next command removes it.
+        if let Err(e) = create_private_dir(&default)
+            && e.kind() != io::ErrorKind::AlreadyExists
+        {
+            return Err(e);
+        }
         Ok(Self {
             default,
             others,
@@ -71,9 +79,9 @@ impl WorkFolders {
         if is_reserved_id(owner) {
             return Ok(owner);
         }
-        let mut taken = BTreeSet::from([fs::metadata(&self.default)?.uid()]);
+        let mut taken = BTreeSet::from([uncover(&self.default)?.uid()]);
         for folder in fs::read_dir(&self.others)? {
-            taken.insert(folder?.metadata()?.uid());
+            taken.insert(uncover(&folder?.path())?.uid());
         }
         let hash = Sha256::digest(namespace.as_bytes());
         let ids = RESERVED_IDS.cycle().skip(u16::from_le_bytes([hash[0], hash[1]]).into());
@@ -113,7 +121,7 @@ impl WorkFolders {
     /// worker's user.
     pub(crate) fn get_or_create(&self, namespace: &str, owner: Option<&Credentials>) -> io::Result<PathBuf> {
         let path = self.path(namespace);
-        let meta = match fs::metadata(&path) {
+        let meta = match uncover(&path) {
             Ok(meta) if meta.is_dir() => meta,
             _ => create_private_dir(&path).and_then(|()| fs::metadata(&path))?,
         };
@@ -134,6 +142,21 @@ impl WorkFolders {
 /// Whether an id is one of those for namespaces without an account.
 pub(super) fn is_reserved_id(id: u32) -> bool {
     RESERVED_IDS.contains(&id) || FURTHER_IDS.contains(&id)
+}
+
+/// Returns the metadata of a work folder, after detaching the mounts that hide it from root. With FUSE, its owner can leave such a mount,
+/// and no other namespace could get an id while the id of this one is unknown.
+fn uncover(folder: &Path) -> io::Result<fs::Metadata> {
+    let is_hidden = |e: &io::Error| matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotConnected);
+    for _ in 0..STACKED_MOUNTS_MAX {
+        match fs::metadata(folder) {
+            Err(e) if is_hidden(&e) && unmount(folder, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() => {
+                tracing::warn!(folder = %folder.display(), "detached a mount that hid a work folder");
+            }
+            found => return found,
+        }
+    }
+    fs::metadata(folder)
 }
 
 fn create_private_dir(path: &Path) -> io::Result<()> {

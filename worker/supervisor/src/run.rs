@@ -2,7 +2,7 @@
 //!
 //! A single thread waits for the first of four events: a process of the tree has ended, there is output, the worker gives an order, or a
 //! deadline has come. The run is over when the kernel reports that the supervisor has no children, because then no process is left and none can
-//! appear.
+//! appear. It is also over when only killed processes are left, and stay for [`KILLED_WAIT_MAX`].
 //!
 //! When the worker's socket closes, the run continues, and the supervisor takes its orders from the [attempt file](crate::AttemptFile).
 
@@ -14,13 +14,14 @@ use crate::pre_exec::PreExec;
 use crate::request::Files;
 use crate::spawn::spawn;
 use crate::spec::ProcessSpec;
-use crate::tree::ProcessTree;
+use crate::tree::{NAMES_MAX, ProcessTree};
 use crate::usage::Reaper;
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, Lease, clock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::Mode;
 use rustix::io::Errno;
 use rustix::process::{Pid, getpid, umask};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -34,6 +35,8 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// First and maximum time between two rounds of killing.
 const KILL_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+/// Time for killed processes to disappear. A debugger or a broken mount can keep them for ever, but they run no code again.
+const KILLED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Orders that are read at a time. After a long stall, the newest renewal of the lease must be among them.
 const ORDERS_BYTES_MAX: usize = 8 * 1024;
 /// Processes whose status is collected at a time. Processes that end faster than that must not keep the supervisor from killing.
@@ -102,6 +105,9 @@ pub(crate) fn supervise(
         why: is_late.then_some(StopReason::Limit),
         kill_at: None,
         killing: None,
+        killed: BTreeSet::new(),
+        is_stuck: false,
+        last_new_kill: started,
         left: Vec::new(),
         has_failed: false,
     };
@@ -213,6 +219,12 @@ struct TreeMonitor<'a> {
     kill_at: Option<Duration>,
     /// When the tree is killed again, and the pause before that. Absent until the first time.
     killing: Option<(Duration, Duration)>,
+    /// Processes that the last round has killed.
+    killed: BTreeSet<i32>,
+    /// When a round has last found a new process, or has failed.
+    last_new_kill: Duration,
+    /// Whether the killed processes have stayed for [`KILLED_WAIT_MAX`].
+    is_stuck: bool,
     /// Names of processes that were killed after the run's own had ended by itself.
     left: Vec<String>,
     /// Whether killing has failed once.
@@ -234,6 +246,11 @@ impl TreeMonitor<'_> {
                 if is_quiet && self.killing.is_none() {
                     self.kill();
                 }
+            }
+            if self.is_stuck {
+                let (status, at) = self.ended.unwrap_or((libc::SIGKILL, now));
+                self.finish(status, at, false);
+                return false;
             }
             if self.is_orphan {
                 self.read_attempt_file_updates();
@@ -265,6 +282,10 @@ impl TreeMonitor<'_> {
             leaf.kill_all();
         }
         self.output.copy_remaining(&match self.left.is_empty() {
+            _ if self.is_stuck => format!(
+                "sched: the processes {:?} were killed, but have not ended; a debugger or a broken mount holds them\n",
+                Vec::from_iter(self.killed.iter().take(NAMES_MAX))
+            ),
             true => String::new(),
             false => format!(
                 "sched: the command has ended; processes that it left behind were killed: {}. --keep-processes lets them live\n",
@@ -419,7 +440,8 @@ impl TreeMonitor<'_> {
                 KILL_INTERVALS.0
             }
         };
-        if let Err(e) = self.tree.kill()
+        let (killed, now) = (self.tree.kill(), clock::time_since_boot());
+        if let Err(e) = &killed
             && !std::mem::replace(&mut self.has_failed, true)
         {
             send(
@@ -427,7 +449,13 @@ impl TreeMonitor<'_> {
                 &format!("warning not all processes were killed at once: {e}"),
             );
         }
-        self.killing = Some((clock::time_since_boot() + pause, pause));
+        let killed = killed.unwrap_or_default();
+        if killed.is_empty() || !killed.is_subset(&self.killed) {
+            self.last_new_kill = now;
+        }
+        self.killed = killed;
+        self.is_stuck = self.last_new_kill + KILLED_WAIT_MAX <= now;
+        self.killing = Some((now + pause, pause));
     }
 }
 

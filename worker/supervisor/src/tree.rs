@@ -8,14 +8,14 @@ use std::io;
 use std::path::Path;
 
 /// Maximum number of remaining processes reported by name.
-const NAMES_MAX: usize = 8;
+pub(crate) const NAMES_MAX: usize = 8;
 
 /// Kills the current processes of a run from outside its supervisor.
 ///
 /// # Errors
 /// The process table cannot be read, or a process cannot be signalled.
 pub fn kill_processes_of(supervisor: Pid, leaf: Option<RunCgroup>) -> io::Result<()> {
-    ProcessTree { supervisor, leaf }.kill()
+    ProcessTree { supervisor, leaf }.kill().map(drop)
 }
 
 /// The process tree of a run.
@@ -40,13 +40,13 @@ impl ProcessTree {
 
     /// Asks every process to end, with SIGTERM.
     pub(crate) fn terminate(&self) -> io::Result<()> {
-        self.signal(Signal::TERM)
+        self.signal(Signal::TERM).map(drop)
     }
 
-    /// Kills all current processes. Repeat until the supervisor has no children, because processes may be forking.
-    pub(crate) fn kill(&self) -> io::Result<()> {
+    /// Kills all current processes, and returns their ids. Repeat until the supervisor has no children, because processes may be forking.
+    pub(crate) fn kill(&self) -> io::Result<BTreeSet<i32>> {
         let held = self.leaf.as_ref().map_or(Ok(()), RunCgroup::kill);
-        self.signal(Signal::KILL).and(held)
+        held.and(self.signal(Signal::KILL))
     }
 
     /// Returns the names of processes whose parents have ended, which makes them children of the supervisor. Limited to [`NAMES_MAX`].
@@ -59,7 +59,7 @@ impl ProcessTree {
 
     /// Signals each descendant once. Direct children of the supervisor are signalled as soon as they are read, because they may belong to a
     /// chain of processes that fork and exit faster than the table is read.
-    fn signal(&self, signal: Signal) -> io::Result<()> {
+    fn signal(&self, signal: Signal) -> io::Result<BTreeSet<i32>> {
         let root = self.supervisor.as_raw_pid();
         let mut others: BTreeMap<i32, Vec<ProcessStat>> = BTreeMap::new();
         let mut reached: Vec<i32> = Vec::new();
@@ -85,6 +85,7 @@ impl ProcessTree {
                 reached.push(stat.pid);
             }
         }
-        outcome
+        seen.remove(&root);
+        outcome.map(|()| seen)
     }
 }
