@@ -482,7 +482,8 @@ async fn find_adopted_container(
             // The worker no longer knows the secrets, but the container does.
             let value = |variable: &String| {
                 let (name, value) = variable.split_once('=')?;
-                action.secret_env.contains_key(name).then(|| value.as_bytes().to_vec())
+                let prefix = &action.secret_env.get(name)?.prefix;
+                Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes().to_vec())
             };
             let values: Vec<Vec<u8>> = found.env.iter().filter_map(value).collect();
             output.set_secret_mask(SecretRedactor::new(values.iter().map(Vec::as_slice)));

@@ -87,7 +87,7 @@ impl HttpExecutor {
         };
         let status = response.status();
         let now = self.clock.wall_clock_time();
-        let outcome = outcome_from_response(status, response.headers(), &action.success_statuses, now);
+        let outcome = outcome_from_response(job, &response, &action.success_statuses, now);
         output.keep_head_for_report();
         let has_expectations = action.expect.is_some() || !action.expect_headers.is_empty();
         let body = read_body(
@@ -223,7 +223,8 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
     Ok(request)
 }
 
-fn outcome_from_response(status: StatusCode, headers: &HeaderMap, success: &[u32], now: Timestamp) -> Outcome {
+fn outcome_from_response(job: &Job, response: &Response, success: &[u32], now: Timestamp) -> Outcome {
+    let (status, headers) = (response.status(), response.headers());
     let succeeded = match success {
         [] => status.is_success(),
         listed => listed.contains(&status.as_u16().into()),
@@ -237,15 +238,22 @@ fn outcome_from_response(status: StatusCode, headers: &HeaderMap, success: &[u32
     match headers.get(LOCATION).filter(|_| status.is_redirection()) {
         Some(target) => {
             let target = target.to_str().ok().and_then(|target| Url::parse(target).ok());
-            let place = target.map_or("another path".to_owned(), |target| {
-                format!("{}://{}", target.scheme(), format_host_and_port(&target))
-            });
+            let place = match target {
+                // The parser changes the spelling of a host, so the mask would miss a secret in it.
+                Some(_) if has_secrets(job) => "another address".to_owned(),
+                Some(target) => format!("{}://{}", target.scheme(), format_host_and_port(&target)),
+                None => "another path".to_owned(),
+            };
             Outcome::failure(format!(
                 "answered {status}, to {place}; redirects are not followed: `curl -I` shows the address to use instead"
             ))
         }
         None => Outcome::failure(format!("answered {status}")),
     }
+}
+
+fn has_secrets(job: &Job) -> bool {
+    job.secrets.values().next().is_some()
 }
 
 /// Checks the headers and the body of an answer. Blocks.
@@ -310,13 +318,19 @@ async fn read_body(
     output: &mut OutputWriter,
     keep: bool,
 ) -> Result<Vec<u8>, String> {
-    let encoding = response.headers().get(CONTENT_ENCODING).cloned();
-    let encoding = encoding
-        .as_ref()
-        .and_then(|encoding| Encoding::from_name(encoding.as_bytes()));
+    let name = response
+        .headers()
+        .get(CONTENT_ENCODING)
+        .filter(|name| *name != "identity");
+    let encoding = name.and_then(|name| Encoding::from_name(name.as_bytes()));
+    if name.is_some() && encoding.is_none() && has_secrets(job) {
+        let note = "the answer is left out, because secrets cannot be masked in its encoding";
+        output.write(format!("sched: {note}\n").as_bytes()).await;
+        return if keep { Err(note.to_owned()) } else { Ok(Vec::new()) };
+    }
     let (mut room, mut kept) = (BODY_BYTES_MAX, Vec::new());
     // A mask holds back what may begin a secret. If the host repeats a guess, the live output would show whether it does.
-    let is_streamed = encoding.is_none() && job.secrets.values().next().is_none();
+    let is_streamed = encoding.is_none() && !has_secrets(job);
     let broke_off = |e: reqwest::Error| format!("the answer broke off: {}", format_error_chain(&e.without_url()));
     while room > 0
         && let Some(chunk) = response.chunk().await.map_err(broke_off)?

@@ -500,6 +500,21 @@ async fn expression_cannot_test_a_guess_of_a_secret() {
 }
 
 #[tokio::test]
+async fn secret_is_not_shown_in_a_form_that_the_mask_does_not_know() {
+    for answer in [
+        "302 Found\r\nLocation: http://CorrectHorse/\r\nContent-Length: 0\r\n\r\n",
+        "200 OK\r\nContent-Encoding: br\r\nContent-Length: 12\r\n\r\ncorrecthorse",
+    ] {
+        let (url, _served) = server(format!("HTTP/1.1 {answer}")).await;
+        let mut job = http_job(3, get(&url));
+        job.secrets = secrets(&[("api", "CorrectHorse")]);
+        let finished = RunnerHarness::new().run(&job).await;
+        let shown = format!("{:?} {}", finished.verdict, finished.output_tail.escape_ascii());
+        assert!(!shown.contains("correcthorse"), "{shown}");
+    }
+}
+
+#[tokio::test]
 async fn secrets_are_sent_and_masked_in_response() {
     let echo = "HTTP/1.1 403 Forbidden\r\nContent-Length: 28\r\n\r\nunknown key: correct horse!\n";
     let (url, served) = server(echo).await;

@@ -64,6 +64,14 @@ pub(crate) fn unblock_signals() -> io::Result<()> {
     set_blocked_signals(&[])
 }
 
+/// Blocks only the signals that cause a core dump.
+pub(crate) fn block_core_signals() -> io::Result<()> {
+    use libc::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ};
+    set_blocked_signals(&[
+        SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ,
+    ])
+}
+
 fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
     let set = signal_set(signals);
     // SAFETY: the call only reads the set.

@@ -4,8 +4,8 @@
 use crate::fork;
 use rustix::fs::Mode;
 use rustix::process::{
-    Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
-    setsid, umask,
+    DumpableBehavior, Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit, set_dumpable_behavior,
+    set_parent_process_death_signal, setrlimit, setsid, umask,
 };
 use rustix::thread::{
     Gid, Uid, capabilities, clear_ambient_capability_set, set_capabilities, set_thread_gid, set_thread_groups,
@@ -102,7 +102,6 @@ impl PreExec {
 
     /// Applies the settings to this process, which must start its program next. Allocates nothing and takes no lock.
     pub(crate) fn apply(&self) -> io::Result<()> {
-        fork::unblock_signals()?;
         // A new session has no terminal, so programs that ask for a password there fail at once instead of waiting.
         setsid()?;
         if let Some(mask) = self.umask {
@@ -116,6 +115,7 @@ impl PreExec {
             chdir(folder)?;
         }
         if let Some((uid, gid, groups)) = &self.credentials {
+            fork::block_core_signals()?;
             leave_session_keyring();
             set_thread_groups(groups)?;
             set_thread_gid(*gid)?;
@@ -128,7 +128,10 @@ impl PreExec {
             let mut sets = capabilities(None)?;
             sets.permitted = sets.effective;
             set_capabilities(None, sets)?;
+            // The change of user has reset this for the shared memory, which can hold the secrets of earlier runs.
+            set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         }
+        fork::unblock_signals()?;
         // After the change of user, so that the user's access rights apply.
         enter_working_dir(&self.dirs)?;
         // After the change of user, which resets it.
