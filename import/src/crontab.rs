@@ -147,7 +147,8 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     let (mut lines, mut variables, mut comment) = (Vec::new(), Rc::new(Variables::new()), Vec::new());
     for (index, line) in text.lines().map(str::trim_start).enumerate() {
         if let Some(text) = line.strip_prefix('#') {
-            comment.push(text.trim());
+            // Viewers see descriptions, but not the values of variables.
+            comment.extend(Some(text.trim()).filter(|text| parse_variable(text, dialect).is_none()));
             continue;
         }
         if let Some((name, value)) = parse_variable(line, dialect) {
@@ -282,12 +283,15 @@ impl<'a> Crontab<'a> {
     /// Converts the lines with the same user and command. They share one task with all their schedules, so that a new one renames none.
     fn convert_lines(&self, identity: &str, lines: &[&Line<'a>]) -> Vec<(usize, Job)> {
         let (command, _) = split_command_and_stdin(self.split_user(lines[0]).1, self.dialect);
-        let file_name = match self.file.name() {
-            "-" | "" => self.owner.unwrap_or("crontab"),
-            name => name,
+        // A user chooses the rest of the name, and can compute any hash. No name of a user has a tilde.
+        let source = match (self.owner, self.file.name()) {
+            (Some(owner), file) if ["-", "", owner].contains(&file) => format!("{owner}~"),
+            (Some(owner), file) => format!("{owner}~{file}-"),
+            (None, "-" | "") => "crontab-".to_owned(),
+            (None, file) => format!("{file}-"),
         };
         let name = format!(
-            "{file_name}-{}-{}",
+            "{source}{}-{}",
             shell::name_from_command(&command),
             short_hash(identity)
         );

@@ -264,7 +264,10 @@ impl Field {
     pub(crate) fn add(&mut self, other: Field) {
         self.numbers |= other.numbers;
         self.special.extend(other.special);
-        self.text = [&self.text[..], &other.text].join(",").trim_matches(',').to_owned();
+        if !self.text.is_empty() && !other.text.is_empty() {
+            self.text.push(',');
+        }
+        self.text.push_str(&other.text);
     }
 
     pub(crate) fn is_empty(&self) -> bool {

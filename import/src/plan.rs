@@ -265,8 +265,10 @@ impl JobDraft {
         };
         let validate =
             |task: &TaskSpec| validate_task_spec(task, &Policy::default()).and_then(|_| check_declarations(task));
-        // `123` cannot be the name of a task, but `123.timer` can.
-        if let (Err(_), Some(Origin::Timer { unit, .. })) = (validate(&task), &self.origin) {
+        // `123` cannot be the name of a task, but `123.timer` can. The timer of a user must keep that user in its name.
+        if let (Err(_), Some(Origin::Timer { unit, .. })) = (validate(&task), &self.origin)
+            && !self.name.contains('~')
+        {
             task.name = Some(unit.clone());
         }
         if let Err(problem) = validate(&task) {

@@ -152,6 +152,27 @@ fn root_runs_no_program_that_systemd_would_not() {
 }
 
 #[test]
+fn user_cannot_give_a_job_the_name_of_another() {
+    let of_root = import(&[("cron.d/ann-b", "@daily root /bin/true nightly\n")]);
+    // The comment gives the line the same hash.
+    let of_ann = import(&[("crontabs/ann", "@daily b true nightly; id #38549sx\n")]);
+    assert_eq!(of_root[0].name, "ann-b-true-nightly-480251");
+    assert_eq!(of_ann[0].name, "ann~b-true-nightly-480251");
+}
+
+#[test]
+fn variable_in_a_comment_is_not_part_of_the_description() {
+    let jobs = import(&[("crontabs/ann", "# Backup\n# PGPASSWORD=old\n@daily pg_dump\n")]);
+    assert_eq!(jobs[0].task.as_ref().expect("a task").description, "Backup");
+}
+
+#[test]
+fn step_at_the_limit_of_its_type_is_refused() {
+    let timer = format!("[Timer]\nOnCalendar=*:1/{}\n", u32::MAX);
+    assert!(import(&[("a.timer", &timer), ("a.service", SERVICE)])[0].task.is_none());
+}
+
+#[test]
 fn path_of_a_crontab_decides_the_user_and_its_content_does_not() {
     for (path, user) in [
         ("crontabs/ann", "ann"),

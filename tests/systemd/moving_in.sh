@@ -48,7 +48,7 @@ done
 
 on a 'schedcli run a.logrotate --wait'
 same "the rotated log" entry "$(on a 'cat /var/log/shop.log.1')"
-dump=$(on c 'schedcli --output json list --label taken-over=b' | grep -o 'b\.postgres-pg_dump[^"]*' | sed -n 1p)
+dump=$(on c 'schedcli --output json list --label taken-over=b' | grep -o 'b\.postgres~pg_dump[^"]*' | sed -n 1p)
 same "the time of the dump" '02:30 JST' "$(on c 'schedcli list' | grep -F "$dump" | grep -o '02:30 [A-Z]*')"
 on c "schedcli run $dump --wait"
 same "the dump" 'postgres 644 1' "$(on b 'cd /var/backups/postgres; echo $(stat --format "%U %a" shop.sql) $(grep -cx 4711 shop.sql)')"

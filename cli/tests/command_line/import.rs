@@ -17,7 +17,7 @@ async fn import_shows_a_plan_and_sends_nothing() {
     let text = import("--user ann", CRONTAB).await.expect_success();
     let parts = [
         "NEXT THERE",
-        "-backup-",
+        "ann~backup-",
         "  at 02:30 on Monday",
         "the same",
         "Not imported:",

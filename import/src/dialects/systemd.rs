@@ -157,7 +157,7 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
         let is_short = !range.contains('-')
             && unit.parse_number(range).is_ok_and(|first| {
                 let step = step.parse::<u32>().unwrap_or_default();
-                u32::from(first) + step > u32::from(unit.most)
+                step.saturating_add(first.into()) > u32::from(unit.most)
             });
         if range == "*" || !step.is_empty() && is_short || range.starts_with(|c: char| c.is_ascii_alphabetic()) {
             return Err(unit.invalid_value_error(item));

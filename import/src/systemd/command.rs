@@ -256,7 +256,10 @@ impl Command {
             WordPart::Words(name) => format!("${name}"),
         };
         let starter = match lesser_user {
-            Some(user) if !self.is_privileged => format!("/sbin/runuser -u {} -- ", quote(user)),
+            // Root has entered the folder, perhaps through a link of the user to a place that the user cannot reach.
+            Some(user) if !self.is_privileged => {
+                format!(r#"/sbin/runuser -u {} -- /usr/bin/env -C "$(pwd -P)" "#, quote(user))
+            }
             // The shell has its own meaning for names such as `echo`.
             _ if !self.program.contains('/') => "/usr/bin/env ".to_owned(),
             _ => String::new(),
