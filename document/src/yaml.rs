@@ -114,6 +114,9 @@ pub fn to_string<T: Serialize>(value: &T) -> Result<String, serde_json::Error> {
     Ok(text)
 }
 
+/// YAML needs a `?` before a longer key.
+const IMPLICIT_KEY_CHARS_MAX: usize = 1024;
+
 /// Writes a value that begins on a line of its own.
 fn write_block(text: &mut String, value: &Value, depth: usize) {
     match value {
@@ -121,7 +124,13 @@ fn write_block(text: &mut String, value: &Value, depth: usize) {
             for (key, value) in map {
                 indent(text, depth);
                 let is_plain = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c));
-                text.push_str(&if is_plain { key.clone() } else { quote_string(key) });
+                let key = if is_plain { key.clone() } else { quote_string(key) };
+                if key.len() < IMPLICIT_KEY_CHARS_MAX {
+                    text.push_str(&key);
+                } else {
+                    text.push_str(&format!("? {key}\n"));
+                    indent(text, depth);
+                }
                 text.push(':');
                 write_nested_value(text, value, depth + 1);
             }
@@ -174,7 +183,7 @@ fn quote_string(text: &str) -> String {
             '\\' => shown.push_str("\\\\"),
             '\n' => shown.push_str("\\n"),
             '\t' => shown.push_str("\\t"),
-            c if is_safe_to_display(c) => shown.push(c),
+            c if is_safe_to_display(c) && !matches!(c, '\u{fffe}' | '\u{ffff}') => shown.push(c),
             // The rest fits four digits. Writing into a String cannot fail.
             c => {
                 let _ = write!(shown, "\\u{:04x}", u32::from(c));
@@ -197,6 +206,8 @@ mod tests {
             json!([{"a": [], "b": {}, "c": [1, [2, {"d": "x"}]]}, "x", []]),
             json!({"text": "two\nlines \"quoted\" \\ \u{1b}[31m \u{202e} ä 漢 😀 # no: comment"}),
             json!({"a: b": "key", "": "", "# c": 1}),
+            json!({"\u{fffe}": "\u{ffff}"}),
+            json!({"env": {"k".repeat(2000): "long", "\u{1}".repeat(300): {"a": 1}}}),
             json!([]),
             json!({}),
             json!("x"),
