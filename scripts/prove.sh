@@ -55,6 +55,7 @@ prove polls built test --test failover polls:: -- --nocapture
 TARGET_DIR=target/$PROFILE prove systemd tests/systemd/run.sh
 TARGET_DIR=target/$PROFILE prove import tests/import/run.sh
 TARGET_DIR=target/$PROFILE prove owners tests/import/owners.sh
+prove fresh tests/fresh.sh
 TARGET_DIR=target/$PROFILE prove kubernetes tests/kubernetes/run.sh
 TARGET_DIR=target/$PROFILE prove neighbours tests/neighbours/run.sh
 # With a thousand runs. `make test` runs the other tests in a browser, `make bench` has a million tasks.
