@@ -188,26 +188,58 @@ fn cancel_frees_the_slot_of_a_process_whose_debugger_never_collects_it() {
         if !is_root() {
             return Ok(());
         }
-        let id = cluster.enqueue(&["--", "sh", "-c", "echo $$; exec sleep 600"]).await?;
-        let run = format!("{id}:1");
-        let (_logs, pid) = start_until_first_line(cluster.command_at(0, &["logs", "--follow", &run])?).await?;
-        // 0x4206 is PTRACE_SEIZE.
-        let script =
-            format!("import ctypes, signal; print(ctypes.CDLL(None).ptrace(0x4206, {pid}, 0, 0)); signal.pause()");
-        let mut debugger = Command::new("python3");
-        debugger.args(["-uc", &script]);
-        let (_debugger, result) = start_until_first_line(debugger).await?;
-        ensure!(result == "0", "not attached");
-
+        let (run, pid) = start_sleeper(cluster, "$$").await?;
+        let _debugger = attach_debugger(&pid).await?;
         cluster.cli_ok(&["cancel", &run]).await?;
-        cluster.cli(&["wait", &run]).await?;
+        cluster.wait_for_state(&run, "TERMINATED", 3 * EVENT_TIMEOUT).await?;
         let output = cluster.cli_ok(&["logs", &run]).await?;
-        ensure!(
-            output.contains("have not ended") && output.matches(&pid).count() == 2,
-            "{output}"
-        );
+        ensure!(output.contains(&format!("[{pid}] were killed")), "{output}");
         Ok(())
     });
+}
+
+/// The debugger stands for all that can block a supervisor in the kernel.
+#[test]
+fn cancel_frees_the_slot_of_a_blocked_supervisor_also_after_a_restart() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        if !is_root() {
+            return Ok(());
+        }
+        let adopted = start_sleeper(cluster, "$PPID").await?;
+        cluster.kill9(0).await?;
+        cluster.start_and_wait(0).await?;
+        let (runs, mut debuggers) = ([adopted, start_sleeper(cluster, "$PPID").await?], Vec::new());
+        for (run, supervisor) in &runs {
+            debuggers.push(attach_debugger(supervisor).await?);
+            cluster.cli_ok(&["cancel", run]).await?;
+        }
+        for (run, _) in &runs {
+            cluster.wait_for_state(run, "TERMINATED", 3 * EVENT_TIMEOUT).await?;
+        }
+        Ok(())
+    });
+}
+
+/// Starts a long command, and returns its run and the value of a variable of its shell.
+async fn start_sleeper(cluster: &Cluster, variable: &str) -> Result<(String, String)> {
+    let script = format!("echo {variable}; exec sleep 600");
+    let run = format!(
+        "{}:1",
+        cluster.enqueue(&["--lease=5m", "--", "sh", "-c", &script]).await?
+    );
+    let (_, value) = start_until_first_line(cluster.command_at(0, &["logs", "--follow", &run])?).await?;
+    Ok((run, value))
+}
+
+/// Stops a process, as a debugger does, until the returned one is dropped.
+async fn attach_debugger(pid: &str) -> Result<Child> {
+    // PTRACE_SEIZE and PTRACE_INTERRUPT.
+    let calls = format!("[ctypes.CDLL(None).ptrace(request, {pid}, None, None) for request in (0x4206, 0x4207)]");
+    let mut command = Command::new("/usr/bin/python3");
+    command.args(["-uc", &format!("import ctypes, signal; print({calls}); signal.pause()")]);
+    let (debugger, results) = start_until_first_line(command).await?;
+    ensure!(results == "[0, 0]", "not attached: {results}");
+    Ok(debugger)
 }
 
 /// Starts a program, and waits for its first line. Dropping the child kills it.

@@ -216,6 +216,10 @@ impl CommandExecutor {
         let program = action.argv.first().map_or("", String::as_str);
         let outcome = match (ended.end, ended.why) {
             (ProcessEnd::Detached, _) => Outcome::detached(),
+            (ProcessEnd::SupervisorBlocked, _) => {
+                tracing::warn!(run = %job.run, "the supervisor of a run is blocked; the run ends without it");
+                Outcome::stopped()
+            }
             (ProcessEnd::NotStarted(e), _) => not_started::outcome_from_start_error(program, &e),
             (ProcessEnd::Unknown, _) => {
                 Outcome::failure("the exit code is not known: the supervisor of the process was killed, and it with it")
@@ -489,7 +493,7 @@ async fn monitor_process(
     }
     let ended = process.collect_outcome().await;
     // Only the supervisor has the other end, and it closes that before it reports the end of a process.
-    if is_open && !matches!(ended.end, ProcessEnd::NotStarted(_)) {
+    if is_open && !matches!(ended.end, ProcessEnd::NotStarted(_) | ProcessEnd::SupervisorBlocked) {
         pump.await;
     }
     ended

@@ -1,10 +1,11 @@
 //! A command that an earlier worker has started. Its attempt file is the only connection to its supervisor.
 
+use super::supervised::BLOCKED_TIMEOUT;
 use super::{NextAction, ProcessEnd, ProcessOutcome, SupervisorManager};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
-use rustix::process::{Signal, kill_process_group};
+use rustix::process::{Signal, geteuid, kill_process_group};
 use sched_core::run::ResourceUsage;
 use sched_supervisor::{self as supervisor, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, SupervisorCommand};
 use std::io;
@@ -43,7 +44,7 @@ impl SupervisorManager {
         output.delete_previous_output().await;
         let (mut mail, mut written) = (SupervisorUpdate::default(), SupervisorUpdate::default());
         let (mut told, mut offset) = (StopUrgency::None, 0);
-        let mut was_supervised = false;
+        let (mut was_supervised, mut since_kill) = (false, Duration::ZERO);
         loop {
             mail.contact = self.attempt_lease(job).map(|lease| lease.since);
             let shared = file.clone();
@@ -75,6 +76,11 @@ impl SupervisorManager {
                     offset = from + bytes.len() as u64;
                     Duration::ZERO
                 }
+                // A supervisor that is not root may be waiting for a process that it cannot kill.
+                _ if is_supervised && since_kill >= BLOCKED_TIMEOUT && geteuid().is_root() => {
+                    self.kill_cgroup(self.run_cgroup(job)).await;
+                    return (ProcessEnd::SupervisorBlocked.into(), None);
+                }
                 _ if is_supervised => {
                     output.end_replay();
                     ATTEMPT_FILE_POLL_INTERVAL
@@ -86,6 +92,9 @@ impl SupervisorManager {
                     break;
                 }
             };
+            if matches!(written.order, Some(SupervisorCommand::Kill(_))) {
+                since_kill += pause;
+            }
             tokio::select! {
                 biased;
                 next = self.next_action(stop, &mut told) => match next {

@@ -17,6 +17,9 @@ const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
 /// Time after an order to kill at which the worker kills the processes itself, and between repetitions. A process can block its supervisor
 /// by holding the lock of their pipe.
 const DIRECT_KILL_INTERVAL: Duration = Duration::from_secs(3);
+/// Time after an order to kill at which the worker stops waiting for the supervisor, which a process outside the run can block for ever. A
+/// supervisor that is not blocked reports earlier.
+pub(super) const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
 /// Until the process has started, its supervisor and the fork server are continued this often: they can be stopped at any moment.
 const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,6 +34,8 @@ pub(crate) enum ProcessEnd {
     Unknown,
     /// It continues without this worker.
     Detached,
+    /// It was to be killed, and its supervisor has not reported within [`BLOCKED_TIMEOUT`].
+    SupervisorBlocked,
 }
 
 /// What became of a process and of those that it started.
@@ -78,6 +83,8 @@ pub(crate) struct SupervisedProcess {
     usage: Option<ResourceUsage>,
     /// When and why the worker kills the processes, if the supervisor was told to.
     direct_kill: Option<(Instant, StopReason)>,
+    /// Number of such kills that have reached all processes.
+    direct_kills: u32,
     /// The supervisor has ended, or is idle and may have another run.
     closed: bool,
 }
@@ -104,6 +111,7 @@ impl SupervisedProcess {
             why: None,
             usage: None,
             direct_kill: None,
+            direct_kills: 0,
             closed: false,
         }
     }
@@ -150,6 +158,10 @@ impl SupervisedProcess {
         if let Some((at, why)) = &mut self.direct_kill {
             // A blocked supervisor has read no order, and would report an end without a reason.
             (*at, self.why) = (Instant::now() + DIRECT_KILL_INTERVAL, Some(*why));
+        }
+        self.direct_kills += u32::from(!matches!(killed, Some(Err(_))));
+        if DIRECT_KILL_INTERVAL * self.direct_kills >= BLOCKED_TIMEOUT {
+            self.end = Some(ProcessEnd::SupervisorBlocked);
         }
     }
 
