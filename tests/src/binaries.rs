@@ -1,6 +1,7 @@
 //! The binaries under test. By default, those built by `cargo build --workspace --bins` in the folder of the running program.
 
 use anyhow::{Context, Result, bail, ensure};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -32,12 +33,16 @@ pub fn folder() -> Result<PathBuf> {
 }
 
 /// Returns the folder for the data of test clusters. It is on the disk of the build, because `/tmp` may be in memory, where syncs cost
-/// nothing.
+/// nothing. Nodes of root run commands as other users, so a build in a closed folder, such as root's home, has it in `/var/cache`.
 ///
 /// # Errors
 /// As [`folder`], or the folder cannot be created.
 pub fn scratch_folder() -> Result<PathBuf> {
-    let scratch = folder()?.join("clusters");
+    let mut scratch = folder()?.join("clusters");
+    let is_closed = |folder: &Path| folder.metadata().is_ok_and(|of| of.mode() & 0o001 == 0);
+    if rustix::process::geteuid().is_root() && scratch.ancestors().any(is_closed) {
+        scratch = "/var/cache/sched-tests".into();
+    }
     std::fs::create_dir_all(&scratch).with_context(|| format!("making {}", scratch.display()))?;
     Ok(scratch)
 }

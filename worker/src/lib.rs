@@ -226,7 +226,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         if separates_namespaces {
             let top = std::path::absolute(&options.tasks.data_dir).unwrap_or_else(|_| dir.clone());
             if let Some(closed) = folders.open_path(&top).map_err(dir_error)? {
-                tracing::warn!(closed = %closed.display(), "commands start in their work folder, but cannot name it by its path");
+                tracing::warn!(closed = %closed.display(), "commands cannot use $HOME, $SCHED_RESULT or $SCHED_INPUTS; move the data folder out of the closed one");
             }
         } else if !options.tasks.is_local {
             tracing::warn!(
