@@ -344,4 +344,13 @@ mod tests {
             "an end before the start is refused"
         );
     }
+
+    #[test]
+    fn noisy_namespace_does_not_hide_the_problem_of_another() {
+        let mut message = message(30, Stage::Opened, "failed", "");
+        let last = message.items.last_mut().unwrap();
+        (last.notice.namespace, last.sentence) = ("bank".to_owned(), "backup failed".to_owned());
+        let details = message.fit(|text| text.details.clone(), |_| true);
+        assert!(details.starts_with("backup failed"), "{details}");
+    }
 }

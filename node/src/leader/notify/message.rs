@@ -12,6 +12,7 @@ use sched_core::schedule::Zones;
 use sched_core::tables::View;
 use sched_core::text::{is_safe_to_display, shortened_to};
 use sched_core::time::rewrite_instants;
+use std::collections::BTreeMap;
 
 /// Notifications that the text of a message describes. The others are only counted.
 const DESCRIBED_ITEMS_MAX: usize = 20;
@@ -191,8 +192,14 @@ impl Message {
     }
 
     fn list(&self, size: usize) -> String {
-        let mut lines = Vec::new();
-        for item in self.items.iter().take(size) {
+        // Namespaces with few notifications come first, so that a noisy one hides no other.
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for item in &self.items {
+            *counts.entry(&item.notice.namespace).or_default() += 1;
+        }
+        let (mut items, mut lines) = (Vec::from_iter(&self.items), Vec::new());
+        items.sort_by_key(|item| counts[item.notice.namespace.as_str()]);
+        for item in items.into_iter().take(size) {
             lines.push(item.sentence.clone());
             let last = item.notice.report.output.lines().last();
             lines.extend(last.map(|line| format!("  {}", shortened_to(line, OUTPUT_LINE_CHARS_MAX))));
