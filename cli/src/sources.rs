@@ -27,6 +27,8 @@ const ENTRIES_MAX: usize = 10_000;
 const DEPTH_MAX: usize = 8;
 /// Maximum number of links that lead to each other.
 const LINKS_MAX: usize = 4;
+/// The owner of a folder that cannot be found, because its real owner may have moved it away for a moment. No account has this id.
+const UNKNOWN_AUTHOR: u32 = u32::MAX;
 
 /// Reads the files of an import. `dialect` is the cron of this machine.
 pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
@@ -143,6 +145,11 @@ impl Reader<'_> {
         let (text, author) = (path.to_string_lossy(), find_author(path).filter(|_| self.has_users()));
         let name = match (&self.args.user, author) {
             (Some(user), _) => Some(user.clone()),
+            (None, Some(UNKNOWN_AUTHOR)) => {
+                return Err(CliError::Usage(format!(
+                    "{text}: a folder above it has just been moved"
+                )));
+            }
             // In a copy from another machine, the same id can be that of another account.
             (None, Some(author)) => Some(find_user_at_home(path, author).ok_or_else(|| {
                 CliError::Usage(format!(
@@ -246,7 +253,10 @@ fn find_author(path: &Path) -> Option<u32> {
         let owners = way
             .ancestors()
             .filter(decides)
-            .filter_map(|step| Some(step.symlink_metadata().ok()?.uid()));
+            .filter_map(|step| match step.symlink_metadata() {
+                Ok(of) => Some(of.uid()),
+                Err(_) => (step != way).then_some(UNKNOWN_AUTHOR),
+            });
         owners.filter(|uid| !trusted.contains(&Some(*uid))).last()
     })
 }
@@ -444,6 +454,13 @@ mod tests {
         let mut args = <Import as clap::FromArgMatches>::from_arg_matches(&matches).expect("valid");
         (args.system, args.paths) = (system, paths.to_vec());
         super::read(&args, Dialect::Debian)
+    }
+
+    #[test]
+    fn folder_that_is_away_for_a_moment_is_not_taken_for_one_of_root() {
+        let folder = tempfile::tempdir().expect("a folder");
+        assert_eq!(find_author(&folder.path().join("job")), None);
+        assert_eq!(find_author(&folder.path().join("cron.d/job")), Some(UNKNOWN_AUTHOR));
     }
 
     #[test]

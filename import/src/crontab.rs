@@ -147,8 +147,12 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     let (mut lines, mut variables, mut comment) = (Vec::new(), Rc::new(Variables::new()), Vec::new());
     for (index, line) in text.lines().map(str::trim_start).enumerate() {
         if let Some(text) = line.strip_prefix('#') {
-            // Viewers see descriptions, but not the values of variables.
-            comment.extend(Some(text.trim()).filter(|text| parse_variable(text, dialect).is_none()));
+            // Viewers see descriptions, but not the values of variables or the input of a job.
+            let text = text.trim();
+            let has_input = text.starts_with(|c: char| c == '@' || c.is_ascii_digit()) && text.contains('%');
+            if !has_input && parse_variable(text, dialect).is_none() {
+                comment.push(text);
+            }
             continue;
         }
         if let Some((name, value)) = parse_variable(line, dialect) {

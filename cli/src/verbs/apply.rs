@@ -34,6 +34,8 @@ pub(super) struct ApplyOptions {
     pub(super) prune: Option<PruneSelector>,
     /// Names that are not pruned, although the file has no task for them.
     pub(super) spared: BTreeSet<String>,
+    /// Beginnings of further such names.
+    pub(super) spared_prefixes: BTreeSet<String>,
     pub(super) wait: bool,
 }
 
@@ -43,6 +45,7 @@ pub(super) async fn apply(cluster: &CommandContext, file: &Path, args: &Enqueue)
         dry_run: args.dry_run,
         prune: args.prune.clone(),
         spared: BTreeSet::new(),
+        spared_prefixes: BTreeSet::new(),
         wait: args.wait,
     };
     apply_text(cluster, file, name, &text, &changes).await
@@ -73,7 +76,10 @@ pub(super) async fn apply_text(
     if let Some(prune) = &args.prune {
         if refusals.told == 0 {
             pruned = find_tasks_to_prune(cluster, prune, &submissions).await?;
-            pruned.retain(|task| task.name.as_ref().is_none_or(|name| !args.spared.contains(name)));
+            let is_spared = |name: &String| {
+                args.spared.contains(name) || args.spared_prefixes.iter().any(|prefix| name.starts_with(prefix))
+            };
+            pruned.retain(|task| !task.name.as_ref().is_some_and(is_spared));
         } else {
             output::print_message("schedcli: nothing is dequeued, because tasks of the file were refused");
         }

@@ -16,7 +16,7 @@ use sched_core::Timestamp;
 use sched_core::task::PolicySpec;
 use sched_document::view::Instant;
 use sched_document::{Document, name};
-use sched_import::{Context, CronJobAction, Dialect, IMPORT_LABEL, Job, TranslationError};
+use sched_import::{Context, CronJobAction, CrontabPlace, Dialect, IMPORT_LABEL, Job, TranslationError};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -69,7 +69,8 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         output::print_message("schedcli: no job can be imported");
         return Err(CliError::AlreadyReported(REFUSED));
     }
-    if let Some(job) = jobs.iter().find(|job| args.prune && job.is_invalid) {
+    let invalid = jobs.iter().filter(|job| args.prune && job.is_invalid);
+    if let Some(job) = invalid.clone().find(|job| spool_user(job).is_none()) {
         return Err(CliError::Usage(format!(
             "--prune: {} is invalid, so its task could be dequeued by mistake; correct or delete it. Nothing has changed",
             output::escape_controls(&job.source)
@@ -81,12 +82,24 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         dry_run: !args.apply,
         // People suspend a job in the old system once it runs here.
         spared: without_task.map(|job| job.name.clone()).collect(),
+        spared_prefixes: invalid
+            .filter_map(|job| Some(format!("{}~", args.user.as_deref().or(spool_user(job))?)))
+            .collect(),
         prune: args
             .prune
             .then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), system_name(args.system).to_owned())),
         wait: false,
     };
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
+}
+
+/// Returns the user in whose crontab a job is. A mistake there must not stop the import for others.
+fn spool_user(job: &Job) -> Option<&str> {
+    match CrontabPlace::of(&job.source) {
+        // The source may end with the number of a line.
+        CrontabPlace::Spool(name) => name.split(':').next(),
+        _ => None,
+    }
 }
 
 /// Writes the plan to standard error if the output is for programs, so that no job differs without a word.

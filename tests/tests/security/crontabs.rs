@@ -286,3 +286,29 @@ fn jobs_are_not_bound_to_another_machine_with_the_same_host_name() {
         Ok(())
     });
 }
+
+#[test]
+fn invalid_crontab_of_a_user_keeps_its_tasks_and_stops_no_pruning() {
+    scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
+        let user = allow_a_user(cluster).await?;
+        for (of_user, program) in [
+            ("@yearly kept\n", "first"),
+            ("\0", "second"),
+            ("0 25 * * * typo\n", "third"),
+        ] {
+            write(cluster, &format!("var/spool/cron/{user}"), 0o600, of_user.as_bytes())?;
+            write(
+                cluster,
+                "etc/cron.d/app",
+                0o644,
+                format!("@yearly {user} {program}\n").as_bytes(),
+            )?;
+            let line = "import crontab --from cronie --tz UTC --apply --prune";
+            run_on_machine(cluster, line).await?.expect_success()?;
+            let tasks = cluster.json(&["export"]).await?;
+            let has_both = ["~kept-", program].iter().all(|part| tasks.to_string().contains(part));
+            ensure!(has_both && tasks.as_array().map(Vec::len) == Some(2), "{tasks}");
+        }
+        Ok(())
+    });
+}
