@@ -18,9 +18,17 @@ pub(super) fn json_response<T: Serialize>(value: &T) -> Response {
 /// Answers with a document and a status.
 pub(super) fn json_response_with_status<T: Serialize>(status: StatusCode, value: &T) -> Response {
     // Documents have only texts as keys, so they can always be written.
-    let mut body = serde_json::to_vec(value).unwrap_or_default();
+    (
+        status,
+        encoded_json_response(serde_json::to_vec(value).unwrap_or_default()),
+    )
+        .into_response()
+}
+
+/// Answers with a document that is written already.
+pub(super) fn encoded_json_response(mut body: Vec<u8>) -> Response {
     body.push(b'\n');
-    (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 /// Adds the generation of an object as its `ETag`.

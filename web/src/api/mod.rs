@@ -12,6 +12,7 @@ mod openapi;
 mod output;
 mod poll;
 mod queues;
+mod raw_json;
 mod route;
 mod runs;
 mod schema;

@@ -1,6 +1,7 @@
 //! The route of workers. `docs/http-workers.md` has its rules.
 
-use super::answer::json_response;
+use super::answer::encoded_json_response;
+use super::raw_json;
 use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
 use crate::problem::Problem;
 use axum::body::Bytes;
@@ -19,9 +20,9 @@ use sched_proto::convert::worker::{
 use sched_proto::v1::FailureKind;
 use sched_proto::worker as pb;
 use schemars::JsonSchema;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 use std::collections::{BTreeMap, HashMap};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -89,7 +90,10 @@ struct EndedAttempt {
     reason: Option<Text>,
     /// At most 16 KiB.
     #[schemars(with = "Option<Value>")]
-    result: Option<Box<RawValue>>,
+    result: Option<IgnoredAny>,
+    /// The result as it was written.
+    #[serde(skip)]
+    raw_result: Vec<u8>,
     /// With `failed`: whether the run gets its next try; true by default.
     retry: Option<bool>,
     /// With `snoozed`: the time until it starts again.
@@ -184,7 +188,7 @@ struct AttemptToStart {
     /// A payload that is JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Value>")]
-    payload: Option<Box<RawValue>>,
+    payload: Option<String>,
     /// A payload that is not JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
@@ -224,14 +228,26 @@ struct AttemptToStart {
 async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
     let request = pb::PollRequest {
         wait_ms: query.wait.map(|wait| wait.ms),
-        ..input.take_body::<Poll>().await?.into_message(input.now)?
+        ..input.take_body(Poll::parse).await?.into_message(input.now)?
     };
     let answer = PollAnswer::from_message(input.call_grpc(request).await?);
     let answer = answer.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
-    Ok(json_response(&answer))
+    Ok(encoded_json_response(answer.into_json().into_bytes()))
 }
 
 impl Poll {
+    fn parse(json: &[u8]) -> Result<Self, sched_document::ParseError> {
+        let mut poll: Self = sched_document::from_json(json)?;
+        if poll.ended.iter().flatten().any(|ended| ended.result.is_some()) {
+            let written = raw_json::elements(raw_json::member(json, "ended").unwrap_or_default());
+            for (ended, object) in poll.ended.iter_mut().flatten().zip(written) {
+                let result = ended.result.and_then(|_| raw_json::member(object, "result"));
+                ended.raw_result = result.unwrap_or_default().to_vec();
+            }
+        }
+        Ok(poll)
+    }
+
     fn into_message(self, now: Timestamp) -> Result<pb::PollRequest, Rejection> {
         let journal = u128::from_str_radix(&self.instance, 16)
             .ok()
@@ -304,7 +320,7 @@ impl EndedAttempt {
             delay_ms: self.delay.map_or(0, |delay| delay.ms),
             started_at_ms: self.started_at_ms.unwrap_or(ended_at_ms),
             ended_at_ms,
-            result: self.result.map(|value| value.to_string().into()).unwrap_or_default(),
+            result: self.raw_result.into(),
             ..pb::Result::default()
         };
         request
@@ -327,6 +343,22 @@ fn output_tail(attempt: AttemptName, output: Option<Text>, size: Option<u64>) ->
 }
 
 impl PollAnswer {
+    fn into_json(self) -> String {
+        let Self {
+            start,
+            stop,
+            recorded,
+            send_output,
+        } = self;
+        let write = |mut attempt: AttemptToStart| {
+            let payload = attempt.payload.take();
+            raw_json::write_with_member(&attempt, "payload", payload.as_deref())
+        };
+        let start = format!("[{}]", Vec::from_iter(start.into_iter().map(write)).join(","));
+        let others = BTreeMap::from([("stop", stop), ("recorded", recorded), ("send_output", send_output)]);
+        raw_json::write_with_member(&others, "start", Some(&start))
+    }
+
     fn from_message(reply: pb::PollReply) -> Result<Self, WireError> {
         let names = |attempts: &[pb::Attempt]| -> Result<_, WireError> {
             attempts
@@ -354,7 +386,9 @@ impl AttemptToStart {
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);
         };
-        let payload: Option<Box<RawValue>> = serde_json::from_slice(&action.payload).ok();
+        // This also limits the depth, so that one payload cannot make the whole answer unreadable for a worker.
+        let is_json = serde_json::from_slice::<Value>(&action.payload).is_ok();
+        let payload = is_json.then(|| String::from_utf8_lossy(action.payload.trim_ascii()).into_owned());
         let is_binary = payload.is_none() && !action.payload.is_empty();
         let timeouts = (job.delivery == DeliveryGuarantee::AtLeastOnce).then(|| stop_and_kill_timeouts(job.lease));
         Ok(Self {

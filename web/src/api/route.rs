@@ -490,12 +490,15 @@ impl ParsedRequest {
     }
 
     /// Parses a body of the kind [`BodyKind::Unparsed`].
-    pub(super) async fn take_body<T: DeserializeOwned + Send + 'static>(&self) -> Result<T, Problem> {
+    pub(super) async fn take_body<T: Send + 'static>(
+        &self,
+        parse: fn(&[u8]) -> Result<T, sched_document::ParseError>,
+    ) -> Result<T, Problem> {
         check_json_type(&self.parts)?;
         let bytes = std::mem::take(&mut *self.unparsed.lock());
         let parsed = match bytes.len() <= INLINE_STRUCT_BYTES_MAX {
-            true => sched_document::from_json(&bytes),
-            false => self.offload(move || sched_document::from_json(&bytes)).await?,
+            true => parse(&bytes),
+            false => self.offload(move || parse(&bytes)).await?,
         };
         parsed.map_err(parse_problem)
     }

@@ -1,0 +1,63 @@
+//! Parts of JSON texts, as they were written. Payloads and results pass through a node unchanged, and a result needs no memory for a tree.
+//!
+//! `RawValue` of serde_json does the same, but `deny.toml` forbids its feature.
+
+use serde::Serialize;
+use serde::de::IgnoredAny;
+
+/// Returns the elements of a valid array, or the keys and values of a valid object in turn.
+pub(super) fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut rest = json;
+    std::iter::from_fn(move || {
+        // A bracket, comma or colon comes before each.
+        let start = rest.trim_ascii_start().get(1..)?.trim_ascii_start();
+        let mut values = serde_json::Deserializer::from_slice(start).into_iter::<IgnoredAny>();
+        values.next()?.ok()?;
+        let (element, after) = start.split_at_checked(values.byte_offset())?;
+        rest = after;
+        Some(element)
+    })
+}
+
+/// Returns the value of a member of a valid object.
+pub(super) fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let mut parts = elements(object);
+    loop {
+        let (key, value) = (parts.next()?, parts.next()?);
+        if serde_json::from_slice::<String>(key).is_ok_and(|key| key == name) {
+            return Some(value);
+        }
+    }
+}
+
+/// Writes a struct that has fields, and before them a member whose value is JSON already, if there is one.
+pub(super) fn write_with_member(fields: &impl Serialize, name: &str, value: Option<&str>) -> String {
+    // Such structs have only texts as keys, so they can always be written.
+    let object = serde_json::to_string(fields).unwrap_or_default();
+    match value.zip(object.strip_prefix('{')) {
+        Some((value, rest)) => format!("{{\"{name}\":{value},{rest}"),
+        None => object,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_is_read_and_written_with_its_own_spelling() {
+        for value in [
+            "1.10",
+            "null",
+            "[]",
+            r#"{"b": 18446744073709551616, "a": "}"}"#,
+            r#""\ud83d""#,
+        ] {
+            let object = format!(r#" {{ "a" : "x" , "b": {{"x": 0}}, "\u0078" : {value}}} "#);
+            assert_eq!(member(object.as_bytes(), "x"), Some(value.as_bytes()));
+            assert_eq!(member(object.as_bytes(), "y"), None);
+            let written = write_with_member(&serde_json::json!({"a": 1}), "x", Some(value));
+            assert_eq!(written, format!(r#"{{"x":{value},"a":1}}"#));
+        }
+    }
+}
