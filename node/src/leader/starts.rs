@@ -252,8 +252,9 @@ pub(crate) fn find_secret(
 /// Whether the action may get a secret that is only for some hosts.
 pub(crate) fn may_use_secret(secret: &Secret, action: &Action) -> bool {
     // A proxy in front of the allowed host would pass the request on to the site that such a header names.
-    let is_host =
-        |name: &String| ["host", "x-forwarded-host", "forwarded"].contains(&name.to_ascii_lowercase().as_str());
+    let is_host = |name: &String| {
+        ["host", "x-forwarded-host", "forwarded"].contains(&name.to_ascii_lowercase().replace('_', "-").as_str())
+    };
     if let Action::Http(http) = action
         && !http.headers.iter().any(|header| is_host(&header.name))
         && !http.secret_headers.keys().any(is_host)

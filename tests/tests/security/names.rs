@@ -189,7 +189,7 @@ fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
             message.runs[0].secrets.len()
         );
 
-        for header in ["Host:", "X-Forwarded-Host:", "Forwarded:host="] {
+        for header in ["Host:", "X-Forwarded-Host:", "X_Forwarded_Host:", "Forwarded:host="] {
             let line = format!("enqueue -n shop --wait {request} --header {header}other.example");
             let said = cluster.cli_as(&app, &words(&line)).await?;
             ensure!(said.to_string().contains("without a header Host"), "{said}");
