@@ -149,7 +149,9 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
         if let Some(text) = line.strip_prefix('#') {
             // Viewers see descriptions, but not the values of variables or the input of a job.
             let text = text.trim();
-            let has_input = text.starts_with(|c: char| c == '@' || c.is_ascii_digit()) && text.contains('%');
+            let is_job = text.starts_with(|c: char| c == '@' || c.is_ascii_digit())
+                || line.starts_with(crate::origin::MARKER_START);
+            let has_input = is_job && text.contains('%');
             if !has_input && parse_variable(text, dialect).is_none() {
                 comment.push(text);
             }

@@ -53,8 +53,11 @@ pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
 
 /// Returns the text that turns the line of a task into a comment.
 pub fn take_over_marker(task: &str) -> String {
-    format!("# taken over by sched as {task}: ")
+    format!("{MARKER_START}{task}: ")
 }
+
+/// The beginning of each such marker.
+pub(crate) const MARKER_START: &str = "# taken over by sched as ";
 
 /// Returns the lines of a crontab, with their ends. They are bytes, because a comment may have any encoding.
 fn split_lines(crontab: &[u8]) -> impl Iterator<Item = &[u8]> {

@@ -164,7 +164,7 @@ fn user_cannot_give_a_job_the_name_of_another() {
 fn variable_or_input_in_a_comment_is_not_part_of_the_description() {
     let jobs = import(&[(
         "crontabs/ann",
-        "# Backup\n# PGPASSWORD=old\n#@daily mysql%old\n@daily pg_dump\n",
+        "# Backup\n# PGPASSWORD=old\n#@daily mysql%old\n# taken over by sched as a.b: @daily b%old\n@daily pg_dump\n",
     )]);
     assert_eq!(jobs[0].task.as_ref().expect("a task").description, "Backup");
 }
