@@ -46,6 +46,8 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
 /// Longest pause that a receiver can ask for. Alerts wait that long.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(15 * 60);
+/// Time after such a pause in which a receiver gets only problems. Otherwise the ends of frequent runs would use up its rate limit again.
+const PROBLEMS_HEAD_START: Duration = Duration::from_secs(1);
 /// Failed attempts after which a receiver is a problem: 40 s, longer than its restart.
 const TRIES_UNTIL_PROBLEM: u32 = 5;
 /// Time without a failure after which the accepted end of a run closes that problem. A receiver may refuse only some runs.
@@ -97,11 +99,14 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             done.extend(dropped.numbers);
         }
         shared.counters.notices_dropped.add((done.len() - deleted_later) as u64);
-        pauses.retain(|_, end| *end > now);
+        pauses.retain(|_, end| *end + PROBLEMS_HEAD_START > now);
         let due_at = |batch: &Batch| {
-            batch
-                .not_before
-                .max(pauses.get(&batch.way.to.to_string()).copied().unwrap_or(now))
+            let allowed_at = match pauses.get(&batch.way.to.to_string()) {
+                Some(end) if batch.way.is_end => *end + PROBLEMS_HEAD_START,
+                Some(end) => *end,
+                None => now,
+            };
+            batch.not_before.max(allowed_at)
         };
         while let Some((mut batch, places)) = outbox.take(|batch| due_at(batch) <= now) {
             let (shared, sender) = (shared.clone(), sender.clone());

@@ -257,6 +257,39 @@ fn receiver_gets_nothing_during_the_pause_that_it_asks_for() {
 }
 
 #[test]
+fn alert_arrives_while_ends_of_runs_exceed_the_rate_of_its_receiver() {
+    static ACCEPTED: parking_lot::Mutex<Vec<(std::time::Instant, bool)>> = parking_lot::Mutex::new(Vec::new());
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        let receiver = sched_tests::http::Server::start(|request| {
+            let mut accepted = ACCEPTED.lock();
+            if accepted
+                .last()
+                .is_some_and(|(at, _)| at.elapsed() < Duration::from_secs(1))
+            {
+                return ("429 Too Many Requests\r\nRetry-After: 1", String::new());
+            }
+            accepted.push((std::time::Instant::now(), request.contains("payroll")));
+            ("200 OK", String::new())
+        })
+        .await?;
+        cluster.cli_ok(&["channel", "set", "ops", &receiver.url]).await?;
+        for _ in 0..4 {
+            cluster
+                .enqueue(&["--namespace=shop", "--every=1s", "--notify=end=ops", "--sample=ok"])
+                .await?;
+        }
+        cluster
+            .enqueue(&["--name=payroll", "--notify=ops", "--sample=fail"])
+            .await?;
+        eventually("the alert", MESSAGE_TIMEOUT, async || {
+            ensure!(ACCEPTED.lock().iter().any(|(_, is_alert)| *is_alert), "not yet");
+            Ok(())
+        })
+        .await
+    });
+}
+
+#[test]
 fn alert_arrives_although_the_receiver_refuses_that_of_another_namespace() {
     static ACCEPTED: parking_lot::Mutex<String> = parking_lot::Mutex::new(String::new());
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
