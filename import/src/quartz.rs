@@ -6,6 +6,7 @@ use crate::plan::{File, Job, JobDraft, check_names};
 use roxmltree::Node;
 use sched_core::Timestamp;
 use sched_core::schedule::Schedule;
+use sched_core::session::NODE_QUEUE;
 use sched_proto::action::{Action, WorkerAction};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -183,6 +184,11 @@ fn convert_job(file: &File, node: Node<'_, '_>, own: &[Node<'_, '_>], context: &
     let Some(class) = child_text(node, "job-class") else {
         return draft.into_skipped_job("has no class");
     };
+    if class == NODE_QUEUE {
+        return draft.into_skipped_job(format!(
+            "has the class {class}, which is the queue of the cluster's backups"
+        ));
+    }
     if own.is_empty() {
         return draft.into_skipped_job("has no trigger");
     }

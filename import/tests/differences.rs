@@ -170,6 +170,13 @@ fn variable_or_input_in_a_comment_is_not_part_of_the_description() {
 }
 
 #[test]
+fn class_of_quartz_cannot_be_the_queue_of_nodes() {
+    let job = "<job><name>a</name><job-class>sched.node</job-class></job>";
+    let file = format!("<job-scheduling-data><schedule>{job}</schedule></job-scheduling-data>");
+    assert_reported(&[("a.xml", &file)], "backups");
+}
+
+#[test]
 fn step_at_the_limit_of_its_type_is_refused() {
     let timer = format!("[Timer]\nOnCalendar=*:1/{}\n", u32::MAX);
     assert!(import(&[("a.timer", &timer), ("a.service", SERVICE)])[0].task.is_none());
