@@ -1,5 +1,6 @@
 //! Building a client.
 
+use crate::budget::RetryBudget;
 use crate::call::{Options, RetryingCaller};
 use crate::client::Client;
 use crate::endpoint;
@@ -55,7 +56,11 @@ impl ClientBuilder {
         let targets = KnownNodes::new(addresses, credentials);
         let options = self.options;
         Ok(Client {
-            caller: Arc::new(RetryingCaller { targets, options }),
+            caller: Arc::new(RetryingCaller {
+                targets,
+                options,
+                budget: RetryBudget::new(),
+            }),
         })
     }
 }

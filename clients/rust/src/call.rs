@@ -1,5 +1,6 @@
 //! One call: sent to one node after the other until one answers or the deadline passes.
 
+use crate::budget::RetryBudget;
 use crate::endpoint::Connection;
 use crate::error::{ClientError, NodeError};
 use crate::targets::{KnownNode, KnownNodes};
@@ -47,6 +48,7 @@ impl Default for Options {
 pub(crate) struct RetryingCaller {
     pub(crate) targets: KnownNodes,
     pub(crate) options: Options,
+    pub(crate) budget: RetryBudget,
 }
 
 /// Outcome of one attempt.
@@ -110,6 +112,9 @@ impl RetryingCaller {
                 let attempt = self.attempt(&target, limit, &send, &mut record).await?;
                 // Time that a node spends in a requested wait does not count towards the deadline.
                 deadline += began.elapsed().min(call.poll);
+                if matches!(attempt, AttemptOutcome::Answered(_) | AttemptOutcome::Refused(_)) {
+                    self.budget.record_answer();
+                }
                 match attempt {
                     AttemptOutcome::Answered(reply) => return Ok(reply),
                     AttemptOutcome::Refused(failure) => return Err(ClientError::Refused(failure)),
@@ -129,14 +134,28 @@ impl RetryingCaller {
             {
                 return Err(ClientError::Untrusted { endpoint, reason });
             }
-            let wake = Instant::now() + pause.max(self.backoff(round));
             // Retrying is useless for servers that are not nodes.
-            if foreign + untrusted.len() == asked.len() || wake + attempt_min >= deadline {
-                return Err(record.into_error(call));
+            if foreign + untrusted.len() == asked.len()
+                || !self.wait_for_retry(round, pause, deadline - attempt_min).await
+            {
+                break;
             }
-            tokio::time::sleep_until(wake).await;
         }
         Err(record.into_error(call))
+    }
+
+    /// Pauses after a round, and again until the budget allows the next one. Returns false if that would not begin before `until`.
+    async fn wait_for_retry(&self, round: u32, pause_min: Duration, until: Instant) -> bool {
+        loop {
+            let wake = Instant::now() + pause_min.max(self.backoff(round));
+            if wake >= until {
+                return false;
+            }
+            tokio::time::sleep_until(wake).await;
+            if self.budget.try_withdraw() {
+                return true;
+            }
+        }
     }
 
     async fn attempt<T, F, S>(

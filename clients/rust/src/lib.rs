@@ -29,6 +29,7 @@
 #![forbid(unsafe_code)]
 
 mod batch;
+mod budget;
 mod builder;
 mod call;
 mod client;

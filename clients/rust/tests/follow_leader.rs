@@ -490,3 +490,16 @@ fn client_without_valid_addresses_fails_to_build() {
         assert!(matches!(error, ClientError::Endpoint { .. }), "{error}");
     }
 }
+
+#[tokio::test]
+async fn calls_that_wait_for_a_leader_share_a_budget_of_retries() {
+    const CALLS: usize = 100;
+    let cluster = accepting_cluster(1);
+    cluster.set_leader(None);
+    let client = client(&cluster);
+    let submit_all = || futures::future::join_all((0..CALLS).map(|_| client.submit(sample_submission())));
+    assert!(submit_all().await.iter().all(Result::is_err));
+    // Each call, a full bucket, and its refill until the deadline.
+    let received = cluster.received_calls().len();
+    assert!((1..CALLS + 50).contains(&received), "{received} requests");
+}
