@@ -66,10 +66,11 @@ struct Starts {
 }
 
 impl StartLog {
-    /// Forgets what no longer counts. Times in the future are from before the clock was set back.
+    /// Forgets what no longer counts. Times in the future are from before the clock was set back. They count if they are less than a window
+    /// ahead, so a small correction keeps a monthly quota, and a large one blocks nothing for long.
     pub fn advance_to(&mut self, now: Timestamp) {
         self.entries
-            .retain(|starts| (0..starts.window_ms).contains(&now.millis_since(starts.last)));
+            .retain(|starts| now.millis_since(starts.last).abs() < starts.window_ms);
         self.hold = self.hold.filter(|(since, until)| (*since..*until).contains(&now));
     }
 
@@ -147,6 +148,18 @@ mod tests {
         assert_eq!(canonical("2/60s").as_deref(), Some("2/m"));
         for text in ["", "10", "0/s", "-1/s", "1.5/s", "1/0s", "1/", "1/32d", "1/x"] {
             assert_eq!(canonical(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn clock_that_is_set_back_keeps_the_starts_within_a_window() {
+        let (rate, day_ms) = (Rate::parse("1/31d").unwrap(), 86_400_000);
+        let started_at = Timestamp::from_millis(1000 * day_ms);
+        for (back_ms, is_blocked) in [(1, true), (30 * day_ms, true), (365 * day_ms, false)] {
+            let (mut log, now) = (StartLog::default(), started_at.plus_millis(-back_ms));
+            log.add(rate, started_at);
+            log.advance_to(now);
+            assert_eq!(log.next_start(rate, 0) > Some(now), is_blocked, "{back_ms}");
         }
     }
 
