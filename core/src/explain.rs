@@ -394,7 +394,7 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
     let is_last = failed > newest(RunOutcome::Finished)?;
     // A backfill may have ended since the failure.
     let failing = status.recent.failing_since.map(|_| status.recent.health_run);
-    let failing = failing.filter(|number| !status.live.contains(number));
+    let failing = failing.filter(|number| *number > 0 && !status.live.contains(number));
     Ok(failed
         .filter(|_| is_last)
         .or(failing)

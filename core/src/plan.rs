@@ -373,6 +373,12 @@ pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestam
     cursor.plus_millis(MISSED_THRESHOLD_MS - 1).max(firing_since).min(now)
 }
 
+/// Returns the time as of which a due task is decided that [has no grace period](TaskSpec::has_grace_period). Only its own deadlines make
+/// it too late.
+pub fn decision_time_without_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
+    decision_time(status, Timestamp::MIN, now)
+}
+
 /// Returns the task's cursor if it is due.
 fn next_run_time_if_due(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
     match status.next {

@@ -73,6 +73,13 @@ impl TaskSpec {
         }
     }
 
+    /// Whether the policies `grace` and `missed` apply. A task that runs once has no later occurrence that would make up for a missed one,
+    /// so it runs however late it is, unless it states one of them itself.
+    pub fn has_grace_period(&self) -> bool {
+        ScheduleKind::from_schedule(&self.schedule) != ScheduleKind::OneShot
+            || ["grace", "missed"].iter().any(|name| self.policy.get(name).is_some())
+    }
+
     /// Returns the zone in which people read and write the task's times, by its IANA name; `None` means UTC.
     pub fn time_zone(&self) -> Option<&str> {
         match &self.schedule {

@@ -106,6 +106,10 @@ fn fire_task<V: View>(
     if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
         ctx.record_missed_occurrences(id, &mut status, missed)?;
         ctx.report_missed(id, &status, missed)?;
+        // A missed job counts among the failures of its queue. With a `fail_reason`, a retry would start it without its inputs.
+        if status.job_queue().is_some() && status.fail_reason.is_none() {
+            status.recent.failing_since.get_or_insert(ctx.now());
+        }
     }
     if let Some(closed) = &item.closed {
         ctx.record_calendar_skipped_occurrences(id, &mut status, closed)?;

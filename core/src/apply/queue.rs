@@ -2,6 +2,7 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::retry::retry;
+use super::trigger::trigger_now;
 use crate::codec::{Kind, encode};
 use crate::command::Reply;
 use crate::error::StorageFault;
@@ -12,7 +13,8 @@ use crate::queue::{QueueCounter, QueueCounts};
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id};
 use crate::time::Timestamp;
 
-/// Settles the oldest failures. With the last one, it closes the problems of the queue. A retry counts only the jobs that run again.
+/// Settles the oldest failures. With the last one, it closes the problems of the queue. A retry counts only the jobs that run again, and
+/// closes nothing if it finds no failure.
 pub(super) fn settle<V: View>(
     ctx: &mut ApplyContext<'_, V>,
     (namespace, queue): (&str, &str),
@@ -21,16 +23,17 @@ pub(super) fn settle<V: View>(
 ) -> Result<Reply, HandlerError> {
     let (from, to) = Key::failed_jobs_range(namespace, queue);
     let end = Key::FailedJob(namespace, queue, until, TaskId(u64::MAX)).encode();
-    let failed = ctx.staged.scan(Table::Ended, &from, &end, ITEMS_PER_COMMAND_MAX)?;
+    let failed = ctx.staged.scan(Table::Ended, &from, &end, ITEMS_PER_COMMAND_MAX + 1)?;
     let mut count = 0;
-    for (key, _) in &failed {
+    for (key, _) in failed.iter().take(ITEMS_PER_COMMAND_MAX) {
         let id = decode_trailing_task_id(key);
         let id = id.ok_or_else(|| StorageFault::Inconsistent("invalid key of a failed job".into()))?;
         let is_retried = settle_job(ctx, id, retries)?;
         count += u64::from(is_retried || !retries);
     }
-    let more = failed.len() == ITEMS_PER_COMMAND_MAX;
-    if !more && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
+    let more = failed.len() > ITEMS_PER_COMMAND_MAX;
+    let is_in_vain = retries && failed.is_empty();
+    if !more && !is_in_vain && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
         let verb = if retries { "retried" } else { "dismissed" };
         for problem in Problem::of_queue(&*ctx.staged, namespace, queue)? {
             let text = format!("had failures, which {} has {verb}.", ctx.by);
@@ -45,7 +48,12 @@ fn settle_job<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, retries: bool)
     let old = ctx.status(id)?;
     // Old arguments must not undo the work of a later call.
     let retries = retries && !ctx.is_superseded(id, &old)?;
-    match retries.then(|| retry(ctx, RunId::new(id, old.recent.health_run))) {
+    let run_again = || match old.runs_created {
+        // The job was missed.
+        0 => trigger_now(ctx, id, &[], None),
+        _ => retry(ctx, RunId::new(id, old.recent.health_run)),
+    };
+    match retries.then(run_again) {
         // The run was deleted, so the job can only be dismissed. A refusal has changed nothing.
         None | Some(Err(HandlerError::Reject(_))) => {}
         Some(retried) => return retried.map(|_| true),

@@ -156,7 +156,7 @@ pub static POLICIES: &[PolicyField] = &[
     policy!("catch_up_every" "D" "10m" |policy| PolicyValue::Duration(&mut policy.catch_up_every_ms),
         "Minimum time between runs for missed occurrences; they always run one after the other"),
     policy!("grace" "D" "2h" |policy| PolicyValue::Duration(&mut policy.grace_ms),
-        "How late an occurrence may come due, for example after an outage; waiting for a worker does not count"),
+        "How late an occurrence may come due, for example after an outage; waiting for a worker does not count. A task that runs once has no limit, unless it states this or `policy.missed`"),
     policy!("tries" "N" "3" |policy| PolicyValue::Number(&mut policy.tries.max, 1..=TRIES_MAX),
         "Maximum number of tries, including the first; more than 1 makes `policy.delivery` at-least-once"),
     policy!("retry_delay" "D" "30s" |policy| PolicyValue::Duration(&mut policy.tries.delay_ms),

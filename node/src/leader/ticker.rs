@@ -20,8 +20,8 @@ use sched_core::command::{AssignItem, Command, CommandWithOrigin, FireItem, Miss
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, MISSED_THRESHOLD_MS};
 use sched_core::plan::{
-    WorkerRequirements, decision_time, missed_during_pause, next_run, plan_fire, plan_single_occurrence,
-    run_time_on_resume,
+    WorkerRequirements, decision_time, decision_time_without_grace, missed_during_pause, next_run, plan_fire,
+    plan_single_occurrence, run_time_on_resume,
 };
 use sched_core::schedule::{Calendars, DECISION_STEPS_MAX, Occurrences, Recurrence};
 use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key};
@@ -513,6 +513,10 @@ impl Planner {
             plan_single_occurrence(id, &status, &calendars, retry_search_later(cursor, now), as_of)
         };
         let item = if status.kind != ScheduleKind::Periodic {
+            // The definition is read only if the task is late.
+            let in_time = decision_time_without_grace(&status, now);
+            let is_spared = in_time < as_of && state::task(view, id)?.is_some_and(|task| !task.spec.has_grace_period());
+            let as_of = if is_spared { in_time } else { as_of };
             plan_single_occurrence(id, &status, &calendars, NextRun::Never, as_of)
         } else {
             match self.recurrence(view, id, &status)? {
