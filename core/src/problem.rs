@@ -20,6 +20,10 @@ use std::fmt;
 const HOUR_MS: i64 = 3_600_000;
 /// Time between two messages about a problem that stays open.
 const REMINDER_INTERVAL_MS: i64 = 24 * HOUR_MS;
+/// The problem of a queue is also repeated whenever its failures have doubled, from this number on and at most this often. Otherwise a
+/// trickle of failures would hide a flood.
+const GROWTH_REPORTS_MIN: u64 = 16;
+const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 /// Output in a report: enough for the end of a stack trace, and half of what the strictest chat accepts.
 const OUTPUT_BYTES_MAX: usize = 1000;
 const OUTPUT_LINES_MAX: usize = 10;
@@ -34,7 +38,7 @@ pub enum ProblemKind {
     Undelivered,
     /// The runs of a task fail or are lost.
     Failing,
-    /// No connected worker can take a run.
+    /// No connected worker can take a run, or a queue stands still.
     Waiting,
     /// Occurrences of a task were missed.
     Missed,
@@ -332,6 +336,14 @@ impl Problem {
             .is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
     }
 
+    /// Whether the newest report has made the problem of a queue worth another message.
+    pub(crate) fn has_doubled(&self) -> bool {
+        self.id.kind == ProblemKind::Queue
+            && self.reports >= GROWTH_REPORTS_MIN
+            && self.reports.is_power_of_two()
+            && self.reported_at.millis_since(self.announced_at) >= GROWTH_INTERVAL_MS_MIN
+    }
+
     pub(crate) fn due_announcement(&self, view: &impl View, now: Timestamp) -> Result<Announcement, StorageFault> {
         let namespace = &self.id.namespace;
         let mut receivers = match self.report.task {
@@ -355,7 +367,8 @@ impl Problem {
                 new.push(to.clone());
             }
         }
-        let is_reminder = !receivers.is_empty() && now.millis_since(self.announced_at).abs() >= REMINDER_INTERVAL_MS;
+        let is_old = now.millis_since(self.announced_at).abs() >= REMINDER_INTERVAL_MS;
+        let is_reminder = !receivers.is_empty() && (is_old || self.has_doubled());
         Ok(Announcement {
             receivers,
             new,

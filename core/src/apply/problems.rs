@@ -214,6 +214,9 @@ impl<V: View> ApplyContext<'_, V> {
         };
         problem.reports += 1;
         (problem.report, problem.reported_at) = (report(problem.reports), self.now());
+        if problem.has_doubled() {
+            return self.announce_problem(problem);
+        }
         self.put(&id.key(), Kind::Problem, &problem);
         Ok(())
     }
