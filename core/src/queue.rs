@@ -1,10 +1,12 @@
 //! The queues of applications, and their counters. A *job* is a task of such a queue that runs once.
 
+use crate::hash::identity_hash;
 use crate::ids::TaskId;
+use crate::limits::{RESULT_BYTES_MAX, SUSPECT_LOSSES_MIN, WORKER_LOSSES_MAX};
 use crate::run::{Run, RunState};
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
 use crate::tables::Key;
-use crate::task::{OccurrenceOutcome, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::task::{ConcurrencyGroup, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 
 /// The label with the name of a job's function.
 pub const JOB_LABEL: &str = "job";
@@ -18,7 +20,7 @@ pub enum QueueColumn {
     Waiting,
     /// Runs that a worker has.
     Running,
-    /// Jobs whose run has failed, until they are retried, dismissed or deleted.
+    /// Jobs that have failed or were missed, until they are retried, dismissed or deleted.
     Failed,
 }
 
@@ -33,10 +35,73 @@ pub fn is_application_queue(name: &str) -> bool {
     !name.starts_with(ACTION_KIND_QUEUE_PREFIX) && name != NODE_QUEUE
 }
 
+/// Returns the result of a job as it is stored. A result that is too large gives way to `{"$unstored": REASON}`, because the work is done,
+/// and a failure would repeat it.
+pub fn storable_result(result: Vec<u8>) -> Vec<u8> {
+    match result.len() {
+        ..=RESULT_BYTES_MAX => result,
+        bytes => format!(r#"{{"$unstored":"result: has {bytes} bytes; expected at most {RESULT_BYTES_MAX}"}}"#).into(),
+    }
+}
+
+/// How a *suspect* is kept from other runs. The jobs of a worker die together, so a run that keeps losing workers may be the cause or a victim.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Isolation {
+    /// Its worker has no other suspect. Victims finish here, and no slot stays empty for it.
+    Apart,
+    /// Its worker takes no further run, and finishes its others first. This is the run's last attempt, so it fails only by its own fault.
+    Alone,
+}
+
 impl Run {
+    /// Returns its queue, if that is one of an application.
+    pub fn application_queue(&self) -> Option<&str> {
+        self.queue.as_deref().filter(|name| is_application_queue(name))
+    }
+
+    /// Returns its isolation, if it is a suspect.
+    pub fn isolation(&self) -> Option<Isolation> {
+        if self.losses < SUSPECT_LOSSES_MIN || self.application_queue().is_none() {
+            None
+        } else if self.losses + 1 < WORKER_LOSSES_MAX {
+            Some(Isolation::Apart)
+        } else {
+            Some(Isolation::Alone)
+        }
+    }
+
+    /// Whether its group limits the number of runs at once.
+    pub(crate) fn has_concurrency_limit(&self) -> bool {
+        let group = self.policy.group.as_ref();
+        group.is_some_and(|group| group.limit != ConcurrencyGroup::UNLIMITED)
+    }
+
+    /// Whether its attempts must not overlap, so that a worker without contact has to stop them. The author of a job asks for that with a
+    /// limit, a key, or a schedule without overlaps.
+    pub fn is_exclusive(&self, task: &TaskStatus) -> bool {
+        self.application_queue().is_none()
+            || self.has_concurrency_limit()
+            || task.policy.if_exists.is_some()
+            || task.kind != ScheduleKind::OneShot && task.policy.overlap != OverlapPolicy::Allow
+    }
+
+    /// Returns the id of the *line* in which it waits for a slot, which is the queue of its application.
+    pub fn queue_line(&self) -> Option<u64> {
+        Some(identity_hash(
+            &Key::Queue(&self.namespace, self.application_queue()?).encode(),
+        ))
+    }
+
+    /// Returns the id of the line in which it waits for its group.
+    pub fn group_line(&self) -> Option<u64> {
+        Some(identity_hash(
+            &Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode(),
+        ))
+    }
+
     /// Returns the counter that includes the run.
     pub(crate) fn queue_counter(&self) -> Option<QueueCounter<'_>> {
-        let queue = self.queue.as_deref().filter(|name| is_application_queue(name))?;
+        let queue = self.application_queue()?;
         let column = match self.state {
             RunState::Finished | RunState::Failed | RunState::Terminated => return None,
             RunState::Expanded | RunState::Lost { .. } => return None,

@@ -181,6 +181,13 @@ pub struct Attempt {
     pub usage: Option<ResourceUsage>,
 }
 
+impl Attempt {
+    /// Whether the cluster has given it up without a word from its worker.
+    pub(crate) fn has_expired(&self) -> bool {
+        self.ended == Some(AttemptEnd::WorkerLost) && !self.is_reported
+    }
+}
+
 /// What the processes of a command have used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ResourceUsage {
@@ -207,7 +214,7 @@ pub enum AttemptEnd {
     Cancelled,
     /// Given up as lost or refused, then reported by its worker. It may have overlapped with a later attempt.
     ReportedLate,
-    /// Ended by its worker, which was shutting down.
+    /// Ended by its worker, through no fault of its own: for example, the worker was shutting down.
     WorkerStopped,
     /// An operator set the outcome.
     Resolved,
@@ -466,9 +473,16 @@ impl Run {
         !matches!(self.origin, RunOrigin::Manual(_))
     }
 
-    /// Whether the run has had an attempt or children.
+    /// Whether the run has children, or an attempt that may have started. An attempt that its worker gave back has not.
     pub(crate) fn has_started(&self) -> bool {
-        self.attempts_count > 0 || self.children.is_some()
+        let is_refused = |attempt: &&Attempt| attempt.ended == Some(AttemptEnd::Refused);
+        self.attempts_count as usize > self.attempts.iter().filter(is_refused).count() || self.children.is_some()
+    }
+
+    /// Takes back the loss that an expired attempt has cost, because its worker has turned out to be alive.
+    pub(crate) fn take_back_loss(&mut self, token: AttemptToken) {
+        let was_counted = |attempt: &Attempt| attempt.token == token && attempt.has_expired() && !attempt.is_prefetched;
+        self.losses = self.losses.saturating_sub(self.attempts.iter().any(was_counted).into());
     }
 
     /// Gives a run that waits the present policies and queue of its task.
@@ -607,6 +621,9 @@ impl Run {
         }
         if self.origin.is_backfill() {
             bytes.push(7);
+        }
+        if let Some(isolation) = self.isolation() {
+            bytes.extend([8, isolation as u8]);
         }
         if !is_default {
             bytes.push(5);

@@ -8,6 +8,7 @@ use crate::command::{AssignItem, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
+use crate::queue::Isolation;
 use crate::run::RunState;
 use crate::session::{JournalPosition, Session};
 use crate::tables::{Key, View};
@@ -90,7 +91,8 @@ fn assign_one<V: View>(
     }
     if let Some(expires) = status.bounds.expires.filter(|at| *at < ctx.now())
         && old.origin.is_scheduled()
-        && old.attempts_count == 0
+        && !old.has_started()
+        && old.tries_before.is_none()
     {
         let mut new_status = status.clone();
         let reason = format!("expired: it had to start by {expires}");
@@ -107,7 +109,10 @@ fn assign_one<V: View>(
     }
     ctx.count_start(&old)?;
     let (token, holder) = (ctx.new_attempt_token(), item.session);
-    let lease_ms = status.lease_ms();
+    let lease_ms = match old.isolation() {
+        Some(Isolation::Alone) => status.lease_ms().max(lease::LONE_RUN_LEASE_MS_MIN),
+        _ => status.lease_ms(),
+    };
     new.state = if lease::needs_grant(status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce), lease_ms) {
         RunState::Assigned { token, session: holder }
     } else {

@@ -186,6 +186,10 @@ fn record_stale_report<V: View>(
     ctx.meta.stale_reports += 1;
     let mut new = old.clone();
     new.stale_reports = new.stale_reports.saturating_add(1);
+    let has_crashed = is_unknown(result) || matches!(result.verdict, Verdict::Abandoned { stopping: false, .. });
+    if old.application_queue().is_some() && !has_crashed {
+        new.take_back_loss(token);
+    }
     end_attempt(&mut new, token, AttemptEnd::ReportedLate);
     ctx.set_run(old.id, Some(old), Some(&new))?;
     let fact = LedgerLineContent::StaleReport {

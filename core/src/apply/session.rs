@@ -8,6 +8,7 @@ use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
+use crate::plan::WorkerRequirements;
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
 use crate::tables::{Key, Table, View, decode_run};
@@ -64,14 +65,18 @@ pub(super) fn open<V: View>(
             id
         }
     };
-    let worker = session.worker;
+    let worker = &session.worker;
     // Also when it is reopened: a worker with another journal may have had the name meanwhile.
-    ctx.put(&Key::Worker(&worker), Kind::WorkerEntry, &id);
-    delete_absent(ctx, &worker)?;
-    ctx.update_children_of_worker(&worker)?;
+    ctx.put(&Key::Worker(worker), Kind::WorkerEntry, &id);
+    delete_absent(ctx, worker)?;
+    ctx.update_children_of_worker(worker)?;
     let mut dispositions = Vec::with_capacity(held.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX));
     for (run, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
-        let disposition = decide_held_attempt_action(ctx.find_run(*run)?.as_ref(), *token, id, journal);
+        let mut found = ctx.find_run(*run)?;
+        if let Some(found) = &mut found {
+            resume_lost_attempt(ctx, found, *token, (id, &session))?;
+        }
+        let disposition = decide_held_attempt_action(found.as_ref(), *token, id, journal);
         dispositions.push((*run, *token, disposition));
     }
     Ok(Reply::Session {
@@ -79,6 +84,42 @@ pub(super) fn open<V: View>(
         bound,
         dispositions,
     })
+}
+
+/// Returns a job to the worker that still has its attempt after the end of the lease, unless the run has moved on. So a worker that was cut
+/// off neither repeats its work nor loses its results.
+fn resume_lost_attempt<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    run: &mut Run,
+    token: AttemptToken,
+    (id, session): (SessionId, &Session),
+) -> Result<(), HandlerError> {
+    let is_own = run.attempts.last().is_some_and(|last| {
+        (last.token, last.journal) == (token, session.journal) && last.has_expired() && !last.at_most_once
+    });
+    if !is_own || run.application_queue().is_none() || run.child.is_some() || ctx.is_command_change_limit_reached() {
+        return Ok(());
+    }
+    let has_capacity = match run.state {
+        RunState::Ready if run.has_left_group => {
+            ctx.state_for_due_run(&ctx.status(run.id.task)?, run)? == RunState::Ready
+        }
+        RunState::Ready => true,
+        // A rate has counted this start already.
+        RunState::Blocked => !run.has_concurrency_limit(),
+        _ => false,
+    };
+    if !has_capacity || !WorkerRequirements::from_run(run).allows_session(session) {
+        return Ok(());
+    }
+    let old = run.clone();
+    run.take_back_loss(token);
+    run.state = RunState::Running { token, session: id };
+    (run.tries, run.has_left_group, run.reason) = (run.tries + 1, false, String::new());
+    if let Some(last) = run.attempts.last_mut() {
+        last.ended = None;
+    }
+    Ok(ctx.set_run(run.id, Some(&old), Some(run))?)
 }
 
 /// Settles the name of a session. A name stays with its holder unless the caller could have been that worker.

@@ -1,6 +1,7 @@
 //! What a run demands of its worker.
 
 use crate::access::AllowList;
+use crate::queue::Isolation;
 use crate::run::Run;
 use crate::session::{Session, serves_queue};
 use crate::task::Placement;
@@ -21,6 +22,8 @@ pub struct WorkerRequirements {
     pub worker: Option<String>,
     /// Whether the run belongs to a backfill, which leaves the last free slot to others.
     pub is_backfill: bool,
+    /// Set if the run may have killed its workers.
+    pub isolation: Option<Isolation>,
 }
 
 impl WorkerRequirements {
@@ -30,6 +33,7 @@ impl WorkerRequirements {
             avoid: run.worker_to_avoid().map(str::to_owned),
             worker: run.required_worker().map(str::to_owned),
             is_backfill: run.origin.is_backfill(),
+            isolation: run.isolation(),
             ..Self::for_new_run(&run.namespace, run.queue.as_deref(), &run.policy.placement)
         }
     }
@@ -43,6 +47,7 @@ impl WorkerRequirements {
             avoid: None,
             worker: None,
             is_backfill: false,
+            isolation: None,
         }
     }
 

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use sched_core::access::AllowList;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::plan::WorkerRequirements;
+use sched_core::queue::Isolation;
 use sched_core::session::{WorkerContactLoss, serves_users};
 use sched_core::tables::View;
 use sched_core::{StorageFault, lease};
@@ -81,6 +82,8 @@ struct SessionEntry {
     prefetch: u32,
     /// Runs that have a slot, with their attempts. Those without one are being assigned.
     held: HashMap<RunId, slots::HeldSlot>,
+    /// The suspect among those runs.
+    suspect: Option<(RunId, Isolation)>,
     /// Slots of [`Reservation`]s.
     reserved: u32,
     /// Latest progress of those runs' attempts.
@@ -268,6 +271,7 @@ impl WorkerRegistry {
         if let Some((known, old)) = known {
             state.update_session(id, |entry| {
                 (entry.held, entry.reserved, entry.progress) = (known.held, known.reserved, known.progress);
+                entry.suspect = known.suspect;
             });
             old.inspect(|old| old.close());
         }
@@ -551,6 +555,7 @@ impl State {
             slots: opened.slots,
             prefetch: opened.prefetch,
             held: HashMap::new(),
+            suspect: None,
             reserved: 0,
             progress: HashMap::new(),
             draining: opened.draining,

@@ -59,8 +59,10 @@ impl AssignedAttempt {
                 "running run {id} has no attempt {token}"
             )));
         };
+        let status = state::read_task_status(view, id.task)?;
+        let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
         // The action is the task's newest one. A worker that was chosen for another place must get neither its secrets nor its payload.
-        let require = state::read_task_status(view, id.task)?.map(|status| status.policy.run.placement.require);
+        let require = status.map(|status| status.policy.run.placement.require);
         if run.queue != task.spec.action.queue || require.is_some_and(|new| new != run.policy.placement.require) {
             let reason = "its task has got another queue, kind of action or required label".to_owned();
             // A snoozed run moves to the new place. A child stays with its worker.
@@ -120,6 +122,7 @@ impl AssignedAttempt {
             worker: run.required_worker().unwrap_or_default().to_owned(),
             delivery: delivery_to_wire(delivery).into(),
             lease_ms: attempt.lease_ms,
+            may_overlap,
             can_be_followed: attempt.can_be_followed,
             only_follows: run.followed_try == Some(run.tries),
             last_result: run.result.into(),

@@ -191,6 +191,7 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         try_number: job.try_number,
         traceparent: traceparent(job.trace),
         worker: job.worker.clone().unwrap_or_default(),
+        may_overlap: false,
     }
 }
 

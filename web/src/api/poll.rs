@@ -8,6 +8,7 @@ use axum::body::Bytes;
 use sched_core::ids::{AttemptToken, RunId};
 use sched_core::lease::stop_and_kill_timeouts;
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
+use sched_core::queue::storable_result;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, Timestamp};
@@ -115,6 +116,7 @@ enum Outcome {
     Failed,
     Snoozed,
     Stopped,
+    Crashed,
     Refused,
 }
 
@@ -291,14 +293,19 @@ impl Poll {
                 let problem = "expected a duration such as \"30s\" with the outcome snoozed, and none with others";
                 return Err(Rejection::invalid(format!("ended[{index}].delay"), problem));
             }
-            ended.add_to(&mut request, draining, now);
+            // serde also reads a struct from an array, in which `raw_json` finds no member.
+            if ended.result.is_some() && (ended.raw_result.is_empty() || str::from_utf8(&ended.raw_result).is_err()) {
+                let problem = "expected JSON in UTF-8, in a request that is written with objects";
+                return Err(Rejection::invalid(format!("ended[{index}].result"), problem));
+            }
+            ended.add_to(&mut request, now);
         }
         Ok(request)
     }
 }
 
 impl EndedAttempt {
-    fn add_to(self, request: &mut pb::PollRequest, is_draining: bool, now: Timestamp) {
+    fn add_to(self, request: &mut pb::PollRequest, now: Timestamp) {
         let (attempt, reason) = (
             Some(self.attempt.0),
             self.reason
@@ -310,8 +317,8 @@ impl EndedAttempt {
             Outcome::Failed if self.retry == Some(false) => pb::Verdict::GiveUp,
             Outcome::Failed => pb::Verdict::Failure,
             Outcome::Snoozed => pb::Verdict::Snooze,
-            Outcome::Stopped if is_draining => pb::Verdict::Stopped,
-            Outcome::Stopped => pb::Verdict::Abandoned,
+            Outcome::Stopped => pb::Verdict::Stopped,
+            Outcome::Crashed => pb::Verdict::Abandoned,
         };
         let ended_at_ms = self.ended_at_ms.unwrap_or(now.as_millis());
         let result = pb::Result {
@@ -320,7 +327,7 @@ impl EndedAttempt {
             delay_ms: self.delay.map_or(0, |delay| delay.ms),
             started_at_ms: self.started_at_ms.unwrap_or(ended_at_ms),
             ended_at_ms,
-            result: self.raw_result.into(),
+            result: storable_result(self.raw_result).into(),
             ..pb::Result::default()
         };
         request
@@ -381,7 +388,7 @@ impl PollAnswer {
 
 impl AttemptToStart {
     fn from_message(run: pb::Run) -> Result<Self, WireError> {
-        let time_limit_ms = run.time_limit_ms;
+        let (time_limit_ms, may_overlap) = (run.time_limit_ms, run.may_overlap);
         let job = job_from_wire(run)?;
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);
@@ -390,7 +397,8 @@ impl AttemptToStart {
         let is_json = serde_json::from_slice::<Value>(&action.payload).is_ok();
         let payload = is_json.then(|| String::from_utf8_lossy(action.payload.trim_ascii()).into_owned());
         let is_binary = payload.is_none() && !action.payload.is_empty();
-        let timeouts = (job.delivery == DeliveryGuarantee::AtLeastOnce).then(|| stop_and_kill_timeouts(job.lease));
+        let timeouts =
+            (job.delivery == DeliveryGuarantee::AtLeastOnce && !may_overlap).then(|| stop_and_kill_timeouts(job.lease));
         Ok(Self {
             attempt: format_attempt((job.run, job.token)),
             run: job.run.to_string(),

@@ -4,7 +4,7 @@ use super::job::{AttemptOutput, HandlerResult, Job};
 use super::stop::{StopCause, StopRequester, StopUrgency};
 use crate::clock;
 use futures::future::BoxFuture;
-use sched_core::limits::RESULT_BYTES_MAX;
+use sched_core::queue::storable_result;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};
 use std::any::Any;
@@ -123,11 +123,7 @@ async fn wait_for_limit(said: &AttemptOutput, limits: HandlerTimeLimits) -> Stop
 fn decide_verdict(answer: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let failure = |reason: String| (Verdict::Failure { reason }, Vec::new());
     match answer {
-        Some(HandlerResult::Done(result)) if result.len() > RESULT_BYTES_MAX => failure(format!(
-            "its result has {} bytes, at most {RESULT_BYTES_MAX}; keep it elsewhere, and answer where it is",
-            result.len()
-        )),
-        Some(HandlerResult::Done(result)) => (Verdict::Success, result),
+        Some(HandlerResult::Done(result)) => (Verdict::Success, storable_result(result)),
         Some(HandlerResult::Failed(reason)) => failure(reason),
         Some(HandlerResult::GiveUp(reason)) => (Verdict::GiveUp { reason }, Vec::new()),
         Some(HandlerResult::Snooze { delay, reason }) => {
@@ -178,7 +174,8 @@ mod tests {
             let shown = format!("{answer:?} {cause:?}");
             assert_eq!(decide_verdict(answer, cause, false).0, verdict, "{shown}");
         }
-        let (verdict, result) = decide_verdict(Some(HandlerResult::Done(vec![0; RESULT_BYTES_MAX + 1])), None, false);
-        assert!(matches!(verdict, Verdict::Failure { reason } if reason.contains("16385")) && result.is_empty());
+        let (verdict, result) = decide_verdict(Some(HandlerResult::Done(vec![0; 16_385])), None, false);
+        assert_eq!(verdict, Verdict::Success);
+        assert!(result.starts_with(br#"{"$unstored":"result: has 16385 bytes"#));
     }
 }

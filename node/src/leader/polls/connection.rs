@@ -10,9 +10,11 @@ use crate::leader::sessions::{WorkerConnection, open_session};
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::{state, status};
 use prost::Message as _;
+use sched_core::Timestamp;
 use sched_core::apply::decide_held_attempt_action;
 use sched_core::limits::SESSION_ATTEMPT_TOKENS_MAX;
-use sched_core::run::RunState;
+use sched_core::queue::Isolation;
+use sched_core::run::{Run, RunState};
 use sched_core::session::{ACTION_KIND_QUEUE_PREFIX, HeldAttemptAction, NODE_QUEUE};
 use sched_proto::convert;
 use sched_proto::convert::worker::{attempt_from_wire, attempt_to_wire};
@@ -29,6 +31,8 @@ use tonic::Status;
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Size of the starts in one answer, which must pass a slow link in time. The next poll gets the others.
 const START_BYTES_MAX: usize = 256 * 1024;
+/// Longest wait of a run that must be alone for the end of its worker's other runs. The worker's free slots stay empty meanwhile.
+const LONE_RUN_WAIT_MS_MAX: i64 = 60_000;
 
 /// A checked poll.
 pub(super) struct Poll {
@@ -331,6 +335,7 @@ impl PolledConnection {
         let view = self.shared.replica.shared_view();
         // A poll that creates a session may be a late one of a worker that has left. A grant would make the run LOST.
         let may_grant = !self.is_new || self.worker.bound != self.worker.session.0;
+        let has_several = self.running.len() + self.offered.len() > 1;
         self.offered.retain(|key @ (token, run), offer| {
             let run = state::read_run(&view, *run).or_stop();
             let Some(run) =
@@ -341,7 +346,10 @@ impl PolledConnection {
             if run.stopping.is_some() || self.stopping.contains_key(key) {
                 self.stopping.entry(*key).or_default();
             } else if matches!(run.state, RunState::Assigned { .. }) {
-                message.grant_requests.extend(may_grant.then(|| to_wire(key)));
+                let must_wait = has_several && waits_to_be_alone(&run, self.shared.clock.now());
+                message
+                    .grant_requests
+                    .extend((may_grant && !must_wait).then(|| to_wire(key)));
             } else if bytes < START_BYTES_MAX {
                 bytes += offer.encoded_len();
                 start.push(offer.clone());
@@ -364,6 +372,14 @@ impl PolledConnection {
             send_output: self.readers.announce().iter().map(to_wire).collect(),
         }
     }
+}
+
+fn waits_to_be_alone(run: &Run, now: Timestamp) -> bool {
+    let waited_ms = run
+        .attempts
+        .last()
+        .map(|attempt| now.millis_since(attempt.assigned_at).abs());
+    run.isolation() == Some(Isolation::Alone) && waited_ms < Some(LONE_RUN_WAIT_MS_MAX)
 }
 
 fn closed_error() -> Status {

@@ -12,6 +12,7 @@ use parking_lot::MutexGuard;
 use sched_core::StorageFault;
 use sched_core::ids::{AttemptToken, DEFAULT_NAMESPACE, RunId, SessionId};
 use sched_core::plan::WorkerRequirements;
+use sched_core::queue::Isolation;
 use sched_core::session::serves_queue;
 use sched_core::tables::View;
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,7 +89,8 @@ impl SessionEntry {
 
     fn rank(&self, id: SessionId) -> Option<AssignmentRank> {
         let has_place = self.accepts_runs() && self.used_slots() < self.slots + self.prefetch;
-        (has_place && !self.is_drained).then_some((self.free_slots() == 0, self.used_slots(), id))
+        let has_lone_run = matches!(self.suspect, Some((_, Isolation::Alone)));
+        (has_place && !self.is_drained && !has_lone_run).then_some((self.free_slots() == 0, self.used_slots(), id))
     }
 
     /// Forgets the progress of runs without a slot, once no reservation can turn out to be theirs.
@@ -102,11 +104,12 @@ impl SessionEntry {
 impl State {
     /// Replaces the attempts of a session with those that the tables list. Planned ones stay.
     pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), StorageFault> {
-        let mut attempts = Vec::new();
+        let (mut attempts, mut suspect) = (Vec::new(), None);
         for run in state::runs_held_by(view, id)? {
             if let Some(run) = state::read_run(view, run)?
                 && let Some((token, _)) = run.state.current_attempt_and_session()
             {
+                suspect = suspect.or(run.isolation().map(|isolation| (run.id, isolation)));
                 attempts.push((
                     run.id,
                     self.shares.take(&WorkerRequirements::from_run(&run), Some(token)),
@@ -115,6 +118,7 @@ impl State {
         }
         self.update_session(id, |entry| {
             entry.held.retain(|_, slot| slot.token.is_none());
+            entry.suspect = suspect.or(entry.suspect.filter(|(run, _)| entry.held.contains_key(run)));
             entry.held.extend(attempts);
             entry.forget_progress_of_runs_without_slot();
         });
@@ -128,8 +132,11 @@ impl State {
         change: impl FnOnce(&mut SessionEntry) -> T,
     ) -> Option<T> {
         let entry = self.sessions.get_mut(&id)?;
-        let before = entry.rank(id);
+        let (before, had_suspect) = (entry.rank(id), entry.suspect.is_some());
         let result = change(entry);
+        if had_suspect && entry.suspect.is_none() {
+            self.index.freed.insert(id);
+        }
         let after = entry.rank(id);
         if before == after {
             return Some(result);
@@ -210,7 +217,9 @@ impl Slots<'_> {
         let ranks = ranks.take_while(move |rank| rank.0 == is_full).copied();
         let ranks = ranks.chain(named.filter(move |rank| rank.0 == is_full));
         let entries = ranks.filter_map(|(.., id)| Some((id, self.0.sessions.get(&id)?)));
-        entries.filter(|(_, entry)| entry.meets_requirements(demands))
+        entries.filter(|(_, entry)| {
+            entry.meets_requirements(demands) && (demands.isolation.is_none() || entry.suspect.is_none())
+        })
     }
 
     /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots, or its namespace has a
@@ -280,7 +289,10 @@ impl Slots<'_> {
     /// Gives a slot to a run whose assignment is planned.
     pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, demands: &WorkerRequirements) {
         let slot = self.0.shares.take(demands, None);
-        self.0.update_session(id, |entry| entry.held.insert(run, slot));
+        self.0.update_session(id, |entry| {
+            entry.held.insert(run, slot);
+            entry.suspect = entry.suspect.or(demands.isolation.map(|isolation| (run, isolation)));
+        });
     }
 
     /// Gives an attempt the slot of its plan, or a new one.
@@ -306,6 +318,7 @@ impl Slots<'_> {
         self.0.update_session(id, |entry| {
             if entry.held.get(&run).is_some_and(|slot| slot.token == token) {
                 entry.held.remove(&run);
+                entry.suspect.take_if(|(suspect, _)| *suspect == run);
                 entry.progress.remove(&run);
             }
         });

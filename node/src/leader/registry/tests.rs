@@ -143,6 +143,7 @@ fn worker_choice_respects_namespace_queue_and_labels() {
         let demands = WorkerRequirements {
             worker: None,
             is_backfill: false,
+            isolation: None,
             namespace: namespace.to_owned(),
             queue: named(queue),
             placement: Placement {
