@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
+/// Parts of the ready list, and of the blocked runs, whose first run is read. There is one for each kind of demands or group, and priority.
+const FIRST_RUNS_MAX: usize = 2000;
 
 /// Scan limit, far above the number of a cluster's workers or of a worker's slots.
 const SCANNED_RECORDS_MAX: usize = 1 << 20;
@@ -181,6 +183,24 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
         found.push(first);
     }
     Ok(found)
+}
+
+/// Returns the first run in each part of the ready list, and of the blocked runs.
+pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
+    let mut runs = Vec::new();
+    for (table, (mut from, to)) in [
+        (Table::Ready, (Vec::new(), END_KEY.to_vec())),
+        (Table::Groups, Key::all_blocked_runs_range()),
+    ] {
+        for _ in 0..FIRST_RUNS_MAX {
+            let Some((key, _)) = view.scan(table, &from, &to, 1)?.pop() else {
+                break;
+            };
+            runs.extend(read_run(view, decode_run_id(&key)?)?);
+            from = Key::end_of_similar_runs(&key);
+        }
+    }
+    Ok(runs)
 }
 
 /// Returns the namespaces and names of all calendars with a source, and the status of their readings.

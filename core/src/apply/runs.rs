@@ -147,6 +147,11 @@ impl<V: View> ApplyContext<'_, V> {
         reason: String,
     ) -> Result<(), StorageFault> {
         debug_assert!(state.is_terminal());
+        if state != RunState::Terminated {
+            for line in old.queue_line().into_iter().chain(old.group_line()) {
+                self.emit_effect(LeaderHint::LineAdvanced(line));
+            }
+        }
         if old.child.is_some() {
             self.end_child(status, Some(old), new, state, reason)?;
             return self.settle_parent_of(status, old);

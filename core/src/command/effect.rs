@@ -71,6 +71,8 @@ pub enum LeaderHint {
         /// Whether it has ended.
         ended: bool,
     },
+    /// A run has finished or failed in the [line](crate::run::Run::queue_line) with this id.
+    LineAdvanced(u64),
     /// A run ended.
     RunClosed {
         /// Run.

@@ -108,6 +108,7 @@ pub(super) fn show_effect(effect: &LeaderHint) -> Option<String> {
         | LeaderHint::WakeReleaser { .. }
         | LeaderHint::RunChanged { .. }
         | LeaderHint::TaskChanged { .. }
+        | LeaderHint::LineAdvanced(_)
         | LeaderHint::RunClosed { .. }
         | LeaderHint::Applied { .. } => {
             return None;

@@ -386,7 +386,7 @@ fn check_runs(
         for (late, run) in waiting.into_iter().take(FINDINGS_PER_AREA_MAX) {
             let id = run.id;
             let text = format!(
-                "run {id} has been ready for {}; it needs a worker{}",
+                "run {id} has been ready for {}; it needs a free slot on a worker{}",
                 format_approx_duration(late.unsigned_abs()),
                 describe_worker_requirements(&run)
             );

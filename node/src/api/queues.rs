@@ -9,7 +9,7 @@ use super::reads::read_barrier;
 use super::task_lists::{Filter, decode_cursor, encode_cursor};
 use crate::auth::Caller;
 use crate::shared::{StopOnFault, offload};
-use crate::state::{self, END_KEY};
+use crate::state;
 use crate::status::ApiError;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -21,9 +21,6 @@ use sched_core::{Command, Reply, StorageFault, validate};
 use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue, SettleQueueReply, SettleQueueRequest};
 use std::collections::BTreeMap;
 use tonic::Status;
-
-/// Parts of the ready list, and of the blocked runs, whose first run is read. There is one for each kind of demands or group, and priority.
-const FIRST_RUNS_MAX: usize = 2000;
 
 /// Answers `ListQueues`.
 pub(super) async fn list(
@@ -111,23 +108,12 @@ fn served_queues(worker: &Session) -> impl Iterator<Item = Vec<u8>> {
 /// Returns the due time of the oldest ready or blocked run, by the key of its queue. An index by queue would cost each job two writes.
 fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageFault> {
     let mut oldest = BTreeMap::new();
-    for (table, (mut from, to)) in [
-        (Table::Ready, (Vec::new(), END_KEY.to_vec())),
-        (Table::Groups, Key::all_blocked_runs_range()),
-    ] {
-        for _ in 0..FIRST_RUNS_MAX {
-            let Some((key, _)) = view.scan(table, &from, &to, 1)?.pop() else {
-                break;
-            };
-            if let Some(run) = state::read_run(view, state::decode_run_id(&key)?)?
-                && let Some(queue) = &run.queue
-            {
-                let due = oldest
-                    .entry(Key::Queue(&run.namespace, queue).encode())
-                    .or_insert(i64::MAX);
-                *due = run.scheduled_at.as_millis().min(*due);
-            }
-            from = Key::end_of_similar_runs(&key);
+    for run in state::first_waiting_runs(view)? {
+        if let Some(queue) = &run.queue {
+            let due = oldest
+                .entry(Key::Queue(&run.namespace, queue).encode())
+                .or_insert(i64::MAX);
+            *due = run.scheduled_at.as_millis().min(*due);
         }
     }
     Ok(oldest)

@@ -85,6 +85,7 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
                 // Cancelled.
                 _ => {}
             },
+            LeaderHint::LineAdvanced(line) => drop(term.advanced_lines.lock().insert(*line)),
             LeaderHint::SessionEnded { session } => term.registry.remove(*session, "the session was closed"),
             LeaderHint::WakeNotifier => term.notify.notify_one(),
             // Handled by watchers, `dispatcher`, `events`, `heartbeats` and `traces`.

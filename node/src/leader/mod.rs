@@ -78,6 +78,8 @@ pub(crate) struct LeaderTerm {
     notify: Notify,
     reports: reports::Queue,
     pollers: polls::Pollers,
+    /// Queues and groups in which a run has ended since the last search for problems.
+    advanced_lines: Mutex<BTreeSet<u64>>,
     /// Set while this node's clock, or the state's time, is too far from the majority's clocks. Nothing is fired meanwhile.
     clock_apart: AtomicBool,
     /// Set while the state's time is too far ahead of leader time, which a majority's clocks confirm.
@@ -231,6 +233,7 @@ impl LeaderJobs {
             clock_apart: AtomicBool::new(true),
             refusing_work: AtomicBool::new(false),
             low_disks: Mutex::default(),
+            advanced_lines: Mutex::default(),
             faulty_workers: Mutex::default(),
             clocks: Mutex::default(),
             members: Mutex::default(),

@@ -1,7 +1,9 @@
-//! Finds the [problems](sched_core::problem) that `apply` cannot see: alarms, runs without a worker, and runs that take too long. It also
-//! reviews all open problems, for reminders and new receivers.
+//! Finds the [problems](sched_core::problem) that `apply` cannot see: alarms, runs without a worker, queues that stand still, and runs
+//! that take too long. It also reviews all open problems, for reminders and new receivers.
 //!
 //! Problems are part of the state, so a new leader does not announce them again. Long tables are read a page in each round.
+
+mod stalls;
 
 use super::{LeaderTerm, alarms, propose_one};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
@@ -51,9 +53,11 @@ struct Observer {
     /// Since when findings last, and since when those with a problem are away.
     lasting: BTreeMap<ProblemId, Instant>,
     away: BTreeMap<ProblemId, Instant>,
-    /// Where the next pages of running runs and of open problems begin; empty for the first.
+    /// Where the next pages of running runs, of unfinished ones and of open problems begin; empty for the first.
     next_run: Vec<u8>,
+    next_unfinished: Vec<u8>,
     next_problem: Vec<u8>,
+    lines: stalls::Lines,
 }
 
 /// Opens, reviews and closes problems until the term ends.
@@ -116,6 +120,22 @@ impl Observer {
             if let Some(run) = state::read_run(&view, id)? {
                 inspect_run(&view, &run, now, has_worker, &mut found)?;
             }
+        }
+        let advanced = std::mem::take(&mut *term.advanced_lines.lock());
+        if meta.shutdown.is_none() {
+            // Only this list has the runs that are snoozed or prefetched, or that wait for another run.
+            let page = next_page(
+                &view,
+                Table::Running,
+                Key::unfinished_runs_range(),
+                &mut self.next_unfinished,
+            )?;
+            self.lines.update(&view, &page, &known, &advanced, now)?;
+            for (id, report) in self.lines.report_stalls(&view, &known, now, has_worker)? {
+                found.entry(id).or_insert((report, Duration::ZERO));
+            }
+        } else {
+            self.lines = stalls::Lines::default();
         }
         let (mut open, mut close) = self.debounce(found, &known, Instant::now());
         // A problem beyond those that a round reads could not be closed.

@@ -1,0 +1,214 @@
+//! Finds the queues of applications that stand still: due runs wait for five minutes, and none ends.
+//!
+//! The test is this symptom, because its causes cannot be listed: a worker can be connected, and still get nothing done. A run waits in a
+//! [line](Run::queue_line), which is its queue or its group. One waiting run is kept as the *witness* of each line, so a round reads no backlog.
+//!
+//! A new leader counts the five minutes anew, but keeps the problems that are open.
+
+use super::{OBSERVED_PER_KIND_MAX, WAIT_MS_MAX};
+use crate::state;
+use sched_core::ids::RunId;
+use sched_core::plan::WorkerRequirements;
+use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+use sched_core::run::{Attempt, AttemptEnd, Run, RunState};
+use sched_core::tables::{Key, Pair, Table, View};
+use sched_core::text::shortened_to;
+use sched_core::{StorageFault, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A run that is snoozed for no longer than this counts as waiting. Workers snooze a job that they do not know for half of it.
+const SHORT_SNOOZE_MS_MAX: i64 = 10_000;
+/// Running runs that are read for a report, and those that it names.
+const HOLDERS_READ_MAX: usize = 2000;
+const HOLDERS_NAMED_MAX: usize = 3;
+/// Length of a witness's reason in a report.
+const REASON_CHARS_MAX: usize = 200;
+
+/// The lines with a waiting run, by id.
+#[derive(Default)]
+pub(super) struct Lines(BTreeMap<u64, Line>);
+
+struct Line {
+    witness: RunId,
+    /// Since when runs wait in it, and none has ended.
+    since: Timestamp,
+}
+
+impl Lines {
+    /// Looks for waiting runs among the witnesses, the first ready and blocked runs, and a `page` of unfinished runs.
+    pub(super) fn update(
+        &mut self,
+        view: &impl View,
+        page: &[Pair],
+        known: &[Problem],
+        advanced: &BTreeSet<u64>,
+        now: Timestamp,
+    ) -> Result<(), StorageFault> {
+        let before = std::mem::take(&mut self.0);
+        let open = known.iter().filter(|problem| problem.id.kind == ProblemKind::Waiting);
+        let reported: BTreeSet<RunId> = open.filter_map(|problem| problem.report.run).collect();
+        let mut runs = Vec::new();
+        for id in reported.iter().chain(before.values().map(|line| &line.witness)) {
+            runs.extend(state::read_run(view, *id)?);
+        }
+        runs.extend(state::first_waiting_runs(view)?);
+        for (key, _) in page {
+            runs.extend(state::read_run(view, state::decode_run_id(key)?)?);
+        }
+        for run in runs.iter().filter(|run| run.application_queue().is_some()) {
+            let id = run
+                .group_line()
+                .filter(|_| run.state == RunState::Blocked)
+                .or_else(|| run.queue_line());
+            let Some(id) = id.filter(|id| !self.0.contains_key(id)) else {
+                continue;
+            };
+            if self.0.len() < 2 * OBSERVED_PER_KIND_MAX && is_waiting(view, run, now)? {
+                let since = match before.get(&id) {
+                    _ if advanced.contains(&id) => now,
+                    Some(line) => line.since.min(now),
+                    None if reported.contains(&run.id) => now.plus_millis(-WAIT_MS_MAX),
+                    None => now,
+                };
+                self.0.insert(id, Line { witness: run.id, since });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one report for each queue with a line that stands still. A ready run without a worker has its own report.
+    pub(super) fn report_stalls(
+        &self,
+        view: &impl View,
+        known: &[Problem],
+        now: Timestamp,
+        has_worker: impl Fn(&Run) -> bool,
+    ) -> Result<Vec<(ProblemId, Report)>, StorageFault> {
+        let open = known.iter().filter(|problem| problem.id.kind == ProblemKind::Waiting);
+        let open: BTreeMap<_, _> = open
+            .filter_map(|problem| Some((problem.report.run?, problem)))
+            .collect();
+        let mut stalled = Vec::from_iter(
+            self.0
+                .values()
+                .filter(|line| now.millis_since(line.since) >= WAIT_MS_MAX),
+        );
+        stalled.sort_by_key(|line| !open.contains_key(&line.witness));
+        let (mut queues, mut reports) = (BTreeSet::new(), Vec::new());
+        for line in stalled {
+            let found = state::read_run(view, line.witness)?.zip(state::read_task_status(view, line.witness.task)?);
+            let Some((run, status)) = found else { continue };
+            if !queues.insert(run.queue_line()) || run.state == RunState::Ready && !has_worker(&run) {
+                continue;
+            }
+            let report = match open.get(&run.id) {
+                Some(problem) => problem.report.clone(),
+                None => describe_stall(view, &run, line.since)?,
+            };
+            reports.push((ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status), report));
+        }
+        Ok(reports)
+    }
+}
+
+/// Whether a run is due, and does not get to work. A pause and the delay of a try are intended.
+fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, StorageFault> {
+    let is_short_snooze = |attempt: &Attempt, until: Timestamp| {
+        attempt.ended == Some(AttemptEnd::Snoozed) && until.millis_since(attempt.assigned_at) <= SHORT_SNOOZE_MS_MAX
+    };
+    Ok(match (run.state, &run.attempts[..]) {
+        (RunState::Ready | RunState::Blocked | RunState::Successor | RunState::Assigned { .. }, _) => true,
+        (RunState::Delayed { until }, [.., last]) => is_short_snooze(last, until),
+        (RunState::Running { session, .. }, [only]) if only.is_prefetched => {
+            let slots = state::session(view, session)?.map_or(0, |session| session.slots as usize);
+            let (from, to) = Key::session_runs_range(session);
+            view.scan(Table::Running, &from, &to, slots + 1)?.len() > slots
+        }
+        (RunState::Running { .. }, [.., previous, _]) => is_short_snooze(previous, now),
+        _ => false,
+    })
+}
+
+fn describe_stall(view: &impl View, witness: &Run, since: Timestamp) -> Result<Report, StorageFault> {
+    let mut text = format!(
+        "stands still: run {} waits, and none has ended since {since}.",
+        witness.id
+    );
+    let (workers, mut holders) = find_slot_holders(view, witness)?;
+    let mut held = "The slots of its workers are".to_owned();
+    if let Some(group) = witness
+        .policy
+        .group
+        .as_ref()
+        .filter(|_| witness.state == RunState::Blocked)
+    {
+        text += &format!(" It waits for the group {}", group.name);
+        text.extend(witness.policy.rate.map(|rate| format!(", which has the rate {rate}")));
+        text += ".";
+        let is_in_group = |run: &Run| run.group_line() == witness.group_line();
+        if holders.iter().any(is_in_group) {
+            holders.retain(is_in_group);
+            held = "The group is".to_owned();
+        }
+    }
+    text += &match workers.first() {
+        None => " No worker is connected.".to_owned(),
+        Some(worker) if holders.is_empty() => format!(" Its workers, such as {worker}, run nothing."),
+        Some(_) => format!(" {held} held by {}.", name_holders(view, &witness.namespace, holders)?),
+    };
+    if !witness.reason.is_empty() {
+        text += &format!(
+            " Its last attempt: {}.",
+            shortened_to(&witness.reason, REASON_CHARS_MAX)
+        );
+    }
+    Ok(Report {
+        name: format!("Queue {}", witness.application_queue().unwrap_or_default()),
+        text,
+        advice: "cancel the runs that hang (`schedcli cancel RUN`) and give their jobs a time limit, or add workers"
+            .to_owned(),
+        task: Some(witness.id.task),
+        run: Some(witness.id),
+        ..Report::default()
+    })
+}
+
+/// Returns the workers that fit a run, and the other runs that they have.
+fn find_slot_holders(view: &impl View, witness: &Run) -> Result<(Vec<String>, Vec<Run>), StorageFault> {
+    let (demands, mut workers, mut holders) = (WorkerRequirements::from_run(witness), Vec::new(), Vec::new());
+    for (id, session) in state::sessions(view)? {
+        if demands.allows_session(&session) && holders.len() < HOLDERS_READ_MAX {
+            workers.push(session.worker);
+            for run in state::runs_held_by(view, id)?
+                .into_iter()
+                .filter(|run| *run != witness.id)
+            {
+                holders.extend(state::read_run(view, run)?);
+            }
+        }
+    }
+    Ok((workers, holders))
+}
+
+/// Names the oldest runs. Runs of other namespaces are only counted, because the reader may not see them.
+fn name_holders(view: &impl View, namespace: &str, mut holders: Vec<Run>) -> Result<String, StorageFault> {
+    holders.sort_by_key(|run| run.attempts.last().map(|attempt| attempt.token));
+    let own = holders.iter().filter(|run| run.namespace == namespace);
+    let mut names = Vec::new();
+    for (id, attempt) in own
+        .filter_map(|run| Some((run.id, run.attempts.last()?)))
+        .take(HOLDERS_NAMED_MAX)
+    {
+        let name = Report::for_task(view, id.task, String::new())?.name;
+        names.push(format!(
+            "{name} (run {id}) on {} since {}",
+            attempt.worker, attempt.assigned_at
+        ));
+    }
+    match holders.len() - names.len() {
+        0 => {}
+        _ if names.is_empty() => names.push("runs of other namespaces".to_owned()),
+        more => names.push(format!("and {more} more")),
+    }
+    Ok(names.join(", "))
+}
