@@ -4,7 +4,7 @@ from . import errors
 from .app import App
 from .client import Client
 from .context import Context, GiveUp, Snooze, Stopped, current
-from .errors import JobCancelled, JobFailed, SchedError, WrongArguments
+from .errors import JobCancelled, JobFailed, ResultNotStored, SchedError, WrongArguments
 from .job import Call, Handle, Job
 
 __all__ = [
@@ -17,6 +17,7 @@ __all__ = [
     "Job",
     "JobCancelled",
     "JobFailed",
+    "ResultNotStored",
     "SchedError",
     "Snooze",
     "Stopped",

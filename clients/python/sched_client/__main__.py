@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 
+from .relay import relayed_output
 from .worker import Settings, Worker
 
 #: The nodes' limit for slots, and for prefetch.
@@ -31,7 +32,8 @@ def parse_settings() -> Settings:
             parser.error(f"--{name}: {value}; expected {least} to {most}")
     if not all("=" in label for label in flags.label):
         parser.error("--label: expected K=V")
-    processes = flags.processes or min(getattr(os, "process_cpu_count", os.cpu_count)() or 1, flags.slots or SLOTS_MAX)
+    processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    processes = flags.processes or min(processors or 1, flags.slots or SLOTS_MAX)
     labels = dict(label.split("=", 1) for label in flags.label)
     return Settings(flags.target, flags.name, processes, flags.slots or processes, flags.prefetch, flags.queue, labels, flags.grace)
 
@@ -41,5 +43,7 @@ async def work(settings: Settings) -> int:
 
 
 if __name__ == "__main__":
+    settings = parse_settings()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    sys.exit(asyncio.run(work(parse_settings())))
+    with relayed_output():
+        sys.exit(asyncio.run(work(settings)))

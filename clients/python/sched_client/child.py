@@ -3,17 +3,17 @@
 Jobs run in the main thread, and this module starts no other. So jobs may fork, handle signals, and use gevent.
 
 Messages are lines of JSON, ``[KIND, ATTEMPT, VALUE]``. The parent sends ``start`` and ``stop``. The child sends ``ready``, ``output``,
-``progress`` and ``ended``. A plain job reads no messages, so a signal stops it.
+``progress`` and ``ended``, and its supervisor adds ``exited`` or ``killed``. A plain job reads no messages, so a signal stops it.
 """
 
 import asyncio
 import codecs
+import contextvars
 import faulthandler
 import fcntl
 import inspect
 import io
 import json
-import logging
 import os
 import pkgutil
 import signal
@@ -28,10 +28,11 @@ from typing import Any
 import pydantic_core
 
 from .app import App
-from .context import CURRENT, Context, FailureWithResult, GiveUp, Snooze, Stopped
+from .context import CURRENT, Context, FailureWithResult, GiveUp, Snooze, Stopped, unwrap_decision
 from .encoding import to_json
 from .errors import WrongArguments
 from .job import Job
+from .leftovers import Leftovers
 
 STOP_SIGNAL = signal.SIGUSR2
 #: Nodes keep this much of an attempt's output.
@@ -71,9 +72,14 @@ class OutputTee(io.FileIO):
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def write(self, data: Any) -> int:
-        size = super().write(data) or 0
-        self._copy(self._decoder.decode(bytes(data)[:size][-OUTPUT_BYTES_MAX:]), size)
-        return size
+        data = bytes(data)
+        with suppress(OSError):
+            super().write(data)
+        self._copy(self._decoder.decode(data[-OUTPUT_BYTES_MAX:]), len(data))
+        return len(data)
+
+    def close(self) -> None:
+        """Stays open for the next job."""
 
 
 class Runner:
@@ -94,14 +100,15 @@ class Runner:
             io.TextIOWrapper(OutputTee(number, self._send_output), "utf-8", "backslashreplace", write_through=True) for number in (1, 2)
         )
         self._app = _load_app(target)
-        _log_to_output()
+        self._streams, self._folder = (sys.stdout, sys.stderr), os.getcwd()
+        self._leftovers = Leftovers()
         # After the import, which may have patched them for gevent.
         self._lock = threading.RLock()
         self._asyncio = asyncio.Runner()
 
     def serve(self) -> None:
         """Returns when the parent closes the channel."""
-        self._send("ready", "", _describe_app(self._app))
+        self._send("ready", "", [os.getpid(), _describe_app(self._app)])
         try:
             while True:
                 while not self._inbox:
@@ -112,13 +119,14 @@ class Runner:
                     continue
                 self._inbox.popleft()
                 if kind == "start":
-                    self._run_plain(start)
+                    contextvars.copy_context().run(self._run_plain, start)
         except (EOFError, ConnectionError):
             self._asyncio.close()
 
     async def _serve_async(self) -> None:
         """Runs ``async`` jobs until a plain one arrives. The loop stays the same, so jobs can share pools of connections."""
         loop = asyncio.get_running_loop()
+        loop.set_task_factory(loop.get_task_factory() or self._leftovers.create_task)
         done = loop.create_future()
 
         def dispatch() -> None:
@@ -159,7 +167,7 @@ class Runner:
                     value = self._run_coroutine(value)
             finally:
                 self._is_stoppable = False
-            report["result"] = _encode_result(job, value)
+            report["result"] = job._encode_result(value)
 
     def _run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Uses the loop of the ``async`` jobs, to which their pools of connections are bound."""
@@ -175,14 +183,14 @@ class Runner:
     async def _run_async(self, start: dict[str, Any]) -> None:
         with self._reporting(start) as report:
             job, call = self._bind(start["payload"])
-            report["result"] = _encode_result(job, await call())
-        del self._tasks[start["attempt"]]
+            report["result"] = job._encode_result(await call())
 
     @contextmanager
     def _reporting(self, start: dict[str, Any]) -> Iterator[dict[str, Any]]:
         """Makes an attempt the current one, and reports how the block ends."""
         attempt = start["attempt"]
-        CURRENT.set(Context(start, self._worker, lambda percent, text: self._send("progress", attempt, [percent, _shorten(text)])))
+        context = Context(start, self._worker, lambda percent, text: self._send("progress", attempt, [percent, _shorten(text)]))
+        CURRENT.set(context)
         report = {"outcome": "finished"}
         try:
             yield report
@@ -193,7 +201,28 @@ class Runner:
             report = _report_error(error)
         CURRENT.set(None)
         self._plain = None
-        self._send("ended", attempt, report)
+        task = self._tasks.pop(attempt, None)
+        if self._tasks:
+            is_stopped = task is not None and task.cancelling()
+            damage = "a stopped job may have left work behind" if is_stopped and self._leftovers.may_still_work(context) else ""
+        elif report["outcome"] == "failed" and self._leftovers.has_processes():
+            damage = "a failed job has left processes behind"
+        else:
+            damage = self._restore_process() or self._leftovers.find_leak(job_name(start.get("payload")))
+        self._send("ended", attempt, [report, damage, self._leftovers.has_threads()])
+
+    def _restore_process(self) -> str:
+        """Undoes the changes of the whole process that would fail the next job. Returns why that is impossible, or an empty text."""
+        sys.stdout, sys.stderr = self._streams
+        signal.alarm(0)
+        with suppress(OSError):
+            os.chdir(self._folder)
+        try:
+            for stream in self._streams:
+                stream.flush()
+        except Exception as error:
+            return f"its output is broken: {error}"
+        return ""
 
     def _bind(self, payload: Any) -> tuple[Job[..., Any, Any], Callable[[], Any]]:
         name = job_name(payload)
@@ -244,7 +273,8 @@ class Runner:
 
         signal.signal(STOP_SIGNAL, stop)
         # systemd signals every process, but the parent decides when jobs end. Unlike SIG_IGN, other programs do not inherit a handler.
-        signal.signal(signal.SIGTERM, lambda *_: None)
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, lambda *_: None)
         # A forked process must not lose a SIGTERM to that handler: `multiprocessing` would wait for it for ever.
         os.register_at_fork(
             before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]), after_in_parent=unblock, after_in_child=detach
@@ -261,23 +291,18 @@ def _raise_stopped() -> None:
     raise Stopped
 
 
-def _encode_result(job: Job[..., Any, Any], value: object) -> Any:
-    try:
-        return job._encode_result(value)
-    except ValueError as error:
-        # Another try would repeat the work, and fail in the same way.
-        raise GiveUp(str(error)) from None
-
-
 def _report_error(error: BaseException) -> dict[str, Any]:
     if isinstance(error, FailureWithResult) and error.__cause__:
         return {**_report_error(error.__cause__), "result": error.result}
+    error = unwrap_decision(error)
     if isinstance(error, Snooze):
         return {"outcome": "snoozed", "delay": error.delay, "reason": _shorten(error)}
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
-    traceback.print_exception(error.with_traceback(frames))
+    # The job may have replaced or broken the stream.
+    with suppress(Exception):
+        traceback.print_exception(error.with_traceback(frames))
     if isinstance(error, GiveUp):
         return {"outcome": "failed", "retry": False, "reason": _shorten(error)}
     return {"outcome": "failed", "reason": _shorten(traceback.format_exception_only(error)[0].strip())}
@@ -309,15 +334,8 @@ def _describe_app(app: App) -> dict[str, Any]:
     }
 
 
-def _log_to_output() -> None:
-    """Sends logs to standard error, unless the application already prints them."""
-    logging.basicConfig(level=logging.INFO)
-    if not any(getattr(handler, "stream", None) in (sys.stdout, sys.stderr) for handler in logging.root.handlers):
-        logging.root.addHandler(logging.StreamHandler())
-
-
 def _die_with_parent(lifeline: int) -> None:
-    """Lets the kernel kill this process group when the parent's end of a pipe closes. On Linux, that needs no interpreter lock."""
+    """Lets the kernel kill this process group when the supervisor's end of a pipe closes. On Linux, that needs no interpreter lock."""
     if hasattr(fcntl, "F_SETSIG"):
         fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
     else:

@@ -10,9 +10,9 @@ from typing import Any, Self
 from urllib.parse import quote, urlencode
 
 from .encoding import to_json
-from .errors import SchedError, from_problem
+from .errors import SchedError, Unreachable, from_problem
 from .tasks import Task
-from .transport import Transport
+from .transport import PAUSE_MAX, Transport
 
 #: Tasks and bytes in one request of many; well below the nodes' limits.
 BATCH_TASKS_MAX, BATCH_BYTES_MAX = 250, 1024 * 1024
@@ -48,7 +48,8 @@ class Client:
     """A connection to a cluster, which threads and forked processes may share.
 
     ``endpoints`` are addresses of nodes, as a list or separated by commas. Without them and without ``token``, it uses those of
-    ``schedcli``. A request is repeated at one node after the other for ``deadline`` seconds, and is carried out at most once.
+    ``schedcli``. A request is repeated at one node after the other for ``deadline`` seconds, and is carried out at most once. After
+    such a failure, requests fail at once until the cluster is back.
     """
 
     def __init__(
@@ -128,7 +129,7 @@ class Client:
         raise SchedError(f"task {task} has no failed run")
 
     def wait(self, subject: TaskRef, timeout: float | None = None) -> Record:
-        """Waits for the end of a run (``"42:3"``) or a task. Raises ``TimeoutError`` after ``timeout`` seconds.
+        """Waits for the end of a run (``"42:3"``) or a task, also through an outage. Raises ``TimeoutError`` after ``timeout`` seconds.
 
         Returns the run, the task's newest run, or the task itself if it has ended without one.
         """
@@ -136,7 +137,13 @@ class Client:
         path = f"/v1/runs/{subject}" if is_run else self._task_path(subject)
         until = math.inf if timeout is None else time.monotonic() + timeout
         while True:
-            found = Record(self.request("GET", path, wait=max(0, min(WAIT_MAX, until - time.monotonic()))))
+            try:
+                found = Record(self.request("GET", path, wait=max(0, min(WAIT_MAX, until - time.monotonic()))))
+            except Unreachable:
+                if time.monotonic() + PAUSE_MAX >= until:
+                    raise
+                time.sleep(PAUSE_MAX)
+                continue
             if found.state in ENDED_STATES:
                 if is_run or not found.runs_created:
                     return found

@@ -33,11 +33,7 @@ class Connection:
 
     _socket: ssl.SSLSocket
 
-    def __init__(self, address: str, token: AccessToken, timeout: float) -> None:
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        # The cluster's certificate is the root of trust, even if a company's authority has signed it.
-        tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        tls.load_verify_locations(cadata=_undated(_cluster_certificate(address, token.cluster, timeout)))
+    def __init__(self, address: str, token: AccessToken, tls: ssl.SSLContext, timeout: float) -> None:
         try:
             self._socket = _dial(address, tls, timeout)
         except ssl.SSLCertVerificationError as error:
@@ -71,9 +67,18 @@ class Connection:
     __del__ = close
 
 
+def fetch_trust(address: str, cluster: str, timeout: float) -> ssl.SSLContext:
+    """Returns a context that accepts only the nodes of a cluster. Raises what :class:`Connection` raises."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # The cluster's certificate is the root of trust, even if a company's authority has signed it.
+    tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    tls.load_verify_locations(cadata=_undated(_cluster_certificate(address, cluster, timeout)))
+    tls.set_alpn_protocols(["http/1.1"])
+    return tls
+
+
 def _dial(address: str, tls: ssl.SSLContext, timeout: float) -> ssl.SSLSocket:
     host, _, port = address.rpartition(":")
-    tls.set_alpn_protocols(["http/1.1"])
     with socket.create_connection((host.strip("[]"), int(port)), timeout) as plain:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return tls.wrap_socket(plain, server_hostname=CLUSTER_NAME)
@@ -106,6 +111,7 @@ def _get_trust(address: str, timeout: float) -> bytes:
     """Reads ``/trust``. The answer is public, and a forged one is noticed. TLS only tells a proxy that routes by name where to go."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    tls.set_alpn_protocols(["http/1.1"])
     with _dial(address, tls, timeout) as stream, http.client.HTTPResponse(stream) as response:
         # Only for the advice: the second connection verifies the name.
         if CLUSTER_NAME.encode() not in (stream.getpeercert(binary_form=True) or b""):

@@ -5,7 +5,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
-from .encoding import Duration, format_duration, to_seconds
+from .encoding import Duration, format_delay, format_duration, to_seconds
 
 #: Longest snooze, in seconds. The policy `snooze_max` is far lower by default.
 SNOOZE_MAX = 366 * 86400
@@ -21,11 +21,21 @@ class Snooze(Exception):
     def __init__(self, delay: Duration, reason: str = "") -> None:
         super().__init__(reason)
         # Checked here: a node would refuse the worker's whole request, with the results of other jobs.
-        self.delay = format_duration(min(to_seconds(delay), SNOOZE_MAX))
+        self.delay = format_duration(min(to_seconds(format_delay(delay)), SNOOZE_MAX))
 
 
-class Stopped(BaseException):
-    """Raised inside a plain function that must end. An ``async`` function gets ``asyncio.CancelledError`` instead."""
+class Stopped(KeyboardInterrupt):
+    """Raised inside a plain function that must end. An ``async`` function gets ``asyncio.CancelledError`` instead.
+
+    Libraries clean up after its base class: psycopg 3 cancels its query in the server.
+    """
+
+
+def unwrap_decision(error: BaseException) -> BaseException:
+    """Returns the first :class:`Snooze` or :class:`GiveUp` of a group that has nothing else, as from a ``TaskGroup``; or else the error."""
+    while isinstance(error, BaseExceptionGroup) and error.split((Snooze, GiveUp))[1] is None:
+        error = (error.subgroup(GiveUp) or error).exceptions[0]
+    return error
 
 
 class FailureWithResult(Exception):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import django
 from django.conf import settings
+from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, reset_queries
 from django.tasks import DEFAULT_TASK_QUEUE_NAME, TaskContext, TaskResult, TaskResultStatus, base, signals, task_backends
@@ -28,16 +29,16 @@ from django.utils.module_loading import autodiscover_modules
 
 from .app import App
 from .client import Client
-from .context import FailureWithResult, GiveUp, Snooze, Stopped, current
-from .encoding import RESULT_BYTES_MAX, Duration, check_json, to_json
+from .context import FailureWithResult, GiveUp, Snooze, Stopped, current, unwrap_decision
+from .encoding import RESULT_BYTES_MAX, Duration, check_json, require_stored, to_json, unstored_result
 from .errors import JobCancelled, JobFailed, NotFound
 from .job import Job, JobOptions, offload
 
 if TYPE_CHECKING:
     DjangoTask = base.Task[Any, Any]
-    Result = TaskResult[Any, Any]
+    DjangoResult = TaskResult[Any, Any]
 else:
-    DjangoTask = base.Task
+    DjangoTask, DjangoResult = base.Task, TaskResult
 
 #: The end of a traceback that is kept, so that several fit into a result.
 TRACEBACK_BYTES_MAX = 3000
@@ -61,6 +62,7 @@ class Task(DjangoTask):
     retry_delay: Duration | None = None
     time_limit: Duration | None = None
     progress_timeout: Duration | None = None
+    lease: Duration | None = None
     rate: str | None = None
     concurrency: int | None = None
     cron: str | None = None
@@ -69,8 +71,18 @@ class Task(DjangoTask):
     policy: Mapping[str, Any] | None = None
 
 
+class Result(DjangoResult):
+    """Django's result. Its ``return_value`` can raise :class:`ResultNotStored`."""
+
+    __slots__ = ()
+
+    @property
+    def return_value(self) -> Any:
+        return require_stored(super().return_value)
+
+
 class Backend(BaseTaskBackend):
-    """``OPTIONS`` has ``APP``, the application's name, and optionally ``ENDPOINTS``, ``TOKEN`` and ``NAMESPACE``."""
+    """``OPTIONS`` has ``APP``, the application's name, and optionally ``ENDPOINTS``, ``TOKEN``, ``NAMESPACE`` and ``DEADLINE``."""
 
     task_class = Task
     supports_defer = supports_priority = supports_async_task = supports_get_result = True
@@ -78,8 +90,10 @@ class Backend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         options = {key.lower(): tuple(value) if isinstance(value, list) else value for key, value in self.options.items()}
-        if "app" not in options or not options.keys() <= {"app", "endpoints", "token", "namespace"}:
-            raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN and NAMESPACE")
+        if "app" not in options or not options.keys() <= {"app", "endpoints", "token", "namespace", "deadline"}:
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]['OPTIONS']: expected APP, and optionally ENDPOINTS, TOKEN, NAMESPACE and DEADLINE"
+            )
         self.app = _TaskApp(self, str(options.pop("app")), _shared_client(**options) if options else None)
 
     def validate_task(self, task: DjangoTask) -> None:
@@ -137,7 +151,7 @@ class Backend(BaseTaskBackend):
         return result
 
     def _build_result(self, task: DjangoTask, id: str, call: Mapping[str, Any]) -> Result:
-        return TaskResult(
+        return Result(
             task=replace(task, backend=self.alias, run_after=_parse_time(call.get("run_after")), **call.get("using", {})),
             id=id,
             status=TaskResultStatus.READY,
@@ -160,18 +174,20 @@ class Backend(BaseTaskBackend):
         _restore(result, context.last_result)
         result.worker_ids.extend([""] * (context.attempt_number - 1) + [context.worker])
         signals.task_started.send_robust(type(self), task_result=result)
-        has_returned = False
         try:
             value = task.call(*([TaskContext(task_result=result)] if task.takes_context else []), *result.args, **result.kwargs)
-            has_returned = True
-            state = _save(result, normalize_json(value))
-        except (Snooze, Stopped):
-            raise
         except BaseException as error:
+            decision = unwrap_decision(error)
+            if isinstance(decision, (Snooze, Stopped)):
+                raise
             result.errors.append(_to_task_error(type(error), traceback.format_exc()))
-            if has_returned or isinstance(error, GiveUp) or context.try_number >= getattr(task, "tries", 1):
+            if isinstance(decision, GiveUp) or context.try_number >= getattr(task, "tries", 1):
                 self._finish(result, TaskResultStatus.FAILED, None)
-            raise FailureWithResult(_save(result, None)) from (GiveUp(f"result: {error}") if has_returned else error)
+            raise FailureWithResult(_save(result, None)) from error
+        try:
+            state = _save(result, normalize_json(value))
+        except Exception as error:
+            state = _save(result, unstored_result(error))
         self._finish(result, TaskResultStatus.SUCCESSFUL, state["value"])
         return state
 
@@ -220,6 +236,8 @@ def app(alias: str = "default") -> App:
     """Sets Django up, imports the module ``tasks`` of each installed application, and returns the jobs of a backend."""
     django.setup()
     autodiscover_modules("tasks")
+    # Django keeps caches in the context, and each job gets a copy of this one. Otherwise each job would connect again.
+    caches.all()
     backend = task_backends[alias]
     if not isinstance(backend, Backend):
         raise ImproperlyConfigured(f"TASKS[{alias!r}]['BACKEND']: expected sched_client.django.Backend")

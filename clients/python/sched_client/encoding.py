@@ -4,6 +4,7 @@ import inspect
 import json
 import math
 import re
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from datetime import datetime, timedelta
@@ -14,7 +15,7 @@ from typing import Any, get_type_hints
 import pydantic_core
 from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
-from .errors import WrongArguments
+from .errors import ResultNotStored, WrongArguments
 
 #: A text such as ``"90s"``, a ``timedelta``, or seconds.
 Duration = str | timedelta | float
@@ -23,6 +24,8 @@ Duration = str | timedelta | float
 DEPTH_MAX = 64
 #: The nodes' limit for a result.
 RESULT_BYTES_MAX = 16 * 1024
+#: The only key of a result that stands for one that could not be stored. Its value is the reason.
+UNSTORED = "$unstored"
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 #: By default, Pydantic takes bytes for UTF-8, and turns NaN into null.
 _CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants")
@@ -34,6 +37,12 @@ def format_duration(value: Duration) -> str:
     if not isinstance(value, (timedelta, int, float)):
         raise TypeError(f'{value!r} is not a duration; expected a text such as "90s", a timedelta, or seconds')
     return f"{round(1000 * (value.total_seconds() if isinstance(value, timedelta) else value))}ms"
+
+
+def format_delay(value: Duration) -> str:
+    """A negative delay, as from ``due - now``, means now."""
+    text = format_duration(value)
+    return "0ms" if text.startswith("-") and not isinstance(value, str) else text
 
 
 def to_seconds(value: Duration) -> float:
@@ -73,6 +82,20 @@ def check_json(value: object, depth: int = 0) -> None:
         raise ValueError("has an integer beyond 64 bits; use Decimal or str")
     elif isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"{value} is not a JSON number")
+
+
+def unstored_result(error: Exception) -> dict[str, str]:
+    """Warns, and returns the stand-in for a result. The job's work is done, so a failure would only make someone repeat it."""
+    reason = str(error)[:1000].encode(errors="backslashreplace").decode()
+    print(f"sched: the job has finished, but its result is not stored: {reason}", file=sys.stderr)
+    return {UNSTORED: reason}
+
+
+def require_stored(result: Any) -> Any:
+    """Returns a result, unless it is such a stand-in."""
+    if isinstance(result, dict) and result.keys() == {UNSTORED}:
+        raise ResultNotStored(f"the job has finished, but its result is not stored: {result[UNSTORED]}")
+    return result
 
 
 class Codec:

@@ -20,6 +20,10 @@ class JobCancelled(JobFailed):
     """The job was cancelled."""
 
 
+class ResultNotStored(SchedError):
+    """The job has finished, but its result was too large, was no JSON, or did not fit its type hint."""
+
+
 class Unreachable(SchedError):
     """No node has answered in time."""
 

@@ -17,8 +17,18 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Protocol, Se
 from uuid import UUID
 
 from .client import Accepted, Record
-from .encoding import RESULT_BYTES_MAX, Duration, Signature, format_duration, to_json, to_seconds
-from .errors import JobCancelled, JobFailed, NotFound, WrongState
+from .encoding import (
+    RESULT_BYTES_MAX,
+    Duration,
+    Signature,
+    format_delay,
+    format_duration,
+    require_stored,
+    to_json,
+    to_seconds,
+    unstored_result,
+)
+from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
 
 if TYPE_CHECKING:
     from .app import App
@@ -43,6 +53,7 @@ class JobOptions(TypedDict, total=False):
     retry_delay: Duration
     time_limit: Duration
     progress_timeout: Duration
+    lease: Duration
     rate: str
     concurrency: int
     priority: int
@@ -92,7 +103,7 @@ class Job(Generic[P, R, D]):
         if ("cron" in options and "every" in options) or self._schedule.keys() == {"tz"}:
             raise ValueError(f"{self.name}: expected either cron, with an optional tz, or every")
         self._action = {"queue": self.queue, **_pick(options, durations=["progress_timeout"])}
-        self._policy = _pick(options, "tries", "rate", "priority", durations=["retry_delay", "time_limit"])
+        self._policy = _pick(options, "tries", "rate", "priority", durations=["retry_delay", "time_limit", "lease"])
         if "rate" in options or "concurrency" in options:
             self._policy["group"] = f"{app.name}.{self.name}" + (f":{options['concurrency']}" if "concurrency" in options else "")
         self._policy.update(options.get("policy", {}))
@@ -135,7 +146,7 @@ class Job(Generic[P, R, D]):
             **_pick(options, "request_id"),
         }
         if (delay := options.get("delay")) is not None:
-            document["schedule"] = {"in": format_duration(delay)}
+            document["schedule"] = {"in": format_delay(delay)}
         if (at := options.get("at")) is not None:
             document.update(schedule={"at": at}, late_ok=True)
         if "key" in options:
@@ -166,9 +177,12 @@ class Job(Generic[P, R, D]):
         return self._signature().bind({} if arguments is None else arguments)
 
     def _encode_result(self, value: object) -> Any:
-        result = self._signature().result.encode("result", value)
-        if result is not None and (size := len(to_json(result))) > RESULT_BYTES_MAX:
-            raise ValueError(f"result: has {size} bytes, at most {RESULT_BYTES_MAX // 1024} KiB; return the address of large data")
+        try:
+            result = self._signature().result.encode("result", value)
+            if result is not None and (size := len(to_json(result))) > RESULT_BYTES_MAX:
+                raise ValueError(f"result: has {size} bytes, at most {RESULT_BYTES_MAX // 1024} KiB; return the address of large data")
+        except Exception as error:
+            return unstored_result(error)
         return result
 
 
@@ -200,11 +214,11 @@ class Handle(Generic[R]):
     _needs_check: bool = field(default=False, compare=False, repr=False)
 
     def result(self, timeout: Duration | None = None) -> R:
-        """Waits for the job's end. Raises :class:`JobFailed`, or ``TimeoutError`` after ``timeout``; 0 only looks."""
+        """Waits for the end. Raises :class:`JobFailed`, :class:`ResultNotStored`, or ``TimeoutError`` after ``timeout``; 0 only looks."""
         self._check_job()
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
         if run.state == "FINISHED":
-            return cast(R, self.job._signature().result.decode("result", run.get("result")))
+            return cast(R, self.job._signature().result.decode("result", require_stored(run.get("result"))))
         if run.state == "TERMINATED":
             raise JobCancelled(f"{self.job.name} (task {self.id}) was cancelled")
         error = JobFailed(f"{self.job.name} (task {self.id}) failed: {run.get('reason') or f'see `schedcli explain {self.id}`'}")
@@ -220,6 +234,9 @@ class Handle(Generic[R]):
         while True:
             try:
                 return await offload(lambda: self.result(0))
+            except Unreachable:
+                if clock() >= until:
+                    raise
             except TimeoutError:
                 if clock() >= until:
                     raise TimeoutError(f"{self.job.name} (task {self.id}) has not ended within {timeout} s") from None

@@ -1,4 +1,8 @@
-"""A worker's child processes, and the attempts in them. No code of the application runs in this process."""
+"""A worker's child processes, and the attempts in them. No code of the application runs in this process.
+
+A stop interrupts a job at an arbitrary point, and can leave threads, processes and half-used connections. So its process is replaced, and
+its end is reported only when the supervisor of that process has exited.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from . import supervisor
 from .child import OUTPUT_BYTES_MAX, STOP_SIGNAL, MessageReader, encode_message, job_name
 from .errors import SchedError
+from .supervisor import DEADLINE, now
 
 log = logging.getLogger("sched_client.worker")
 
@@ -28,12 +34,12 @@ KILL_DELAY = 3.0
 CONTACT_AGE_MAX = 4.0
 #: Remembered runs that shared a process when it crashed; as many as a worker has slots at most.
 SUSPECTS_MAX = 1000
-#: Leases also run out while this machine is suspended.
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-
-def now() -> float:
-    return time.clock_gettime(_CLOCK)
+#: A job in a shared process that takes longer to stop may be the victim of a blocked event loop.
+PROMPT_STOP_MAX = 0.5
+#: A process that takes longer to replace has no slots until it is ready, so that other workers get the jobs.
+VACANCY_MAX = 5.0
+#: First and longest pause after a process could not import the application.
+IMPORT_PAUSE_MIN, IMPORT_PAUSE_MAX = 0.5, 15.0
 
 
 @dataclass(eq=False, slots=True)
@@ -50,7 +56,10 @@ class Attempt:
     output_size: int = 0
     verdict: dict[str, Any] | None = None
     """Its report, once it was asked to stop."""
-    kill_at: float = math.inf
+    stopped_at: float = math.inf
+    has_neighbours: bool = False
+    """Other jobs have run in its process at the same time."""
+    has_returned: bool = False
     report: dict[str, Any] | None = None
     """Set when it has ended."""
 
@@ -63,14 +72,22 @@ class Attempt:
 
 
 class Child(asyncio.BufferedProtocol):
-    """A process, which leads a group with all that its jobs start, and the channel to it."""
+    """A process that runs jobs: the channel to it, and the pipe to its supervisor."""
 
     channel: asyncio.Transport
 
-    def __init__(self, process: subprocess.Popen[bytes], on_message: Callable[[Child, str, str, Any], None]) -> None:
-        self.process = process
+    def __init__(self, deadlines: int, place: int, on_message: Callable[[Child, str, str, Any], None]) -> None:
+        self.pid = 0
+        """Set when it has imported the application."""
+        self.place = place
+        """Its number in the pool, which its replacement inherits."""
+        self.has_threads = False
+        """Threads of earlier jobs still work."""
         self.attempts: dict[str, Attempt] = {}
         self.is_ready = self.is_shared = self.is_killed = False
+        self.exit_code: int | None = None
+        self.exit_by = self._deadline = math.inf
+        self._deadlines = deadlines
         self.closed = asyncio.Event()
         self._on_message = on_message
         self._reader = MessageReader()
@@ -89,9 +106,23 @@ class Child(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
 
-    def kill_group(self) -> None:
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+    def update_deadline(self, contact_at: float) -> None:
+        """Tells the supervisor when to kill the process, unless it hears of a later time before."""
+        limits = (min(one.stopped_at + KILL_DELAY, contact_at + one.limit("kill_after")) for one in self.attempts.values())
+        if (deadline := min([self.exit_by, *limits])) != self._deadline:
+            with suppress(OSError):
+                os.write(self._deadlines, DEADLINE.pack(deadline))
+                self._deadline = deadline
+
+    def retire(self) -> None:
+        """Gives the process no further job, and asks it to exit if none runs."""
+        self.is_ready = False
+        if not self.pid:
+            self.exit_by = 0
+        elif all(attempt.has_returned for attempt in self.attempts.values()):
+            self.exit_by = min(self.exit_by, now() + KILL_DELAY)
+            with suppress(OSError):
+                self.channel.write_eof()
 
 
 class Pool:
@@ -114,7 +145,14 @@ class Pool:
         self._waiting = deque[Attempt]()
         self._running = 0
         self._suspects = deque[str](maxlen=SUSPECTS_MAX)
+        self._vacant_since: dict[int, float] = {}
         self._is_closing = False
+
+    @property
+    def slots(self) -> int:
+        """The slots, without the share of the processes that cannot import the application."""
+        missing = sum(now() - since > VACANCY_MAX for since in self._vacant_since.values())
+        return math.ceil(self._slots * (self._processes - missing) / self._processes)
 
     @property
     def is_idle(self) -> bool:
@@ -133,14 +171,22 @@ class Pool:
             may_share = attempt.start["is_async"] and self._slots > self._processes and attempt.start["run"] not in self._suspects
             usable = (one for one in self._children if one.is_ready and (not one.attempts or (may_share and one.is_shared)))
             child = min(usable, key=lambda one: len(one.attempts), default=None)
-            if child is None:
+            if child is None or self._has_earlier_attempt(attempt):
                 return
+            if child.attempts:
+                attempt.has_neighbours = next(iter(child.attempts.values())).has_neighbours = True
             child.attempts[attempt.id] = self._waiting.popleft()
             child.is_shared = may_share
             attempt.child = child
             attempt.started_at = attempt.progressed_at = now()
             self._running += 1
+            if "kill_after_ms" in attempt.start:
+                child.update_deadline(self.contact_at)
             child.channel.write(encode_message("start", attempt.id, attempt.start))
+
+    def _has_earlier_attempt(self, attempt: Attempt) -> bool:
+        running = (other.start["run"] for child in self._children for other in child.attempts.values())
+        return attempt.start["attempt_number"] > 1 and attempt.start["run"] in running
 
     def stop(self, attempt: Attempt, reason: str, outcome: str = "stopped") -> None:
         """Asks a running attempt to end, or refuses a waiting one."""
@@ -151,81 +197,98 @@ class Pool:
             self._end(attempt, {"outcome": "refused", "reason": reason})
             return
         attempt.verdict = {"outcome": outcome, "reason": reason}
-        attempt.kill_at = now() + KILL_DELAY
+        attempt.stopped_at = now()
         # Its process may have to be killed, so it gets no further jobs.
         attempt.child.is_shared = False
         attempt.child.channel.write(encode_message("stop", attempt.id, None))
 
     def refuse_beyond(self, prefetch: int) -> None:
         """Gives back the newest waiting attempts, so that they do not wait behind slow jobs."""
-        for attempt in list(self._waiting)[self._slots - self._running + prefetch :]:
+        for attempt in list(self._waiting)[max(0, self.slots - self._running) + prefetch :]:
             self.stop(attempt, "it was prefetched, and the worker is busy")
 
     def enforce_limits(self) -> None:
         instant = now()
         silence = instant - self.contact_at
+        if not self.slots:
+            self.refuse_beyond(0)
         for attempt in self.held.values():
             if silence >= attempt.limit("stop_after"):
                 self.stop(attempt, "the worker has lost contact with the cluster")
         for child in self._children:
-            if child.process.poll() is not None:
-                # A process that it has started may still hold the channel open.
-                child.kill_group()
             for attempt in child.attempts.values():
-                if instant - attempt.started_at >= (limit := attempt.limit("time_limit")):
-                    self.stop(attempt, f"exceeded its time limit of {limit:g} s", "failed")
-                if instant - attempt.progressed_at >= (limit := attempt.limit("progress_timeout")):
-                    self.stop(attempt, f"no progress for {limit:g} s", "failed")
-                if instant >= attempt.kill_at or silence >= attempt.limit("kill_after"):
-                    child.is_ready, child.is_killed = False, True
-                    child.kill_group()
-                elif attempt.verdict and not attempt.start["is_async"]:
-                    child.process.send_signal(STOP_SIGNAL)
+                self._check_attempt(child, attempt, instant)
+            child.update_deadline(self.contact_at)
+
+    def _check_attempt(self, child: Child, attempt: Attempt, instant: float) -> None:
+        if instant - attempt.started_at >= (limit := attempt.limit("time_limit")):
+            self.stop(attempt, f"exceeded its time limit of {limit:g} s", "failed")
+        if instant - attempt.progressed_at >= (limit := attempt.limit("progress_timeout")):
+            self.stop(attempt, f"no progress for {limit:g} s", "failed")
+        if not attempt.verdict or attempt.has_returned:
+            return
+        if not attempt.start["is_async"]:
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(child.pid, STOP_SIGNAL)
+        elif attempt.has_neighbours and attempt.verdict["outcome"] == "failed" and instant > attempt.stopped_at + PROMPT_STOP_MAX:
+            attempt.verdict = {"outcome": "stopped", "reason": f"{attempt.verdict['reason']}, but another job may have blocked it"}
+            self._suspects.append(attempt.start["run"])
 
     def close(self) -> None:
         """Asks the processes to exit."""
         self._is_closing = True
         for child in self._children:
-            if child.is_ready:
-                child.channel.write_eof()
-            else:
-                child.kill_group()
+            child.retire()
 
-    async def keep_child(self) -> None:
-        """Runs a process, and replaces it when it dies. Raises if one cannot import the application."""
+    async def keep_child(self, place: int) -> None:
+        """Runs a process, and replaces it when it ends. Raises if the application cannot be imported at the worker's start."""
+        pause = 0.0
         while not self._is_closing:
-            child = await self._run_child()
-            code = await asyncio.to_thread(child.process.wait)
+            self._vacant_since.setdefault(place, now())
+            child = await self._run_child(place)
+            code = child.exit_code or 0
             cause = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
-            if not (child.is_ready or child.is_killed or self._is_closing):
-                raise SchedError(f"cannot load {self._target}: its process {cause}")
             self._end_orphans(child, cause)
+            if child.pid or self._is_closing:
+                pause = 0
+                continue
+            if not self.app.done():
+                raise SchedError(f"cannot load {self._target}: its process {cause}")
+            pause = min(max(2 * pause, IMPORT_PAUSE_MIN), IMPORT_PAUSE_MAX)
+            log.error("cannot load %s: its process %s; trying again in %g s", self._target, cause, pause)
+            await asyncio.sleep(pause)
 
-    async def _run_child(self) -> Child:
-        """Starts a process, and returns when its channel has closed."""
-        (ours, theirs), (their_lifeline, lifeline) = socket.socketpair(), os.pipe()
-        passed = (theirs.detach(), their_lifeline)
-        process = subprocess.Popen([*self._command, *map(str, passed)], stdin=subprocess.DEVNULL, pass_fds=passed, start_new_session=True)
+    async def _run_child(self, place: int) -> Child:
+        """Starts a process, and returns when nothing of it runs any more."""
+        (ours, theirs), (their_deadlines, deadlines) = socket.socketpair(), os.pipe()
+        os.set_blocking(deadlines, False)
+        passed = (their_deadlines, theirs.detach())
+        command = [sys.executable, "-I", "-S", supervisor.__file__, *map(str, passed), *self._command]
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=passed, start_new_session=True)
         for descriptor in passed:
             os.close(descriptor)
-        child = Child(process, self._handle_message)
+        child = Child(deadlines, place, self._handle_message)
         self._children.append(child)
         try:
             await asyncio.get_running_loop().create_connection(lambda: child, sock=ours)
             await child.closed.wait()
         finally:
             self._children.remove(child)
-            child.kill_group()
-            os.close(lifeline)
+            os.close(deadlines)
+        code = await asyncio.to_thread(process.wait)
+        child.exit_code = code if child.exit_code is None else child.exit_code
         return child
 
     def _handle_message(self, child: Child, kind: str, id: str, value: Any) -> None:
         attempt = child.attempts.get(id)
         if kind == "ready":
-            child.is_ready = True
+            child.pid, child.is_ready = value[0], True
+            self._vacant_since.pop(child.place, None)
             if not self.app.done() and sum(one.is_ready for one in self._children) == self._processes:
-                self.app.set_result(value)
+                self.app.set_result(value[1])
             self.start_waiting()
+        elif kind in ("exited", "killed"):
+            child.is_ready, child.is_killed, child.exit_code = False, kind == "killed", value
         elif attempt and kind == "output":
             attempt.output += value[0].encode()
             attempt.output_size += value[1]
@@ -234,19 +297,35 @@ class Pool:
             attempt.progress = {"progress": value[0], "message": value[1]}
             attempt.progressed_at = now()
         elif attempt and kind == "ended":
-            # A job that finishes while it is stopped need not run again.
-            if attempt.verdict and (attempt.verdict["outcome"], value["outcome"]) != ("stopped", "finished"):
-                value = attempt.verdict
-            self._end(attempt, value)
-            self.start_waiting()
+            self._handle_return(child, attempt, *value)
+
+    def _handle_return(self, child: Child, attempt: Attempt, report: dict[str, Any], damage: str, has_threads: bool) -> None:
+        """Handles the end of a job's function. ``damage`` says why its process should be replaced."""
+        attempt.has_returned, child.has_threads = True, has_threads
+        # A job that finishes while it is stopped need not run again.
+        if attempt.verdict and (attempt.verdict["outcome"], report["outcome"]) != ("stopped", "finished"):
+            report = attempt.verdict
+        if damage:
+            log.warning("replacing a process after %s: %s", job_name(attempt.start.get("payload")), damage)
+        is_alone = len(child.attempts) == 1
+        if (attempt.verdict and (damage or is_alone)) or (damage and is_alone and report["outcome"] == "failed"):
+            # Reported when the process has ended.
+            attempt.verdict, child.is_ready = report, False
+        else:
+            self._end(attempt, report)
+            if attempt.verdict:
+                child.is_shared = not any(other.verdict for other in child.attempts.values())
+        if damage or not child.is_ready:
+            child.retire()
+        self.start_waiting()
 
     def _end_orphans(self, child: Child, cause: str) -> None:
         """Reports the attempts of a dead process. If several could be the cause, none loses a try, and each runs alone next time."""
         orphans = list(child.attempts.values())
         if child.is_killed:
-            report = {"outcome": "stopped", "reason": "its process was killed, because another job in it did not stop"}
-        elif len(orphans) > 1:
-            report = {"outcome": "stopped", "reason": f"its process, which also ran other jobs, {cause}"}
+            report = {"outcome": "stopped", "reason": "its process was killed: a lease was about to end, or another job did not stop"}
+        elif len(orphans) > 1 or (child.has_threads and all(one.start["run"] not in self._suspects for one in orphans)):
+            report = {"outcome": "crashed", "reason": f"its process, which also ran other jobs or their threads, {cause}"}
             self._suspects.extend(attempt.start["run"] for attempt in orphans)
         else:
             report = {"outcome": "failed", "reason": f"its process {cause}"}

@@ -1,18 +1,25 @@
 """Requests to a cluster: kept connections, the choice of a node, and repeats with one idempotency key.
 
-It takes no locks and keeps no threads, so threads, greenlets and forked processes can share it.
+Two things keep an outage from spreading. Repeats have a budget, so the load on the cluster does not grow with the waiting callers.
+And a circuit breaker opens when a request has reached its deadline: further ones fail at once, while a thread looks for the cluster.
+
+It takes no locks, so threads, greenlets and forked processes can share it.
 """
 
 import http.client
 import json
+import math
 import os
 import random
+import ssl
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
-from .connection import Connection
+from .connection import Connection, fetch_trust
 from .credentials import Credentials
 from .errors import Overloaded, Refused, SchedError, Unauthenticated, Unreachable, Untrusted, from_problem
 
@@ -28,6 +35,30 @@ AVOID_SECONDS = 30.0
 IDLE_MAX = 32
 #: Half of the ten minutes that nodes accept, so that this machine's clock may be wrong in either direction.
 KEY_LIFETIME_MS = 5 * 60 * 1000
+#: The retry budget: its size, its refill in a second, and its refill by an answer. A token pays for one more round of all nodes.
+TOKENS_MAX, TOKENS_PER_SECOND, TOKENS_PER_ANSWER = 32.0, 4.0, 2.0
+#: The breaker closes by itself this long after a failed probe, because a host may freeze the thread that probes.
+BREAKER_SECONDS = 10.0
+#: A cheap request that needs a quorum.
+PROBE_PATH = "/v1/tasks?limit=1"
+#: Probes end when no request was made for this long.
+PROBING_SECONDS = 300.0
+
+
+class RetryBudget:
+    """A token bucket. Threads can race for a token, which costs a request too many."""
+
+    def __init__(self) -> None:
+        self._tokens, self._refilled_at = TOKENS_MAX, time.monotonic()
+
+    def record_answer(self) -> None:
+        self._tokens += TOKENS_PER_ANSWER
+
+    def try_withdraw(self) -> bool:
+        before, self._refilled_at = self._refilled_at, time.monotonic()
+        tokens = min(self._tokens + TOKENS_PER_SECOND * (self._refilled_at - before), TOKENS_MAX)
+        self._tokens = tokens - (tokens >= 1)
+        return tokens >= 1
 
 
 class Transport:
@@ -42,10 +73,14 @@ class Transport:
             raise ValueError(f"no endpoint is given; expected at least one, for example {ENDPOINT_DEFAULT}")
         self.preferred = self.addresses[0]
         self._avoid_until: dict[str, float] = {}
+        self._answered_at = dict.fromkeys(self.addresses, -math.inf)
+        self._budget = RetryBudget()
+        self._requested_at = self._broken_until = -math.inf
         self.drop_connections()
 
     def drop_connections(self) -> None:
         self._idle = {address: deque[Connection](maxlen=IDLE_MAX) for address in self.addresses}
+        self._trust: dict[tuple[str, str], ssl.SSLContext] = {}
         self._process = os.getpid()
 
     def request(
@@ -55,6 +90,33 @@ class Transport:
 
         ``wait`` is the time for which a node holds the answer back. ``check`` raises a refusal that is part of a successful answer.
         """
+        self._requested_at = time.monotonic()
+        if self._requested_at < self._broken_until and self._process == os.getpid():
+            raise Unreachable(f"not sent: the cluster at {', '.join(self.addresses)} has not answered since an earlier request failed")
+        try:
+            return self._repeat(method, path, body, deadline, wait, check)
+        except Unreachable:
+            if max(self._answered_at.values()) < time.monotonic() - deadline / 2:
+                self._open_breaker()
+            raise
+
+    def _open_breaker(self) -> None:
+        was_closed, self._broken_until = self._broken_until <= time.monotonic(), time.monotonic() + BREAKER_SECONDS
+        if was_closed:
+            # No thread can start while the interpreter exits.
+            with suppress(RuntimeError):
+                threading.Thread(target=self._probe, name="sched-probe", daemon=True).start()
+
+    def _probe(self) -> None:
+        """Asks one node after the other. Any good answer closes the breaker."""
+        while time.monotonic() < min(self._broken_until, self._requested_at + PROBING_SECONDS):
+            self._broken_until = time.monotonic() + BREAKER_SECONDS
+            time.sleep(PAUSE_MAX * random.uniform(0.5, 1))
+            with suppress(SchedError):
+                self.send(self.preferred, "GET", PROBE_PATH, b"", 2 * NODE_TIMEOUT)
+        self._broken_until = -math.inf
+
+    def _repeat(self, method: str, path: str, body: bytes, deadline: float, wait: float, check: Callable[[Any], None] | None) -> Any:
         key = "" if method == "GET" else f"once-{time.time_ns() // 1_000_000 + KEY_LIFETIME_MS}-{os.urandom(16).hex()}"
         allowance = wait + len(body) / BYTES_PER_SECOND
         until = time.monotonic() + deadline + allowance
@@ -70,6 +132,7 @@ class Transport:
                     answer = self.send(address, method, path, body, min(left, timeout), key)
                     if check:
                         check(answer)
+                    self._budget.record_answer()
                     return answer
                 except Refused as error:
                     if not error.is_temporary:
@@ -87,22 +150,28 @@ class Transport:
                         timeout += NODE_TIMEOUT
             if not is_unknown and all(isinstance(error, Untrusted) for error in failures.values()):
                 raise failures[address]
-            time.sleep(max(0, min(pause * random.uniform(1, 1.5), until - time.monotonic())))
-            pause = min(2 * pause, PAUSE_MAX)
+            while (left := until - time.monotonic()) > 0:
+                time.sleep(min(pause * random.uniform(1, 1.5), left))
+                pause = min(2 * pause, PAUSE_MAX)
+                if self._budget.try_withdraw():
+                    break
 
     def send(self, address: str, method: str, path: str, body: bytes, timeout: float, key: str = "") -> Any:
         """Asks one node once. Returns the answer's JSON, or else its text."""
-        connection = None
+        connection, sent_at = None, time.monotonic()
         try:
-            connection = self._take_connection(address, min(timeout, NODE_TIMEOUT))
+            connection = self._take_connection(address, min(timeout, 2 * NODE_TIMEOUT))
             response, content = connection.exchange(method, path, body, key, timeout)
         except (OSError, http.client.HTTPException, Untrusted) as error:
-            self._avoid_until[address] = time.monotonic() + AVOID_SECONDS
-            self._idle[address].clear()
-            self._prefer_next(address)
+            # If the node has answered others meanwhile, only this connection is bad. New ones would cost more than the request.
+            if self._answered_at[address] < sent_at:
+                self._avoid_until[address] = time.monotonic() + AVOID_SECONDS
+                self._idle[address].clear()
+                self.prefer_next(address)
             if connection:
                 connection.close()
             if isinstance(error, Untrusted):
+                self._trust.clear()
                 raise
             raise Unreachable(str(error), outcome_unknown=connection is not None) from error
         if response.status == 401:
@@ -111,9 +180,12 @@ class Transport:
             self._idle[address].append(connection)
         leader = response.getheader("Sched-Leader", "")
         if response.status >= 500:
-            self._prefer_next(address)
-        elif leader in self.addresses and time.monotonic() >= self._avoid_until.get(leader, 0):
-            self.preferred = leader
+            self.prefer_next(address)
+        else:
+            self._answered_at[address], self._broken_until = time.monotonic(), -math.inf
+            self._avoid_until.pop(address, None)
+            if response.status < 300 and leader in self.addresses and time.monotonic() >= self._avoid_until.get(leader, 0):
+                self.preferred = leader
         try:
             return _decode_answer(response, content)
         except Unauthenticated:
@@ -131,9 +203,12 @@ class Transport:
                 break
             if not connection.is_closed():
                 return connection
-        return Connection(address, self._credentials.token(), timeout)
+        token = self._credentials.token()
+        if not (tls := self._trust.get((address, token.cluster))):
+            tls = self._trust[address, token.cluster] = fetch_trust(address, token.cluster, timeout)
+        return Connection(address, token, tls, timeout)
 
-    def _prefer_next(self, failed: str) -> None:
+    def prefer_next(self, failed: str) -> None:
         if self.preferred == failed:
             self.preferred = self.addresses[(self.addresses.index(failed) + 1) % len(self.addresses)]
 

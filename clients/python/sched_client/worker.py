@@ -20,13 +20,16 @@ from pydantic_core import to_json
 
 from .client import Client
 from .errors import Denied, Invalid, Refused, SchedError, Untrusted
-from .pool import CONTACT_AGE_MAX, KILL_DELAY, Pool, log, now
-from .transport import PAUSE_MAX, PAUSE_MIN
+from .pool import CONTACT_AGE_MAX, KILL_DELAY, Pool, log
+from .supervisor import now
+from .transport import PAUSE_MIN
 
 #: Interval between checks of the attempts' limits, in seconds.
 TICK = 0.1
 #: Time for an answer. A node holds a request for 2 s, or 1 s if the worker has attempts. Their lease leaves time for two more nodes.
 POLL_TIMEOUT_IDLE, POLL_TIMEOUT_BUSY = 3.5, 2.2
+#: Longest pause after all nodes have failed. It is a fifth of the time in which a new leader expects its workers.
+POLL_PAUSE_MAX = 2.0
 #: Time in which short jobs can end before the next request, so that it has their results and is not replaced at once.
 LINGER = 0.002
 #: The default prefetch is what the worker has done in this time, rounded down to a step. Each change costs a commit.
@@ -75,11 +78,12 @@ class Worker:
         self._has_failed = False
 
     async def run(self) -> int:
-        """Works until SIGTERM, SIGINT or a lasting error, and returns the exit code."""
-        for number in (signal.SIGTERM, signal.SIGINT):
+        """Works until a signal or a lasting error, and returns the exit code."""
+        is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+        for number in (signal.SIGTERM, signal.SIGINT, *([] if is_under_nohup else [signal.SIGHUP])):
             asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
         async with asyncio.TaskGroup() as group:
-            children = [group.create_task(self._drain_on_error(self._pool.keep_child())) for _ in range(self._settings.processes)]
+            children = [group.create_task(self._drain_on_error(self._pool.keep_child(n))) for n in range(self._settings.processes)]
             helpers = [group.create_task(self._tick()), group.create_task(self._drain_on_error(self._apply_periodic_jobs()))]
             if self._settings.prefetch is None:
                 helpers.append(group.create_task(self._adapt_prefetch()))
@@ -116,33 +120,41 @@ class Worker:
 
     async def _poll_until_left(self) -> None:
         transport, failures = self._client._transport, 0
-        strangers: set[str] = set()
+        strangers, refusers = set[str](), set[str]()
         while now() < self._stop_at + KILL_DELAY + DELIVERY_TIMEOUT:
             address = transport.preferred
             is_leaving = self._is_draining and not self._pool.held
             try:
-                await self._poll(address, is_leaving, is_urgent=failures > 0 or not self._connected.is_set())
+                await self._poll(address, is_leaving, failures)
                 if is_leaving:
                     return
                 failures = 0
+                refusers.clear()
             except SchedError as error:
                 failures += 1
                 if isinstance(error, Untrusted) and not self._connected.is_set():
                     strangers.add(address)
-                if len(strangers) == len(transport.addresses) or _is_lasting(error):
+                if _is_lasting(error):
+                    # One node may be behind, and not know the token yet.
+                    refusers.add(address)
+                    transport.prefer_next(address)
+                is_refused = 2 * len(refusers) > len(transport.addresses)
+                if len(strangers) == len(transport.addresses) or is_refused:
                     raise
                 self._warn(address, error)
                 rounds, rest = divmod(failures, len(transport.addresses))
                 if is_leaving and rounds:
                     return
                 if not rest:
-                    await asyncio.sleep(min(rounds * PAUSE_MIN, PAUSE_MAX) * random.uniform(0.5, 1))
+                    await asyncio.sleep(min(rounds * PAUSE_MIN, POLL_PAUSE_MAX) * random.uniform(0.5, 1))
         log.warning("results that the cluster has not recorded: %d; their jobs may run again", len(self._pool.held))
 
-    async def _poll(self, address: str, is_leaving: bool, is_urgent: bool) -> None:
+    async def _poll(self, address: str, is_leaving: bool, failures: int) -> None:
         """Sends one request, and applies its answer unless there is news first."""
         request = self._build_request(is_leaving)
-        timeout = POLL_TIMEOUT_BUSY if self._pool.held else POLL_TIMEOUT_IDLE
+        is_urgent = failures > 0 or not self._connected.is_set()
+        # After three failures the cluster may only be slow, and a request that is given up adds to its load.
+        timeout = CONTACT_AGE_MAX if failures >= 3 else POLL_TIMEOUT_BUSY if self._pool.held else POLL_TIMEOUT_IDLE
         path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
         self._news, sent_at = asyncio.Future(), now()
         answer = _in_thread(partial(self._client._transport.send, address, "POST", path, to_json(request), timeout))
@@ -176,7 +188,8 @@ class Worker:
                 running[-1].update(attempt.output_fields())
                 space -= len(to_json(running[-1]))
         self._seq += 1
-        slots, prefetch = (0, 0) if self._is_draining else (self._settings.slots, self._prefetch)
+        slots = 0 if self._is_draining else self._pool.slots
+        prefetch = self._prefetch if slots else 0
         return dict(self._identity, seq=self._seq, slots=slots, prefetch=prefetch, running=running, ended=ended, leave=is_leaving)
 
     def _apply_answer(self, answer: dict[str, Any]) -> None:
@@ -241,7 +254,7 @@ class Worker:
 
     def _on_signal(self, number: int) -> None:
         # SIGTERM can come twice for one stop: from systemd, and passed on by a launcher.
-        if self._is_draining and number == signal.SIGTERM:
+        if self._is_draining and number != signal.SIGINT:
             log.info("already stopping; SIGINT stops the running jobs")
             return
         grace = 0 if self._is_draining else self._settings.grace

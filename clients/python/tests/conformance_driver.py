@@ -5,15 +5,24 @@ import json
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from sched_client import App, GiveUp, Handle, JobCancelled, JobFailed, Snooze, Stopped, WrongArguments, current
+import neighbours
+
+from sched_client import App, Client, GiveUp, Handle, SchedError, Snooze, Stopped, current
 
 SETTINGS = json.loads(os.environ["CONFORMANCE"])
 FOLDER = Path(SETTINGS["folder"])
-ERRORS = {WrongArguments: "arguments", JobFailed: "failed", JobCancelled: "cancelled", TimeoutError: "timeout"}
+ERRORS = {
+    "WrongArguments": "arguments",
+    "JobFailed": "failed",
+    "JobCancelled": "cancelled",
+    "TimeoutError": "timeout",
+    "ResultNotStored": "unstored",
+}
 
 app = App(SETTINGS["app"])
 handles: dict[int, Handle[Any]] = {}
@@ -82,9 +91,9 @@ def give_up() -> None:
 
 
 @app.job(tries=1)
-def snooze() -> list[int]:
+def snooze(delay: str | int = "300ms") -> list[int]:
     if current().attempt_number == 1:
-        raise Snooze("300ms")
+        raise Snooze(delay)
     return [current().attempt_number, current().try_number]
 
 
@@ -93,6 +102,21 @@ def unencodable() -> Any:
     return print
 
 
+@app.job()
+def span(tag: str) -> str:
+    record("enter", tag)
+    time.sleep(0.5)
+    record("leave", tag)
+    return tag
+
+
+@app.job()
+def misbehave(kind: str) -> Any:
+    record("start", str(os.getpid()))
+    return neighbours.misbehave(kind, str(FOLDER / "pids"))
+
+
+app.job()(neighbours.healthy)
 for name, schedule in SETTINGS.get("periodic", {}).items():
     app.job(name=name, **schedule)(lambda: None)
 
@@ -102,7 +126,24 @@ def remember(handle: Handle[Any]) -> int:
     return handle.id
 
 
+def call_repeatedly(client: Client, calls: int, is_patient: bool) -> int:
+    job, done = App(app.name, client).job()(mark.function), 0
+    while done < calls:
+        try:
+            job.enqueue("crowd")
+            done += 1
+        except SchedError:
+            if not is_patient:
+                break
+            time.sleep(1)
+    return done
+
+
 def answer(request: dict[str, Any]) -> Any:
+    if request["call"] == "crowd":
+        clients = [Client() if request["is_patient"] else app.client for _ in range(request["callers"])]
+        with ThreadPoolExecutor(len(clients)) as threads:
+            return sum(threads.map(lambda client: call_repeatedly(client, request["calls"], request["is_patient"]), clients))
     if request["call"] == "result":
         return handles[request["id"]].result(request["timeout"])
     if request["call"] == "cancel":
@@ -126,5 +167,5 @@ if __name__ == "__main__":
         try:
             reply = {"value": answer(json.loads(line))}
         except Exception as error:
-            reply = {"error": ERRORS.get(type(error), "other"), "message": str(error)}
+            reply = {"error": ERRORS.get(type(error).__name__, "other"), "message": str(error)}
         print(json.dumps(reply), flush=True)

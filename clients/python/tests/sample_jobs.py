@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import io
 import logging
 import multiprocessing
 import os
@@ -15,6 +16,9 @@ from typing import Any
 from sched_client import App, Snooze, current
 
 app = App("samples")
+logging.getLogger("shop").addHandler(logging.StreamHandler())
+logging.getLogger("shop").setLevel(logging.INFO)
+leaked: list[bytes] = []
 
 
 @app.job()
@@ -46,6 +50,7 @@ def chatter() -> None:
     thread = threading.Thread(target=logging.getLogger("shop").info, args=["logged"])
     thread.start()
     thread.join()
+    logging.getLogger("library").info("an address with its key")
     raise KeyError("missing")
 
 
@@ -111,3 +116,48 @@ def enqueue_later(number: int) -> int:
 def block_with_subprocess(file: Path) -> None:
     file.write_text(f"{os.getpid()} {subprocess.Popen(['sleep', '600']).pid}")
     misbehave("block")
+
+
+@app.job()
+def leak(megabytes: int) -> int:
+    leaked.append(b"x" * (megabytes << 20))
+    return os.getpid()
+
+
+@app.job()
+async def snooze_in_group() -> int:
+    async def snooze_once() -> None:
+        if current().attempt_number == 1:
+            raise Snooze(0)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(snooze_once())
+    return current().attempt_number
+
+
+@app.job(time_limit=1)
+async def leave_behind(what: str) -> None:
+    match what:
+        case "thread":
+            await asyncio.to_thread(time.sleep, 600)
+        case "task":
+            await asyncio.shield(asyncio.sleep(600))
+        case "process":
+            subprocess.Popen(["sleep", "600"])
+    await asyncio.sleep(600)
+
+
+@app.job()
+def spoil(how: str, file: Path) -> None:
+    def crash_in_next_job() -> None:
+        while not file.with_suffix(".started").exists():
+            time.sleep(0.02)
+        os._exit(3)
+
+    match how:
+        case "detach":
+            sys.stdout = io.TextIOWrapper(sys.stdout.detach())
+        case "thread":
+            threading.Thread(target=crash_in_next_job).start()
+        case "orphan":
+            subprocess.run(f"sleep 600 & echo $! >{file}; exit 1", shell=True, check=True)

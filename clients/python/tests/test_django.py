@@ -17,8 +17,9 @@ from django.tasks import TaskResult, default_task_backend, task
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
 from django.test import override_settings
 from django.utils.translation import gettext_lazy
+from drivers import is_alive
 
-from sched_client import Client, GiveUp, JobCancelled, JobFailed, testing
+from sched_client import Client, GiveUp, JobCancelled, JobFailed, errors, testing
 from sched_client.django import Backend
 
 SETTINGS = "DJANGO_SETTINGS_MODULE", "django_site.settings"
@@ -96,8 +97,6 @@ def test_the_wait_for_a_retry_is_ready() -> None:
 @pytest.mark.parametrize(
     ("name", "argument", "error"),
     [
-        ("fail", "date", TypeError),
-        ("fail", "large", ValueError),
         ("fail", "give up", GiveUp),
         ("leave", 0, SystemExit),
         ("leave", 1, JobFailed),
@@ -108,6 +107,30 @@ def test_a_failure_has_a_class_and_a_traceback(name: str, argument: object, erro
     (found,) = result.errors
     assert (result.status, found.exception_class) == ("FAILED", error)
     assert ("exited with code 3" if error is JobFailed else "Traceback") in found.traceback
+
+
+@pytest.mark.parametrize("value", ["date", "large"])
+def test_a_return_value_that_cannot_be_stored_fails_only_its_reader(value: str) -> None:
+    result = ended(tasks.fail.enqueue(value))
+    assert (result.status, result.errors) == ("SUCCESSFUL", [])
+    with pytest.raises(errors.ResultNotStored):
+        _ = result.return_value
+
+
+def test_a_task_inherits_neither_language_nor_zone_but_shares_the_cache() -> None:
+    first, second = (ended(tasks.switch_locale.enqueue()).return_value for _ in range(2))
+    assert (first, second) == (["en-us", "Europe/Zurich", 1], ["en-us", "Europe/Zurich", 2])
+
+
+def test_an_async_task_has_ended_when_its_limit_is_reported(tmp_path: Path) -> None:
+    assert ended(tasks.overrun.enqueue(str(tmp_path / "pid"))).status == "FAILED"
+    assert not is_alive(int((tmp_path / "pid").read_text()))
+
+
+def test_the_deadline_is_an_option() -> None:
+    backend = Backend("default", {"OPTIONS": {"APP": "site", "ENDPOINTS": "127.0.0.1:1", "DEADLINE": 0.2}})
+    with pytest.raises(errors.Unreachable, match="within 0.2 s"):
+        backend.enqueue(tasks.echo, [], {})
 
 
 def test_higher_priorities_start_first_and_a_deferred_task_does_not_overtake(tmp_path: Path) -> None:

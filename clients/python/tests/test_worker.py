@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 import sample_jobs as jobs
 from clusters import SOON, eventually
+from drivers import is_alive
 
-from sched_client import Client, Handle, JobFailed, testing
+from sched_client import Client, Handle, JobFailed, errors, testing
 
 pytestmark = pytest.mark.usefixtures("client")
 WORKER = [sys.executable, "-m", "sched_client", "worker"]
@@ -51,7 +52,7 @@ class TestOneJobInEachProcess:
     def test_output_has_prints_logs_and_the_traceback(self) -> None:
         with pytest.raises(JobFailed, match="failed: KeyError: 'missing'") as raised:
             jobs.chatter.enqueue().result(SOON)
-        assert "éé\nprinted \\udc80\nbytes \ufffd\nINFO:shop:logged\nTraceback" in raised.value.__notes__[0]
+        assert "éé\nprinted \\udc80\nbytes \ufffd\nlogged\nTraceback" in raised.value.__notes__[0]
 
     @pytest.mark.parametrize(
         ("job", "how", "reason"),
@@ -60,10 +61,6 @@ class TestOneJobInEachProcess:
             ("plain_fault", "exit", "SystemExit: 3"),
             ("plain_fault", "snooze", "'soon' is not a duration"),
             ("plain_fault", "reason", "ValueError"),
-            ("plain_fault", "nested", "result: is nested"),
-            ("plain_fault", "nan", "result: nan"),
-            ("plain_fault", "surrogate", "result: "),
-            ("plain_fault", "large", "at most 16 KiB"),
             ("limited_fault", "block", "time limit of 0.3 s"),
             ("limited_fault", "flood", "time limit of 0.3 s"),
             ("async_fault", "exit", "SystemExit: 3"),
@@ -78,11 +75,36 @@ class TestOneJobInEachProcess:
             handle.result(SOON)
         assert client.wait(handle.id).attempts == 1
 
-    def test_a_stopped_job_cleans_up_and_its_process_stays(self) -> None:
+    @pytest.mark.parametrize(("how", "reason"), [("nested", "is nested"), ("nan", "nan"), ("surrogate", ""), ("large", "has 5000002")])
+    def test_a_reader_learns_why_a_result_is_not_stored(self, how: str, reason: str) -> None:
+        with pytest.raises(errors.ResultNotStored, match=f"result: {reason}"):
+            jobs.plain_fault.enqueue(how).result(SOON)
+
+    @pytest.mark.parametrize(("how", "attempts"), [("detach", 1), ("thread", 2)])
+    def test_what_a_finished_job_leaves_does_not_fail_the_next(self, client: Client, tmp_path: Path, how: str, attempts: int) -> None:
+        jobs.spoil.enqueue(how, tmp_path / "go").result(SOON)
+        handle = start_waiting(tmp_path / "go")
+        eventually("its last attempt", lambda: client.request("GET", f"/v1/runs/{handle.id}:1")["attempts"] == attempts)
+        (tmp_path / "go").touch()
+        assert handle.result(SOON) == attempts
+
+    def test_a_failed_job_leaves_no_process_for_its_next_try(self, tmp_path: Path) -> None:
+        with pytest.raises(JobFailed, match="exit status 1"):
+            jobs.spoil.enqueue("orphan", tmp_path / "pid").result(SOON)
+        assert not is_alive(int((tmp_path / "pid").read_text()))
+
+    def test_a_snooze_inside_a_task_group_snoozes(self) -> None:
+        assert jobs.snooze_in_group.enqueue().result(SOON) == 2
+
+    def test_a_process_is_replaced_for_a_leak_but_not_for_what_a_first_call_loads(self) -> None:
+        first, second, third, fourth = (jobs.leak.enqueue(megabytes).result(SOON) for megabytes in (140, 0, 300, 0))
+        assert first == second == third != fourth
+
+    def test_a_stopped_job_cleans_up_and_its_process_is_replaced(self) -> None:
         pid = jobs.plain_pid.enqueue().result(SOON)
         with pytest.raises(JobFailed, match="no progress for 0.3 s\ncleaned up"):
             jobs.stall.enqueue().result(SOON)
-        assert jobs.plain_pid.enqueue().result(SOON) == pid
+        assert jobs.plain_pid.enqueue().result(SOON) != pid
 
     @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
     def test_a_job_starts_processes_that_use_the_client(self, method: str) -> None:
@@ -109,6 +131,36 @@ class TestSharedProcess:
         assert innocent.result(SOON) == 2
         with pytest.raises(JobFailed, match=reason):
             guilty.result(SOON)
+
+    @pytest.mark.parametrize("what", ["nothing", "thread", "task", "process"])
+    def test_the_process_ends_with_a_stopped_job_only_if_that_has_left_work(self, tmp_path: Path, what: str) -> None:
+        pid, _ = jobs.loop_id.enqueue().result(SOON)
+        innocent = start_waiting(tmp_path / "go")
+        with pytest.raises(JobFailed, match="time limit"):
+            jobs.leave_behind.enqueue(what).result(SOON)
+        has_stayed = is_alive(pid)
+        (tmp_path / "go").touch()
+        assert (has_stayed, innocent.result(SOON)) == ((True, 1) if what == "nothing" else (False, 2))
+
+
+def test_a_replaced_process_that_cannot_import_is_tried_again(tmp_path: Path) -> None:
+    (tmp_path / "fragile.py").write_text("import os\nassert not os.path.exists('down')\nfrom sample_jobs import app")
+    command = [*WORKER, "fragile:app", "--processes=1"]
+    with open(log := tmp_path / "log", "w") as output, testing._running(command, cwd=tmp_path, stderr=output):
+        pid = jobs.plain_pid.enqueue().result(SOON)
+        (tmp_path / "down").touch()
+        os.kill(pid, signal.SIGKILL)
+        eventually("two failures", lambda: log.read_text().count("trying again") >= 2)
+        handle = jobs.plain_pid.enqueue()
+        (tmp_path / "down").unlink()
+        assert handle.result(SOON) != pid
+
+
+def test_the_default_is_a_process_for_each_allowed_processor() -> None:
+    code = (
+        "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))}); import sched_client.__main__ as m; print(m.parse_settings())"
+    )
+    assert b"processes=1," in subprocess.check_output([sys.executable, "-c", code, "worker", "jobs:app"])
 
 
 def test_sigterm_to_all_processes_lets_jobs_finish(tmp_path: Path) -> None:
@@ -169,14 +221,10 @@ def test_a_worker_without_a_cluster_warns_and_can_be_stopped(tmp_path: Path, mon
 
 
 def test_a_blocked_job_and_its_processes_die_with_the_worker(tmp_path: Path) -> None:
-    def is_dead(pid: str) -> bool:
-        stat = Path("/proc", pid, "stat")
-        return not stat.exists() or ") Z " in stat.read_text()
-
     # A node of its own: a killed worker can still get the jobs of other tests.
     with testing.node(), testing.worker("sample_jobs:app") as worker:
         jobs.block_with_subprocess.enqueue(tmp_path / "pids")
         pids = eventually("it starts", (tmp_path / "pids").read_text).split()
-        assert not any(map(is_dead, pids))
+        assert all(map(is_alive, pids))
         worker.kill()
-        eventually("they die", lambda: all(map(is_dead, pids)))
+        eventually("they die", lambda: not any(map(is_alive, pids)))

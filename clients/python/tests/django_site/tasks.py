@@ -1,9 +1,13 @@
+import asyncio
 import os
 import sys
 import time
 from datetime import date
+from pathlib import Path
 
+from django.core.cache import caches
 from django.tasks import signals, task
+from django.utils import timezone, translation
 
 from sched_client import GiveUp
 from sched_client.django import Backend
@@ -46,8 +50,24 @@ def leave(is_crash):
 
 @task(policy={"delivery": "at-most-once"})
 def kill_worker():
-    os.kill(os.getppid(), 9)
+    # The parent of its supervisor.
+    os.kill(int(Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1]), 9)
     time.sleep(600)
+
+
+@task
+def switch_locale():
+    before = translation.get_language(), timezone.get_current_timezone_name()
+    translation.activate("de")
+    timezone.activate("Asia/Tokyo")
+    caches["default"].uses = getattr(caches["default"], "uses", 0) + 1
+    return *before, caches["default"].uses
+
+
+@task(time_limit="1s")
+async def overrun(file):
+    Path(file).write_text(str(os.getpid()))
+    await asyncio.sleep(600)
 
 
 @task(cron="0 3 * * *")

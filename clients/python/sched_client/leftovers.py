@@ -1,0 +1,71 @@
+"""What jobs leave behind in their process, so that the worker can replace it before another job is harmed."""
+
+import asyncio
+import os
+import resource
+import sys
+from contextlib import suppress
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from .context import CURRENT, Context
+from .supervisor import find_children
+
+#: A process leaks when its memory has doubled, and has grown by this much.
+LEAK_BYTES_MIN = 128 * 1024 * 1024
+
+
+class Leftovers:
+    """Compares the process with its state after the import of the application."""
+
+    def __init__(self) -> None:
+        self._threads = set(sys._current_frames())
+        self._task_owners = WeakKeyDictionary[asyncio.Task[Any], Context | None]()
+        self._seen_jobs: set[str] = set()
+        self._files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        self._statm = os.open("/proc/self/statm", os.O_RDONLY) if sys.platform == "linux" else None
+        self._normal_bytes = self._last_bytes = self._resident_bytes()
+
+    def create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
+        """The task factory of the event loop. It notes which attempt a task belongs to."""
+        task = asyncio.Task[Any](coroutine, loop=loop, **options)
+        self._task_owners[task] = CURRENT.get()
+        return task
+
+    def may_still_work(self, attempt: Context) -> bool:
+        """Whether an ``async`` job has left a task, or may have left a thread or a process. Only tasks have a known owner."""
+        has_task = any(owner is attempt and not task.done() for task, owner in self._task_owners.items())
+        return has_task or self.has_threads() or self.has_processes()
+
+    def has_processes(self) -> bool:
+        """Whether this process has children, or its supervisor has adopted some."""
+        with suppress(ChildProcessError, AttributeError):
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            return True
+        return len(find_children(os.getppid())) > 1
+
+    def has_threads(self) -> bool:
+        """Whether threads that jobs have started are at work."""
+        # An idle thread of an executor waits in this function.
+        return any(thread not in self._threads and frame.f_code.co_name != "_worker" for thread, frame in sys._current_frames().items())
+
+    def find_leak(self, job: str) -> str:
+        """Describes a leak after a call of a job, or returns an empty text."""
+        try:
+            # A new descriptor gets the lowest free number.
+            os.close(files := os.dup(2))
+            before, self._last_bytes = self._last_bytes, self._resident_bytes()
+        except OSError as error:
+            return f"it cannot use its files: {error}"
+        if job not in self._seen_jobs:
+            # A first call may load modules or a model, which a new process would only load again.
+            self._seen_jobs.add(job)
+            self._normal_bytes += max(0, self._last_bytes - before)
+        if self._last_bytes > self._normal_bytes + max(self._normal_bytes, LEAK_BYTES_MIN):
+            return f"its memory has grown from {self._normal_bytes >> 20} to {self._last_bytes >> 20} MiB"
+        return f"it has {files} of at most {self._files_max} files open" if 0 < self._files_max < 2 * files else ""
+
+    def _resident_bytes(self) -> int:
+        if self._statm is None:
+            return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return int(os.pread(self._statm, 64, 0).split()[1]) * resource.getpagesize()

@@ -1,0 +1,99 @@
+"""The parent of a process that runs jobs. When that process ends, this one kills all that it has started, and only then exits.
+
+The worker writes deadlines into a pipe. The supervisor also kills at the newest one, and when the pipe closes. So no job outlives its lease
+or its worker, even if the worker is frozen and the job holds the interpreter lock.
+
+It runs as a script and imports nothing of this package, which keeps it small.
+"""
+
+import math
+import os
+import select
+import signal
+import struct
+import sys
+import time
+from contextlib import suppress
+
+DEADLINE = struct.Struct("d")
+#: Longest wait for killed processes. One that hangs in the kernel, or belongs to another user, must not keep its slot.
+REAP_TIMEOUT = 10.0
+#: Leases also run out while this machine is suspended.
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+def now() -> float:
+    return time.clock_gettime(_CLOCK)
+
+
+def main(deadlines: int, channel: int, command: list[str]) -> None:
+    _adopt_orphans()
+    (signals, wakeup), (lifeline, _) = os.pipe(), os.pipe()
+    os.set_blocking(wakeup, False)
+    signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+    for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
+        signal.signal(number, lambda *_: None)
+    os.set_inheritable(deadlines, False)
+    os.set_inheritable(lifeline, True)
+    child = os.posix_spawn(command[0], [*command, str(channel), str(lifeline)], os.environ, setpgroup=0)
+    code = _wait(child, deadlines, signals)
+    _kill_descendants(child)
+    with suppress(OSError):
+        os.write(channel, b'\n["killed","",null]\n' if code is None else b'\n["exited","",%d]\n' % code)
+
+
+def _adopt_orphans() -> None:
+    """Makes this process the parent of descendants that lose theirs. Without Linux or ctypes, only the process group is killed."""
+    with suppress(ImportError, AttributeError):
+        import ctypes
+
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0)
+
+
+def _wait(child: int, deadlines: int, signals: int) -> int | None:
+    """Returns the child's exit code, or ``None`` when it must be killed."""
+    deadline, poller = math.inf, select.poll()
+    for descriptor in (deadlines, signals):
+        poller.register(descriptor, select.POLLIN)
+    while (left := deadline - now()) > 0:
+        # In steps, because the timeout does not count a suspension.
+        for descriptor, _ in poller.poll(None if left == math.inf else 1000 * min(left, 0.5)):
+            if not (data := os.read(descriptor, 1024 * DEADLINE.size)):
+                return None
+            if descriptor == deadlines:
+                (deadline,) = DEADLINE.unpack(data[-DEADLINE.size :])
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if ended[0] == child:
+                return os.waitstatus_to_exitcode(ended[1])
+    return None
+
+
+def _kill_descendants(group: int) -> None:
+    """Kills a process group, and then one generation of adopted processes after the other."""
+    until, targets = now() + REAP_TIMEOUT, [-group]
+    with suppress(ChildProcessError):
+        while now() < until:
+            for target in targets:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.kill(target, signal.SIGKILL)
+            time.sleep(0.01)
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+            targets = find_children(os.getpid())
+
+
+def find_children(parent: int) -> list[int]:
+    """Returns the children of a process with one thread. Some kernels lack the list, and then all processes are read."""
+    with suppress(OSError), open(f"/proc/{parent}/task/{parent}/children") as listed:
+        return list(map(int, listed.read().split()))
+    children = []
+    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else []):
+        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as stat:
+            if int(stat.read().rpartition(b")")[2].split()[1]) == parent:
+                children.append(int(name))
+    return children
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])
