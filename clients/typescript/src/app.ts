@@ -15,7 +15,7 @@ export interface AppOptions {
   token?: string;
   /** Namespace of the tasks. By default `SCHED_NAMESPACE`. A worker serves all namespaces of its token. */
   namespace?: string;
-  /** Time for which a call is repeated while no node answers; 30 s by default. */
+  /** Time for which a call is repeated while no node answers; 10 s by default. After that, calls fail at once until one answers. */
   deadline?: Duration;
 }
 
@@ -32,7 +32,7 @@ export class App {
   constructor(name: string, options: AppOptions = {}) {
     if (!/^[\w-]+$/.test(name ?? "")) throw new RangeError(`application "${name}": expected a name of letters, digits, _ and -`);
     checkOptions(name, options, ["endpoints", "token", "namespace", "deadline"]);
-    const { deadline = "30s" } = options;
+    const { deadline = "10s" } = options;
     const deadlineMs = checkInteger("deadline in milliseconds", toMilliseconds("deadline", deadline), 1, DEADLINE_MS_MAX);
     this.name = name;
     this.backend = new ClusterBackend({ ...options, deadlineMs });

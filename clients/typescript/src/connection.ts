@@ -3,16 +3,21 @@
 // The cluster's certificate comes from the node, over a connection that is not verified, and is recognized by the fingerprint in the token.
 // OpenSSL then accepts only servers that this certificate vouches for.
 
-import type { IncomingHttpHeaders } from "node:http";
+import type { ClientRequest, IncomingHttpHeaders } from "node:http";
 import { Agent, request, type RequestOptions } from "node:https";
 import { createSecureContext } from "node:tls";
 import { FILE_BYTES_MAX, fingerprintOf, parseCertificates, type Token } from "./credentials.js";
+import { now } from "./duration.js";
 import { Untrusted } from "./errors.js";
 
 /** The name in the certificate of every node, whatever its address is. */
 const CLUSTER_NAME = "sched.internal";
 /** Above 2,000 attempts with the largest payloads and inputs. */
 const ANSWER_BYTES_MAX = 400 * 1024 * 1024;
+/** A handshake costs a node as much as many calls, and a burst of calls is served sooner by the sockets that become free. */
+const HANDSHAKES_MAX = 4;
+/** A timer that is this late shows that the process has stood still. The answer may have arrived meanwhile. */
+const STALL_MS = 250;
 /** OpenSSL's mark "trusted for servers". Without it, a chain must end at a self-signed certificate. */
 const TRUSTED_FOR_SERVERS = Buffer.from("300c300a06082b06010505070301", "hex");
 const VALIDITY = /(?<=\x30[\x1e\x20\x22])(\x17\x0d\d{12}Z|\x18\x0f\d{14}Z)(\x17\x0d\d{12}Z|\x18\x0f\d{14}Z)/;
@@ -35,6 +40,10 @@ export class Connection {
   readonly #options: RequestOptions;
   readonly #token: Token;
   readonly #agent: Promise<Agent>;
+  /** Requests that wait for a free socket, or for their turn to open one. */
+  readonly #waiting = new Set<() => void>();
+  #handshakes = 0;
+  #isClosed = false;
 
   constructor(address: string, token: Token, timeoutMs: number) {
     const colon = address.lastIndexOf(":");
@@ -45,7 +54,7 @@ export class Connection {
 
   async #createAgent(address: string, timeoutMs: number): Promise<Agent> {
     const unverified = { ...this.#options, path: "/trust", agent: new Agent({ rejectUnauthorized: false }) };
-    const { text } = await exchange(unverified, undefined, timeoutMs, FILE_BYTES_MAX);
+    const { text } = await exchange(request(unverified), undefined, timeoutMs, FILE_BYTES_MAX);
     // After a change of the cluster key a node sends several.
     const certificate = parseCertificates(text).find((certificate) => fingerprintOf(certificate) === this.#token.cluster);
     if (!certificate) {
@@ -56,7 +65,29 @@ export class Connection {
     }
     // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED could turn the check off.
     const secureContext = createSecureContext({ ca: toTrustAnchor(certificate) });
-    return new Agent({ secureContext, rejectUnauthorized: true, keepAlive: true, noDelay: true });
+    const agent = new Agent({ secureContext, rejectUnauthorized: true, keepAlive: true, noDelay: true });
+    return agent.on("free", () => this.#admit(agent));
+  }
+
+  /** Starts the waiting requests for which there is a socket, or a handshake. */
+  #admit(agent: Agent): void {
+    for (const start of this.#waiting) {
+      if (this.#handshakes >= HANDSHAKES_MAX && Object.keys(agent.freeSockets).length === 0) return;
+      this.#waiting.delete(start);
+      start();
+    }
+  }
+
+  #countHandshake(agent: Agent, outgoing: ClientRequest): void {
+    if (outgoing.reusedSocket) return;
+    this.#handshakes++;
+    const ended = new Promise((resolve) =>
+      outgoing.once("close", resolve).once("socket", (socket) => socket.once("secureConnect", resolve)),
+    );
+    void ended.then(() => {
+      this.#handshakes--;
+      this.#admit(agent);
+    });
   }
 
   hasToken(token: Token): boolean {
@@ -67,11 +98,24 @@ export class Connection {
     const headers: Record<string, string> = { authorization: `Bearer ${this.#token.text}` };
     if (body !== undefined) headers["content-type"] = "application/json";
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
-    return exchange({ ...this.#options, method, path: `/v1${path}`, headers, agent: await this.#agent }, body, timeoutMs, ANSWER_BYTES_MAX);
+    const agent = await this.#agent;
+    const until = now() + timeoutMs;
+    // The wait ends with the timeouts of the handshakes before it.
+    return new Promise((resolve, reject) => {
+      this.#waiting.add(() => {
+        if (this.#isClosed) return reject(new Error("another call to it has just failed"));
+        if (now() > until) return reject(new Error(`no connection within ${timeoutMs} ms`));
+        const outgoing = request({ ...this.#options, method, path: `/v1${path}`, headers, agent });
+        this.#countHandshake(agent, outgoing);
+        resolve(exchange(outgoing, body, until - now(), ANSWER_BYTES_MAX));
+      });
+      this.#admit(agent);
+    });
   }
 
   /** Closes the idle sockets now, and the others after their answers. */
   async close(): Promise<void> {
+    this.#isClosed = true;
     const agent = await this.#agent.catch(() => undefined);
     if (!agent) return;
     agent.maxFreeSockets = 0;
@@ -92,9 +136,9 @@ function toTrustAnchor(certificate: Buffer): string {
   return `-----BEGIN TRUSTED CERTIFICATE-----\n${base64.replace(/.{1,64}/g, "$&\n")}-----END TRUSTED CERTIFICATE-----\n`;
 }
 
-function exchange(options: RequestOptions, body: string | undefined, timeoutMs: number, bytesMax: number): Promise<Answer> {
+function exchange(outgoing: ClientRequest, body: string | undefined, timeoutMs: number, bytesMax: number): Promise<Answer> {
   return new Promise((resolve, reject) => {
-    const outgoing = request(options, (incoming) => {
+    outgoing.once("response", (incoming) => {
       const chunks: Buffer[] = [];
       let bytes = 0;
       incoming.on("error", fail).on("data", (chunk: Buffer) => {
@@ -107,7 +151,11 @@ function exchange(options: RequestOptions, body: string | undefined, timeoutMs: 
         resolve({ status: incoming.statusCode ?? 0, headers: incoming.headers, text: Buffer.concat(chunks).toString() });
       });
     });
-    const timer = setTimeout(() => fail(new Error(`no answer within ${timeoutMs} ms`)), timeoutMs);
+    const [dueAt, giveUp] = [now() + timeoutMs, () => fail(new Error(`no answer within ${timeoutMs} ms`))];
+    let timer: NodeJS.Timeout = setTimeout(
+      () => (now() > dueAt + STALL_MS ? (timer = setTimeout(giveUp, timeoutMs)) : giveUp()),
+      timeoutMs,
+    );
     function fail(error: NodeJS.ErrnoException): void {
       clearTimeout(timer);
       outgoing.destroy();

@@ -2,7 +2,7 @@ import type { Assignment } from "./api.js";
 
 /** The second argument of a handler. */
 export interface Context {
-  /** Aborts at a cancel, a time limit, lost contact, or the end of the worker's grace. The handler's result no longer counts then. */
+  /** Aborts at a cancel, a time limit, a lost lease, or the end of the worker's grace. The handler's result no longer counts then. */
   readonly signal: AbortSignal;
   /** The run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key for other systems. */
   readonly run: string;
@@ -22,6 +22,7 @@ export interface Context {
 export class AttemptContext implements Context {
   // Made on demand: it costs more than the rest of an empty job.
   #controller: AbortController | undefined;
+  hasReadSignal = false;
 
   constructor(
     readonly assignment: Assignment,
@@ -29,6 +30,7 @@ export class AttemptContext implements Context {
   ) {}
 
   get signal(): AbortSignal {
+    this.hasReadSignal = true;
     return (this.#controller ??= new AbortController()).signal;
   }
 

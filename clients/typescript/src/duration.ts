@@ -14,6 +14,11 @@ export function toMilliseconds(name: string, duration: Duration): number {
   throw new RangeError(`${name}: ${duration} is not a duration; expected milliseconds, or a text such as "30s" or "1h30m"`);
 }
 
+/** A negative delay, as from `due - Date.now()`, means now. */
+export function notNegative(delay: Duration): Duration {
+  return typeof delay === "number" ? Math.max(delay, 0) : delay;
+}
+
 /** Writes a duration for the node, which checks it. */
 export function toText(duration: Duration | undefined): string | undefined {
   return typeof duration === "number" ? `${Math.ceil(duration)}ms` : duration;

@@ -1,5 +1,5 @@
 import type { Problem } from "./api.js";
-import { type Duration, toMilliseconds } from "./duration.js";
+import { type Duration, notNegative, toMilliseconds } from "./duration.js";
 import type { Handle } from "./handle.js";
 
 /** Base class of this library's errors. */
@@ -18,7 +18,7 @@ export class Snooze extends SchedError {
 
   constructor(delay: Duration, reason = "") {
     super(reason);
-    this.delayMs = toMilliseconds("delay", delay);
+    this.delayMs = toMilliseconds("delay", notNegative(delay));
   }
 }
 
@@ -33,6 +33,9 @@ export class JobFailed extends SchedError {}
 
 /** The job was cancelled. */
 export class JobCancelled extends SchedError {}
+
+/** The job has finished, but its result was too large, was no JSON, or did not fit its schema. */
+export class ResultNotStored extends SchedError {}
 
 /** The job has not ended within the time given to `result`. It continues. */
 export class ResultTimeout extends SchedError {}

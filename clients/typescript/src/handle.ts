@@ -1,6 +1,7 @@
+import { setTimeout as sleep } from "node:timers/promises";
 import type { RunDetails, TaskDetails } from "./api.js";
 import { type Duration, now, toMilliseconds } from "./duration.js";
-import { JobCancelled, JobFailed, Refused, ResultTimeout } from "./errors.js";
+import { JobCancelled, JobFailed, Refused, ResultTimeout, Unreachable } from "./errors.js";
 import type { AnyJob } from "./job.js";
 import { checkOptions } from "./options.js";
 import type { Transport } from "./transport.js";
@@ -9,6 +10,8 @@ import type { Transport } from "./transport.js";
 const WAIT_MS_MAX = 5000;
 /** Time beyond the caller's limit for the last answer, so that a limit of 0 finds a job that has ended. */
 const LAST_ANSWER_MS = 2000;
+/** A wait continues through an outage, and looks this often whether that is over. */
+const OUTAGE_PAUSE_MS = 500;
 /** A longer timer fires at once. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
@@ -16,7 +19,7 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 export interface Handle<Result> {
   /** Id of its task. `job.handle(id)` makes a handle from it. */
   readonly id: number;
-  /** Waits for the end, by default without a limit. Throws `JobFailed`, `JobCancelled` or `ResultTimeout`. */
+  /** Waits for the end, by default without a limit. Throws `JobFailed`, `JobCancelled`, `ResultNotStored` or `ResultTimeout`. */
   result(options?: { timeout?: Duration }): Promise<Result>;
   /** Removes the call, or aborts the signal of its handler. A call that has ended keeps its result. */
   cancel(): Promise<void>;
@@ -58,8 +61,11 @@ export class ClusterHandle implements Handle<unknown> {
   async #waitForEnd<Subject extends RunDetails | TaskDetails>(path: string, until: number): Promise<Subject | undefined> {
     do {
       const waitMs = Math.max(0, Math.min(until - now(), WAIT_MS_MAX));
-      const subject = await this.#read<Subject>(`${path}?wait=${waitMs}ms`, waitMs);
-      if (hasEnded(subject)) return subject;
+      const subject = await this.#read<Subject>(`${path}?wait=${waitMs}ms`, waitMs).catch((error: unknown) => {
+        if (!(error instanceof Unreachable) || now() + OUTAGE_PAUSE_MS >= until) throw error;
+        return sleep(OUTAGE_PAUSE_MS, undefined);
+      });
+      if (subject && hasEnded(subject)) return subject;
     } while (now() < until);
     return undefined;
   }

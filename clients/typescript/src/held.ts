@@ -4,8 +4,10 @@ import type { Ending } from "./threads.js";
 
 /** Why an attempt must stop, and how it is then reported. */
 export interface StopCause {
-  outcome: "stopped" | "failed";
+  outcome: "stopped" | "failed" | "crashed";
   reason: string;
+  /** Only contact was lost, so the work is still wanted. */
+  isPrecaution?: boolean;
 }
 
 /** An attempt that the worker has accepted, and whose handler has not ended. */
@@ -15,11 +17,24 @@ export class HeldAttempt {
   progress: (Pick<RunningReport, "progress" | "message"> & { at: number }) | undefined;
   output: OutputTail | undefined;
   stop: (StopCause & { at: number }) | undefined;
+  /** Its handler has ignored the stop. */
+  isStuck = false;
 
   constructor(
     readonly ticket: number,
     readonly assignment: Assignment,
   ) {}
+
+  /** Whether it must not overlap another attempt. */
+  get isExclusive(): boolean {
+    return this.assignment.kill_after_ms !== undefined;
+  }
+
+  /** Keeps a time from counting towards its limits. */
+  excuse(ms: number): void {
+    if (this.startedAt !== undefined) this.startedAt += ms;
+    if (this.progress) this.progress.at += ms;
+  }
 
   /** Returns the limit that it has exceeded, if any. */
   findExceededLimit(time: number, contactAt: number): StopCause | undefined {
@@ -32,7 +47,7 @@ export class HeldAttempt {
       return { outcome: "failed", reason: `reported no progress for ${progress_timeout_ms} ms` };
     }
     if (stop_after_ms && time - contactAt >= stop_after_ms) {
-      return { outcome: "stopped", reason: "the worker has lost contact with the cluster" };
+      return { outcome: "stopped", reason: "the worker has lost contact with the cluster", isPrecaution: true };
     }
     return undefined;
   }
@@ -45,8 +60,9 @@ export class HeldAttempt {
   toEndedReport(ending: Ending): string {
     const { attempt, started_at_ms, ended_at_ms } = ending;
     // A handler that returns after its signal may have left its work undone.
-    if (this.stop) ending = { attempt, started_at_ms, ended_at_ms, outcome: this.stop.outcome, reason: this.stop.reason };
-    const report = JSON.stringify({ ...ending, ...this.output?.toReport(), result: undefined });
+    const isDone = this.stop?.outcome === "stopped" && ending.outcome === "finished" && !ending.isDisturbed;
+    if (this.stop && !isDone) ending = { attempt, started_at_ms, ended_at_ms, outcome: this.stop.outcome, reason: this.stop.reason };
+    const report = JSON.stringify({ ...ending, ...this.output?.toReport(), result: undefined, isDisturbed: undefined });
     return ending.result === undefined ? report : `${report.slice(0, -1)},"result":${ending.result}}`;
   }
 }

@@ -1,14 +1,17 @@
 import type { TaskDocument } from "./api.js";
 import type { App } from "./app.js";
 import type { Context } from "./context.js";
-import { type Duration, toText } from "./duration.js";
-import { GiveUp, InvalidValue } from "./errors.js";
+import { type Duration, notNegative, toText } from "./duration.js";
+import { GiveUp, InvalidValue, ResultNotStored } from "./errors.js";
 import type { Handle } from "./handle.js";
 import { checkInteger, checkOptions } from "./options.js";
 import { decode, encode, type Schema } from "./values.js";
 
 /** The node's limit. A much larger result would not fit into a request, so the node could not refuse it. */
 const RESULT_BYTES_MAX = 16 * 1024;
+/** The only key of a result that stands for one that could not be stored. Its value is the reason. */
+const UNSTORED = "$unstored";
+const NOT_STORED = "the job has finished, but its result is not stored";
 
 export type Handler<Args, Result> = (args: Args, context: Context) => Result | Promise<Result>;
 
@@ -28,6 +31,8 @@ export interface JobOptions {
   timeLimit?: Duration;
   /** An attempt that reports no progress for so long fails. */
   progressTimeout?: Duration;
+  /** How long the cluster waits for a silent worker; 10 s by default. An exclusive job must stop before that. */
+  lease?: Duration;
   /** From -100 to 100; higher ones start first. */
   priority?: number;
   /** Most starts in any window, over all workers: `"10/s"`, `"5/10s"`. */
@@ -40,7 +45,7 @@ export interface JobOptions {
   every?: Duration;
   /** Time zone of `cron`; UTC by default. */
   tz?: string;
-  /** Further policies, as in a task document: `{ lease: "1m", keep_for: "1d" }`. */
+  /** Further policies, as in a task document: `{ keep_for: "1d" }`. */
   policy?: TaskDocument["policy"];
 }
 
@@ -57,7 +62,17 @@ export interface EnqueueOptions {
   ifExists?: "keep" | "replace";
 }
 
-const POLICY_OPTIONS = ["tries", "retryDelay", "timeLimit", "progressTimeout", "priority", "rate", "concurrency", "policy"] as const;
+const POLICY_OPTIONS = [
+  "tries",
+  "retryDelay",
+  "timeLimit",
+  "progressTimeout",
+  "lease",
+  "priority",
+  "rate",
+  "concurrency",
+  "policy",
+] as const;
 
 export type AnyJob = Job<never, unknown>;
 
@@ -114,6 +129,8 @@ export class Job<Args, Result> {
 
   /** @internal */
   async decodeResult(result: unknown): Promise<unknown> {
+    const reason = (result as Record<string, unknown> | null | undefined)?.[UNSTORED];
+    if (reason !== undefined && Object.keys(result as object).length === 1) throw new ResultNotStored(`${NOT_STORED}: ${reason}`);
     return this.options.result ? decode(`${this.name}: result`, result, this.options.result) : result;
   }
 
@@ -124,25 +141,41 @@ export class Job<Args, Result> {
     const args = options.args ? await decode(`${name}: args`, received, options.args).catch(giveUp) : received;
     const result = await handler(args as never, context);
     if (result === undefined && !options.result) return undefined;
-    const json = await encode(`${name}: result`, result, options.result).catch(giveUp);
-    const bytes = Buffer.byteLength(json ?? "");
-    if (bytes > RESULT_BYTES_MAX) throw new GiveUp(`${name}: result: has ${bytes} bytes; expected at most ${RESULT_BYTES_MAX}`);
-    return json;
+    try {
+      const json = await encode(`${name}: result`, result, options.result);
+      const bytes = Buffer.byteLength(json ?? "");
+      if (bytes > RESULT_BYTES_MAX) throw new InvalidValue(`${name}: result: has ${bytes} bytes; expected at most ${RESULT_BYTES_MAX}`);
+      return json;
+    } catch (error) {
+      // The work is done, so a failure would only make someone repeat it.
+      const reason = (error instanceof Error ? error.message : String(error)).slice(0, 1000).toWellFormed();
+      console.error(`sched: ${NOT_STORED}:`, reason);
+      return JSON.stringify({ [UNSTORED]: reason });
+    }
   }
 
   /** @internal */
   toTask(args: unknown, { delay, at, key, priority = this.options.priority }: EnqueueOptions): TaskDocument {
-    const { tries, retryDelay, timeLimit, progressTimeout, rate, concurrency, policy } = this.options;
+    const { tries, retryDelay, timeLimit, progressTimeout, lease, rate, concurrency, policy } = this.options;
     const name = `${this.#app.name}.${this.name}`;
     const group = concurrency === undefined ? rate && name : `${name}:${concurrency}`;
     return {
       // The name of a task has no comma, and does not end like that of a run.
       name: key === undefined ? undefined : `${this.#app.name}:${this.name}[${String(key).replace(/[%,]/g, encodeURIComponent)}]`,
       labels: { job: this.name },
-      schedule: at || delay ? { at: at?.toISOString(), in: toText(delay) } : undefined,
+      schedule: at || delay ? { at: at?.toISOString(), in: toText(delay && notNegative(delay)) } : undefined,
       late_ok: at && true,
       action: { queue: this.queue, payload: { job: this.name, args }, progress_timeout: toText(progressTimeout) },
-      policy: { tries, retry_delay: toText(retryDelay), time_limit: toText(timeLimit), priority, group, rate, ...policy },
+      policy: {
+        tries,
+        retry_delay: toText(retryDelay),
+        time_limit: toText(timeLimit),
+        lease: toText(lease),
+        priority,
+        group,
+        rate,
+        ...policy,
+      },
     };
   }
 

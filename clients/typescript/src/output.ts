@@ -1,28 +1,48 @@
 // Copies what a handler writes to stdout and stderr, and so also through `console`, into the output of its run.
 
-import { AsyncLocalStorage } from "node:async_hooks";
+import { constants, readFileSync } from "node:fs";
+import { Socket } from "node:net";
 import { stripVTControlCharacters } from "node:util";
+import { BACKLOG_BYTES_MAX, BackgroundWriter } from "./log.js";
 
 /** The node keeps no more of an attempt's output. */
-const TAIL_BYTES_MAX = 16 * 1024;
+export const TAIL_BYTES_MAX = 16 * 1024;
 
-const receivers = new AsyncLocalStorage<(text: string) => void>();
-let areStreamsWrapped = false;
-
-/** Runs `work`. `receive` gets what it writes, also from its promises and timers. */
-export function captureOutput<T>(receive: (text: string) => void, work: () => T): T {
-  if (!areStreamsWrapped) [process.stdout, process.stderr].forEach(wrapStream);
-  areStreamsWrapped = true;
-  return receivers.run(receive, work);
+/**
+ * Copies what handlers write to their receivers. A handler neither waits for the log, nor learns that it is closed or full.
+ *
+ * The wrapper stays for the life of the process, because others may have wrapped it in turn.
+ */
+export function wrapStream(
+  stream: NodeJS.WriteStream & { fd: number },
+  findReceiver: () => { write(text: string): void } | undefined,
+): void {
+  const write = stream.write;
+  const background = stream instanceof Socket && !stream.isTTY ? new BackgroundWriter(stream.fd) : undefined;
+  stream.on("error", () => {});
+  stream.write = (...args: [string | Uint8Array, ...unknown[]]) => {
+    const receiver = findReceiver();
+    if (!receiver) return Reflect.apply(write, stream, args);
+    receiver.write(stripVTControlCharacters(Buffer.from(args[0]).toString()));
+    if (typeof args.at(-1) === "function") setImmediate(args.pop() as () => void);
+    try {
+      if (background && isBlocking(stream.fd)) background.write(Buffer.from(args[0]));
+      else if (stream.writableLength < BACKLOG_BYTES_MAX) Reflect.apply(write, stream, args);
+    } catch {
+      // The run has its copy.
+    }
+    return true;
+  };
 }
 
-/** The wrapper stays for the life of the process, because others may have wrapped it in turn. */
-function wrapStream(stream: NodeJS.WriteStream): void {
-  const write = stream.write;
-  stream.write = (...args: [string | Uint8Array, ...unknown[]]) => {
-    receivers.getStore()?.(stripVTControlCharacters(Buffer.from(args[0]).toString()));
-    return Reflect.apply(write, stream, args);
-  };
+/** Node.js writes to a pipe without blocking, until a child process inherits it: the start of the child changes the mode for both. */
+function isBlocking(descriptor: number): boolean {
+  try {
+    const flags = /flags:\s+(\d+)/.exec(readFileSync(`/proc/self/fdinfo/${descriptor}`, "utf8"))![1]!;
+    return (parseInt(flags, 8) & constants.O_NONBLOCK) === 0;
+  } catch {
+    return false;
+  }
 }
 
 /** The end of an attempt's output. */
@@ -30,8 +50,8 @@ export class OutputTail {
   #text = "";
   #bytes = 0;
 
-  append(text: string): void {
-    this.#bytes += Buffer.byteLength(text);
+  append(text: string, bytes: number): void {
+    this.#bytes += bytes;
     this.#text += text;
     if (this.#text.length > 2 * TAIL_BYTES_MAX) this.#text = this.#text.slice(-TAIL_BYTES_MAX);
   }

@@ -8,17 +8,20 @@ import { Refused } from "./errors.js";
 import { HeldAttempt, type StopCause } from "./held.js";
 import { OutputTail } from "./output.js";
 import { syncPeriodicTasks, versionOf } from "./periodic.js";
+import { signalAll, withDescendants } from "./processes.js";
 import {
   CONTACT_MS,
   type Ending,
   type FromSession,
+  LAST_REPORT_MS,
   type Offer,
+  PULSE_MS,
   type SessionOptions,
   SharedState,
   type ToSession,
   warn,
 } from "./threads.js";
-import { backOffMs, isTemporary, Transport } from "./transport.js";
+import { isTemporary, Transport } from "./transport.js";
 
 /** One timer checks all deadlines, which is cheaper than one for each attempt. */
 const TICK_MS = 50;
@@ -35,12 +38,17 @@ const STUCK_MS = 5000;
 const BLOCKED_MS = 3000;
 /** Time for the last requests of a worker that stops. With the default grace, all fits into the 30 s of Kubernetes. */
 const LEAVE_MS = 4000;
-/** Time to report a stuck attempt before the process is killed. Otherwise its failure would use no try. */
-const REPORT_MS = 1000;
+/** Time for which stuck handlers may hold up other work, before the process is replaced. */
+const OBSTRUCTION_MS = 10_000;
+/** Growth and maximum of the pause after all nodes have failed. The maximum is a fifth of the time in which a new leader expects its workers. */
+const PAUSE_STEP_MS = 50;
+const PAUSE_MS_MAX = 2000;
 /** Leaves a quarter of a request for the attempts that are only named. */
 const REPORTS_BYTES_MAX = 3 * 1024 * 1024;
 /** Interval of warnings while no node answers. */
 const WARNING_MS = 30_000;
+
+const STOPPING: StopCause = { outcome: "stopped", reason: "the worker is stopping" };
 
 class Session {
   readonly #options: SessionOptions;
@@ -52,8 +60,10 @@ class Session {
   readonly #held = new Map<string, HeldAttempt>();
   /** Reports, as JSON, that the cluster has not recorded yet. */
   readonly #ended = new Map<string, string>();
-  /** Attempts that count as ended, although their handlers still run. */
-  readonly #abandoned = new Set<string>();
+  /** Attempts that count as ended, although their handlers still run, with their runs. */
+  readonly #abandoned = new Map<string, string>();
+  /** Nodes that have refused this worker since the last answer. */
+  readonly #refusers = new Set<string>();
   #outputWanted = new Set<string>();
 
   #seq = 0;
@@ -68,6 +78,9 @@ class Session {
   #hasConnected = false;
   #isBlocked = false;
   #drain: { abortAt: number; closeAt: number; problem: Problem | undefined } | undefined;
+  #checkedAt = now();
+  #unobstructedAt = now();
+  #isReplacing = false;
   #killAt = Infinity;
 
   constructor(options: SessionOptions, port: MessagePort) {
@@ -93,6 +106,8 @@ class Session {
 
   #receive(message: ToSession): void {
     if (message.kind === "drain") return this.#beginDrain();
+    // A stop explains the exit, so it counts against no run.
+    if (message.kind === "exiting") return this.#endAll(this.#drain ? STOPPING : message);
     if (message.kind === "ended") {
       this.#doneCount += message.endings.length;
       for (const ending of message.endings) if (!this.#abandoned.delete(ending.attempt)) this.#end(ending);
@@ -100,7 +115,8 @@ class Session {
     }
     const held = this.#held.get(message.attempt);
     if (!held) return;
-    if (message.kind === "output") (held.output ??= new OutputTail()).append(message.text);
+    if (message.kind === "output") (held.output ??= new OutputTail()).append(message.text, message.bytes);
+    else if (message.kind === "failed") this.#stop(held, { outcome: "failed", reason: message.reason });
     else held.progress = { ...message, at: now() };
   }
 
@@ -132,6 +148,7 @@ class Session {
     const waitMs = isUrgent ? 0 : isEmpty ? 2000 : 1000;
     // Each failure adds time, for slow networks.
     const timeoutMs = Math.min(waitMs + ANSWER_MS + 250 * this.#failures, CONTACT_MS);
+    const address = this.#transport.address;
     const wasDraining = this.#drain !== undefined;
     this.#phase = this.#ended.size > 0 ? "reporting" : "listening";
     let answer: PollAnswer;
@@ -142,7 +159,7 @@ class Session {
       );
       if (now() - sentAt > CONTACT_MS) throw new Error("the answer came too late");
     } catch (error) {
-      if (seq === this.#seq) this.#handleFailure(error as Error);
+      if (seq === this.#seq) this.#handleFailure(address, error as Error);
       return;
     }
     if (seq !== this.#seq) return;
@@ -167,9 +184,14 @@ class Session {
     return `${JSON.stringify(head).slice(0, -1)},"running":[${running.join()}],"ended":[${ended.join()}]}`;
   }
 
-  #handleFailure(error: Error): void {
+  #handleFailure(address: string, error: Error): void {
+    const { nodeCount } = this.#transport;
     // A 409 ends when the other worker with this name has gone.
-    if (error instanceof Refused && !isTemporary(error.problem) && error.problem.status !== 409) return this.#close(error.problem);
+    if (error instanceof Refused && !isTemporary(error.problem) && error.problem.status !== 409) {
+      // One node may be behind, and not know the token yet.
+      if (2 * this.#refusers.add(address).size > nodeCount) return this.#close(error.problem);
+      this.#transport.moveOnFrom(address);
+    }
     // A change of the leader is not worth a warning.
     if (!this.#shared.hasContact && now() - (this.#warnedAt ?? -Infinity) >= WARNING_MS) {
       warn(`worker ${this.#options.name} has no contact with the cluster, and keeps trying: ${error.message}`);
@@ -177,7 +199,8 @@ class Session {
     }
     this.#phase = "backing off";
     this.#cancelNextPoll();
-    this.#pollAfter(backOffMs(++this.#failures));
+    const rounds = ++this.#failures / nodeCount;
+    this.#pollAfter(Number.isInteger(rounds) ? Math.min(rounds * PAUSE_STEP_MS, PAUSE_MS_MAX) * (0.5 + Math.random() / 2) : 0);
   }
 
   #applyAnswer(answer: PollAnswer, sentAt: number): void {
@@ -200,6 +223,7 @@ class Session {
     this.#hasConnected = true;
     this.#warnedAt = undefined;
     this.#failures = 0;
+    this.#refusers.clear();
   }
 
   async #syncPeriodicTasks(): Promise<void> {
@@ -229,6 +253,7 @@ class Session {
   }
 
   #stop(held: HeldAttempt, cause: StopCause): void {
+    if (held.stop?.isPrecaution && !cause.isPrecaution) held.stop = { ...cause, at: held.stop.at };
     if (held.stop || this.#refuse(held)) return;
     held.stop = { ...cause, at: now() };
     this.#send({ kind: "abort", attempt: held.assignment.attempt, reason: cause.reason });
@@ -245,11 +270,18 @@ class Session {
 
   #checkDeadlines(): void {
     const time = now();
-    const { contactAt, responsiveAt } = this.#shared;
+    const { contactAt, responsiveAt, activeTicket } = this.#shared;
     const [slotsBefore, endedBefore] = [this.#slots, this.#ended.size];
     this.#isBlocked = time - responsiveAt > BLOCKED_MS;
-    for (const held of this.#held.values()) this.#checkAttempt(held, time, contactAt);
-    if (time >= this.#killAt) process.kill(process.pid, "SIGKILL");
+    // A handler is not charged for the time in which another one blocks the event loop.
+    const blocker = time - responsiveAt > 2 * PULSE_MS ? activeTicket : 0;
+    for (const held of this.#held.values()) {
+      if (blocker && blocker !== held.ticket) held.excuse(time - this.#checkedAt);
+      this.#checkAttempt(held, time, contactAt);
+    }
+    this.#checkedAt = time;
+    if (this.#options.onStuck === "replace") this.#replaceIfObstructed(time);
+    if (time >= this.#killAt) killProcess();
     if (this.#slots !== slotsBefore || this.#ended.size !== endedBefore) this.#pollSoon();
     if (!this.#drain || this.#held.size > 0 || this.#phase === "closed") return;
     this.#drain.closeAt = Math.min(this.#drain.closeAt, Math.max(time, this.#ended.size > 0 ? this.#drain.abortAt : 0) + LEAVE_MS);
@@ -261,21 +293,55 @@ class Session {
     if (!this.#shared.isOpen(held.ticket)) held.startedAt ??= time;
     const limit = held.findExceededLimit(time, contactAt);
     if (limit) this.#stop(held, limit);
-    else if (this.#drain && time >= this.#drain.abortAt) this.#stop(held, { outcome: "stopped", reason: "the worker is stopping" });
-    if (!held.stop) return;
+    const isPastGrace = this.#drain !== undefined && time >= this.#drain.abortAt;
+    if (isPastGrace) this.#stop(held, STOPPING);
     const leaseEndsAt = contactAt + (held.assignment.kill_after_ms ?? Infinity);
-    if (time >= Math.min(held.stop.at + STUCK_MS, leaseEndsAt)) this.#abandon(held, held.stop, Math.min(time + REPORT_MS, leaseEndsAt));
+    if (!held.stop || time < Math.min(held.stop.at + STUCK_MS, leaseEndsAt)) return;
+    const { attempt, run } = held.assignment;
+    if (!held.isStuck) warn(`run ${run}: ${(held.stop.reason += "; the handler has ignored its signal")}`);
+    held.isStuck = true;
+    if (this.#options.onStuck === "kill") return this.#reportAndKill(Math.min(time + LAST_REPORT_MS, leaseEndsAt));
+    // The report of an exclusive attempt would let the next one start beside it.
+    if (held.isExclusive && (this.#isReplacing || !isPastGrace)) return;
+    this.#abandoned.set(attempt, run);
+    this.#end({ attempt, outcome: held.stop.outcome });
   }
 
-  #abandon({ assignment: { attempt, run } }: HeldAttempt, cause: StopCause, killAt: number): void {
-    const kills = this.#options.onStuck === "kill";
-    cause.reason += "; the handler has ignored its signal";
-    warn(`run ${run}: ${cause.reason}; ${kills ? "killing the process" : "it keeps its slot until it returns"}`);
-    this.#abandoned.add(attempt);
-    this.#end({ attempt, outcome: cause.outcome });
-    if (!kills) return;
+  /** Whether stuck handlers hold up other work: they have the event loop or half of the slots, or another attempt waits for one of them. */
+  #isObstructed(): boolean {
+    const runs = new Set(this.#abandoned.values());
+    if (runs.size > 0 && (this.#isBlocked || 2 * runs.size >= this.#options.slots)) return true;
+    return [...this.#held.values()].some((held) => (held.isStuck && !held.stop?.isPrecaution) || runs.has(held.assignment.run));
+  }
+
+  /** Drains the worker, and then ends its process. Not during an outage, which would cost the results that are not recorded. */
+  #replaceIfObstructed(time: number): void {
+    if (!this.#shared.hasContact || !this.#isObstructed()) this.#unobstructedAt = time;
+    if (!this.#drain && time - this.#unobstructedAt >= OBSTRUCTION_MS) {
+      warn(`worker ${this.#options.name} exits, because stuck handlers hold up its work; its supervisor must start it again`);
+      this.#isReplacing = true;
+      this.#beginDrain();
+    }
+    if (!this.#isReplacing) return;
+    if (this.#isBlocked) this.#reportAndKill(time + LAST_REPORT_MS);
+    else if ([...this.#held.values()].every((held) => held.isStuck)) this.#send({ kind: "replace" });
+  }
+
+  #reportAndKill(killAt: number): void {
     this.#killAt = Math.min(this.#killAt, killAt);
+    this.#endAll({ outcome: "stopped", reason: "its worker has ended, because another handler was stuck" });
+  }
+
+  /** Reports all attempts, because the process is about to end. */
+  #endAll(cause: StopCause): void {
+    for (const [attempt, held] of this.#held) {
+      if (this.#refuse(held)) continue;
+      held.stop ??= { ...cause, at: now() };
+      this.#abandoned.set(attempt, held.assignment.run);
+      this.#end({ attempt, outcome: cause.outcome });
+    }
     this.#beginDrain();
+    if (this.#ended.size > 0) this.#pollSoon();
   }
 
   #beginDrain(problem?: Problem): void {
@@ -295,14 +361,20 @@ class Session {
   }
 
   #close(problem: Problem | undefined): void {
-    if (this.#killAt < Infinity) process.kill(process.pid, "SIGKILL");
+    if (this.#killAt < Infinity) killProcess();
     if (this.#ended.size > 0) warn(`worker ${this.#options.name} stops with ${this.#ended.size} results that the cluster has not recorded`);
     this.#phase = "closed";
     this.#cancelNextPoll();
     // The answer to an open request no longer counts.
     this.#seq++;
-    this.#send({ kind: "closed", problem });
+    this.#shared.markClosed();
+    this.#send(this.#isReplacing ? { kind: "replace" } : { kind: "closed", problem });
   }
+}
+
+/** Kills this process, after all that it has started. */
+function killProcess(): void {
+  signalAll(withDescendants([process.pid]).reverse(), "SIGKILL");
 }
 
 new Session(workerData, parentPort!).start();

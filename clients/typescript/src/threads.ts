@@ -4,13 +4,17 @@
 // so a handler that blocks its event loop costs no lease. A message can wait for long behind such a handler. Therefore shared memory
 // decides whether an attempt still starts.
 
-import { writeSync } from "node:fs";
 import type { Assignment, EndedReport, Problem, TaskDocument } from "./api.js";
 import { now } from "./duration.js";
+import { BackgroundWriter } from "./log.js";
 import type { TransportOptions } from "./transport.js";
 
 /** An answer counts for so long after its request was sent. */
 export const CONTACT_MS = 4000;
+/** How often the event loop of the handlers shows that it runs. */
+export const PULSE_MS = 100;
+/** Time for the last reports of a process that ends. Without them, its runs wait for their leases, and all count as its cause. */
+export const LAST_REPORT_MS = 2000;
 /** Twice the most slots and prefetch together. */
 const TICKETS_MAX = 4096;
 
@@ -24,7 +28,7 @@ export interface SessionOptions {
   slots: number;
   prefetch: number | undefined;
   graceMs: number;
-  onStuck: "abandon" | "kill";
+  onStuck: "replace" | "abandon" | "kill";
   memory: SharedArrayBuffer;
 }
 
@@ -33,29 +37,36 @@ export interface Offer {
   assignment: Assignment;
 }
 
-/** The end of a handler. `result` is JSON. */
-export type Ending = Omit<EndedReport, "result"> & { result?: string };
+/** The end of a handler. `result` is JSON. `isDisturbed` says that a stop may have changed what it did. */
+export type Ending = Omit<EndedReport, "result"> & { result?: string; isDisturbed?: boolean };
 
 export type ToSession =
   | { kind: "ended"; endings: Ending[] }
   | { kind: "progress"; attempt: string; progress: number; message: string | undefined }
-  | { kind: "output"; attempt: string; text: string }
-  | { kind: "drain" };
+  | { kind: "output"; attempt: string; text: string; bytes: number }
+  | { kind: "failed"; attempt: string; reason: string }
+  | { kind: "drain" }
+  | { kind: "exiting"; outcome: "stopped" | "crashed"; reason: string };
 
 export type FromSession =
   | { kind: "offer"; offers: Offer[] }
   | { kind: "abort"; attempt: string; reason: string }
+  | { kind: "replace" }
   | { kind: "closed"; problem: Problem | undefined };
 
 /** State in shared memory. */
 export class SharedState {
   readonly #times: BigInt64Array;
+  readonly #activeTicket: Int32Array;
+  readonly #isClosed: Int32Array;
   readonly #tickets: Int32Array;
   #lastTicket = 0;
 
-  constructor(readonly memory = new SharedArrayBuffer(16 + 4 * TICKETS_MAX)) {
+  constructor(readonly memory = new SharedArrayBuffer(24 + 4 * TICKETS_MAX)) {
     this.#times = new BigInt64Array(memory, 0, 2);
-    this.#tickets = new Int32Array(memory, 16);
+    this.#activeTicket = new Int32Array(memory, 16, 1);
+    this.#isClosed = new Int32Array(memory, 20, 1);
+    this.#tickets = new Int32Array(memory, 24);
   }
 
   /** When the last answered request was sent. */
@@ -80,6 +91,25 @@ export class SharedState {
     Atomics.store(this.#times, 1, BigInt(time));
   }
 
+  /** The attempt whose code last had the event loop, or 0. */
+  get activeTicket(): number {
+    return Atomics.load(this.#activeTicket, 0);
+  }
+
+  set activeTicket(ticket: number) {
+    Atomics.store(this.#activeTicket, 0, ticket);
+  }
+
+  markClosed(): void {
+    Atomics.store(this.#isClosed, 0, 1);
+    Atomics.notify(this.#isClosed, 0);
+  }
+
+  /** Blocks this thread until the session has closed. */
+  waitUntilClosed(timeoutMs: number): void {
+    Atomics.wait(this.#isClosed, 0, 0, timeoutMs);
+  }
+
   /** Returns a new ticket, unless too many are open. */
   issueTicket(): number | undefined {
     for (let tries = 0; tries < TICKETS_MAX; tries++) {
@@ -99,11 +129,9 @@ export class SharedState {
   }
 }
 
+const stderr = new BackgroundWriter(2);
+
 /** Writes a line to stderr. The `console` of a thread would wait for the application's event loop. */
 export function warn(text: string): void {
-  try {
-    writeSync(2, `sched: ${text}\n`);
-  } catch {
-    // A full or closed pipe must not end the session.
-  }
+  stderr.write(Buffer.from(`sched: ${text}\n`));
 }

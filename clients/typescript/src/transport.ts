@@ -1,8 +1,12 @@
 // Chooses a node, and repeats calls. All tries of a change have one idempotency key, so the cluster carries it out once.
+//
+// Two things keep an outage from spreading. Repeats have a budget, so the load on the cluster does not grow with the waiting calls. And a
+// circuit breaker opens when a call has reached its deadline: further ones fail at once, while probes look for the cluster.
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Problem } from "./api.js";
+import { RetryBudget } from "./budget.js";
 import { type Answer, Connection, type Request } from "./connection.js";
 import { findEndpoints, findToken } from "./credentials.js";
 import { now } from "./duration.js";
@@ -17,6 +21,12 @@ const KEY_MS = 600_000;
 const AVOID_MS = 30_000;
 /** Each call in progress needs a socket. */
 const CALLS_MAX = 128;
+/** The breaker closes by itself this long after a failed probe, because a host may freeze the process between its requests. */
+const BREAKER_MS = 10_000;
+/** Probes end when no call was made for this long. */
+const PROBING_MS = 300_000;
+/** A cheap request that needs a quorum. */
+const PROBE: Request = { method: "GET", path: "/tasks?limit=1" };
 
 export interface TransportOptions {
   endpoints?: string | readonly string[];
@@ -40,7 +50,7 @@ export function isTemporary({ status }: Problem): boolean {
 }
 
 /** Returns the pause after some failures in a row. */
-export function backOffMs(failures: number): number {
+function backOffMs(failures: number): number {
   return Math.min(10 * 2 ** failures, 400) * (0.5 + Math.random() / 2);
 }
 
@@ -51,12 +61,25 @@ export class Transport {
   readonly #avoidedUntil = new Map<string, number>();
   readonly #shortCalls = new Limiter(CALLS_MAX);
   readonly #waitingCalls = new Limiter(CALLS_MAX);
+  readonly #answeredAt = new Map<string, number>();
+  readonly #budget = new RetryBudget();
   #current: string;
+  #calledAt = 0;
+  #brokenUntil = 0;
 
   constructor(options: TransportOptions) {
     this.#options = options;
     this.#addresses = findEndpoints(options.endpoints, options.token);
     this.#current = this.#addresses[0]!;
+  }
+
+  /** The node that gets the next request. */
+  get address(): string {
+    return this.#current;
+  }
+
+  get nodeCount(): number {
+    return this.#addresses.length;
   }
 
   /** Returns a path with these parameters, and with the namespace for new tasks. */
@@ -68,6 +91,10 @@ export class Transport {
 
   /** Repeats a request until it is answered or refused for good, or until the deadline. */
   call<T>(request: Request, options: CallOptions<T> = {}): Promise<T> {
+    if ((this.#calledAt = now()) < this.#brokenUntil) {
+      const nodes = this.#addresses.join(", ");
+      return Promise.reject(new Unreachable(`not sent: the cluster at ${nodes} has not answered since an earlier call failed`));
+    }
     const { deadlineMs } = this.#options;
     const { waitMs } = options;
     if (waitMs !== undefined) return this.#waitingCalls.run(() => this.#repeat(request, options, now() + waitMs + deadlineMs));
@@ -83,20 +110,42 @@ export class Transport {
       try {
         const answer = await this.send<T>(request, Math.min(waitMs + tryMs * Math.ceil(tries / this.#addresses.length), until - now()));
         check?.(answer);
+        this.#budget.recordAnswer();
         return answer;
       } catch (error) {
         const problem = error instanceof Refused ? error.problem : undefined;
         if (error instanceof CredentialsError || (problem && !isTemporary(problem))) throw error;
         errors.set(address, error as Error);
         if (this.#addresses.every((address) => errors.get(address) instanceof Untrusted)) throw error;
-        const pauseMs = Math.max(backOffMs(tries), problem?.retry_after_ms ?? 0);
-        if (now() + 2 * pauseMs < until) await sleep(pauseMs);
-        else if (problem?.status === 429) throw error;
-        else break;
+        if (await this.#waitForRetry(tries, problem?.retry_after_ms ?? 0, until)) continue;
+        if (problem?.status === 429) throw error;
+        break;
       }
     }
+    if (Math.max(...this.#answeredAt.values()) < now() - this.#options.deadlineMs / 2) void this.#probeUntilAnswered();
     const details = [...errors].map(([address, error]) => `; ${address}: ${error.message}`).join("");
     throw new Unreachable(`the cluster has not answered within ${this.#options.deadlineMs} ms${details}`);
+  }
+
+  /** Pauses, and after a round of all nodes does so until the budget allows another. Returns false if too little time is left. */
+  async #waitForRetry(tries: number, pauseMsMin: number, until: number): Promise<boolean> {
+    for (let pauses = tries; ; pauses++) {
+      const pauseMs = Math.max(backOffMs(pauses), pauseMsMin);
+      if (now() + 2 * pauseMs >= until) return false;
+      await sleep(pauseMs);
+      if (tries % this.nodeCount !== 0 || this.#budget.tryWithdraw()) return true;
+    }
+  }
+
+  /** Opens the breaker, and asks one node after the other. Any good answer closes it. */
+  async #probeUntilAnswered(): Promise<void> {
+    if (now() < this.#brokenUntil) return;
+    do {
+      this.#brokenUntil = now() + BREAKER_MS;
+      await sleep(backOffMs(Infinity), undefined, { ref: false });
+      await this.send(PROBE, 2 * TRY_MS).catch(() => {});
+    } while (now() < Math.min(this.#brokenUntil, this.#calledAt + PROBING_MS));
+    this.#brokenUntil = 0;
   }
 
   /** Sends a request to one node. If that node fails, the next request goes to another. */
@@ -104,6 +153,7 @@ export class Transport {
     const address = this.#current;
     const connection = this.#connections.get(address) ?? new Connection(address, findToken(this.#options.token), timeoutMs);
     this.#connections.set(address, connection);
+    const sentAt = now();
     let answer: Answer;
     let document: unknown;
     try {
@@ -112,17 +162,24 @@ export class Transport {
       if (!isJson && answer.status >= 300) throw new Error(`unexpected answer with status ${answer.status}`);
       document = isJson ? JSON.parse(answer.text) : answer.text;
     } catch (error) {
+      // If the node has answered others meanwhile, only this socket is bad. New ones would cost more than the call.
+      if ((this.#answeredAt.get(address) ?? 0) > sentAt) throw error;
       this.#avoidedUntil.set(address, now() + AVOID_MS);
       this.#disconnect(address, connection);
-      this.#moveOnFrom(address);
+      this.moveOnFrom(address);
       throw error;
+    }
+    if (answer.status < 500) {
+      this.#answeredAt.set(address, now());
+      this.#avoidedUntil.delete(address);
+      this.#brokenUntil = 0;
     }
     if (answer.status < 300) {
       const leader = String(answer.headers["sched-leader"]);
       if (this.#addresses.includes(leader) && now() >= (this.#avoidedUntil.get(leader) ?? 0)) this.#current = leader;
       return document as T;
     }
-    if (answer.status >= 500) this.#moveOnFrom(address);
+    if (answer.status >= 500) this.moveOnFrom(address);
     if (answer.status === 401 && !connection.hasToken(findToken(this.#options.token))) {
       this.#disconnect(address, connection);
       throw new Error("the token has been replaced");
@@ -135,7 +192,7 @@ export class Transport {
     void connection.close();
   }
 
-  #moveOnFrom(address: string): void {
+  moveOnFrom(address: string): void {
     if (this.#current === address) this.#current = this.#addresses[(this.#addresses.indexOf(address) + 1) % this.#addresses.length]!;
   }
 }

@@ -3,26 +3,22 @@
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
 import { join } from "node:path";
-import { inspect } from "node:util";
 import { Worker as Thread } from "node:worker_threads";
-import type { Assignment } from "./api.js";
 import type { App } from "./app.js";
-import { AttemptContext } from "./context.js";
+import type { AttemptContext } from "./context.js";
 import { type Duration, now, toMilliseconds } from "./duration.js";
-import { GiveUp, Refused, SchedError, Snooze, Stopped } from "./errors.js";
+import { GiveUp, Refused, SchedError, Snooze } from "./errors.js";
 import { checkInteger, checkOptions } from "./options.js";
-import { captureOutput } from "./output.js";
-import { type Ending, type FromSession, type Offer, type SessionOptions, SharedState, type ToSession } from "./threads.js";
+import { formatError, RunningAttempt } from "./running.js";
+import { createTurnHook, fatalError, scopes, watchProcess } from "./scope.js";
+import { stopOnSignals } from "./signals.js";
+import { type FromSession, LAST_REPORT_MS, type Offer, PULSE_MS, type SessionOptions, SharedState, type ToSession } from "./threads.js";
 import type { TransportOptions } from "./transport.js";
 
 /** During a deployment, a newer worker may know the job by then. */
 const UNKNOWN_JOB_DELAY = "5s";
-/** Keeps reasons and progress messages below the node's 4 KiB. */
-const TEXT_CHARACTERS_MAX = 1000;
-/** Unchanged progress is passed on no more often, so a tight loop can report it. */
-const SAME_PROGRESS_MS = 50;
-/** How often the event loop shows that it runs. */
-const PULSE_MS = 500;
+/** EX_TEMPFAIL of sysexits.h. It is not 0, so that `Restart=on-failure` starts the next worker. */
+const REPLACE_EXIT_CODE = 75;
 
 export interface WorkerOptions {
   /** Handlers at once; 10 by default. */
@@ -37,10 +33,13 @@ export interface WorkerOptions {
   labels?: Record<string, string>;
   /** Time for running handlers after `stop`, before their signals abort; 20 s by default. */
   grace?: Duration;
-  /** Whether SIGTERM and SIGINT stop the worker; true by default. */
+  /** Whether SIGTERM, SIGHUP and SIGINT stop the worker; true by default. */
   handleSignals?: boolean;
-  /** What happens when a handler ignores its signal: it runs on and keeps its slot (the default), or the whole process is killed. */
-  onStuck?: "abandon" | "kill";
+  /**
+   * What happens when a handler ignores its signal. With `"replace"`, the default, the process exits once that holds up other work, so that
+   * its supervisor starts a new one. `"abandon"` never ends the process, and `"kill"` ends it at once.
+   */
+  onStuck?: SessionOptions["onStuck"];
 }
 
 /** Runs the jobs of an application. `app.work` starts one. */
@@ -52,9 +51,10 @@ export class Worker {
   readonly #slots: number;
   readonly #shared = new SharedState();
   readonly #thread: Thread;
-  readonly #running = new Map<string, AttemptContext>();
+  readonly #running = new Map<string, RunningAttempt>();
+  readonly #turnHook = createTurnHook((scope) => (this.#shared.activeTicket = scope?.ticket ?? 0));
   #offers: Offer[] = [];
-  #endings: Ending[] = [];
+  #returned: RunningAttempt[] = [];
 
   /** @internal */
   constructor(app: App, transport: TransportOptions, options: WorkerOptions) {
@@ -63,6 +63,7 @@ export class Worker {
     this.#app = app;
     this.#slots = session.slots;
     this.#shared.responsiveAt = now();
+    watchProcess();
     // The thread needs none of the application's loaders.
     this.#thread = new Thread(join(__dirname, "session.js"), { workerData: session, execArgv: [] });
     this.done = this.#run(options.handleSignals ?? true);
@@ -75,18 +76,20 @@ export class Worker {
   }
 
   async #run(handleSignals: boolean): Promise<void> {
-    const stop = () => void this.stop();
-    // A second Ctrl-C has its usual effect. SIGTERM can come twice for one stop: from systemd, and passed on by a launcher.
-    if (handleSignals) process.on("SIGTERM", stop).once("SIGINT", stop);
+    const releaseSignals = handleSignals ? stopOnSignals(() => void this.stop()) : undefined;
+    const reportExit = (code: number) => this.#reportExit(code);
+    process.on("exit", reportExit);
     const pulse = setInterval(() => (this.#shared.responsiveAt = now()), PULSE_MS);
     try {
       await this.#receiveUntilClosed();
     } finally {
       clearInterval(pulse);
       this.#offers = [];
-      for (const context of this.#running.values()) context.abort(new Stopped("the worker has stopped"));
+      this.#turnHook.disable();
+      process.off("exit", reportExit);
+      for (const running of this.#running.values()) running.stop("the worker has stopped");
       await this.#thread.terminate();
-      process.off("SIGTERM", stop).off("SIGINT", stop);
+      releaseSignals?.();
     }
   }
 
@@ -99,7 +102,9 @@ export class Worker {
             this.#offers = this.#offers.filter(({ ticket }) => this.#shared.isOpen(ticket)).concat(message.offers);
             return this.#advance();
           case "abort":
-            return this.#running.get(message.attempt)?.abort(new Stopped(message.reason));
+            return this.#running.get(message.attempt)?.stop(message.reason);
+          case "replace":
+            return process.exit(REPLACE_EXIT_CODE);
           case "closed":
             return message.problem ? reject(new Refused(message.problem)) : resolve();
         }
@@ -107,38 +112,53 @@ export class Worker {
     });
   }
 
-  #send(message: ToSession): void {
-    this.#thread.postMessage(message);
+  readonly #send = (message: ToSession): void => this.#thread.postMessage(message);
+
+  /** Reports all attempts while the process exits. If a handler has called `process.exit`, it alone fails. */
+  #reportExit(code: number): void {
+    const reason = `its worker exited with code ${code}`;
+    const culprit = [...this.#running.values()].find((running) => running === scopes.getStore());
+    this.#reportReturned();
+    for (const running of this.#running.values()) {
+      running.killProcesses();
+      if (!culprit && fatalError !== undefined) running.write(`sched: ${reason}: ${formatError(fatalError)}\n`);
+    }
+    if (culprit) this.#send({ kind: "failed", attempt: culprit.ending.attempt, reason: `it called process.exit(${code})` });
+    this.#send({ kind: "exiting", outcome: culprit ? "stopped" : "crashed", reason });
+    this.#shared.waitUntilClosed(LAST_REPORT_MS);
+  }
+
+  #reportReturned(): void {
+    const returned = this.#returned.splice(0);
+    for (const running of returned) running.isReported = true;
+    if (returned.length > 0) this.#send({ kind: "ended", endings: returned.map(({ ending }) => ending) });
   }
 
   /** Passes results on, and then fills the free slots. In this order, because the next handler may block. */
   #advance(): void {
-    if (this.#endings.length > 0) this.#send({ kind: "ended", endings: this.#endings.splice(0) });
-    while (this.#running.size < this.#slots && this.#offers.length > 0 && this.#shared.hasContact) {
-      const { ticket, assignment } = this.#offers.shift()!;
-      if (this.#shared.take(ticket)) void this.#runAttempt(assignment);
+    this.#reportReturned();
+    while (this.#running.size < this.#slots && this.#shared.hasContact) {
+      const index = this.#offers.findIndex((offer) => !this.#hasEarlierAttempt(offer));
+      if (index < 0) return;
+      const offer = this.#offers.splice(index, 1)[0]!;
+      if (this.#shared.take(offer.ticket)) void this.#runAttempt(offer);
     }
   }
 
-  async #runAttempt(assignment: Assignment): Promise<void> {
-    const { attempt } = assignment;
-    const context = new AttemptContext(assignment, this.#createProgressReporter(attempt));
-    const write = (text: string) => this.#running.has(attempt) && this.#send({ kind: "output", attempt, text });
-    const ending: Ending = { attempt, outcome: "finished", started_at_ms: Date.now() };
-    this.#running.set(attempt, context);
-    try {
-      ending.result = await captureOutput(write, () => this.#execute(context));
-    } catch (error) {
-      Object.assign(ending, describeError(error));
-      if (ending.outcome === "failed" && !context.signal.aborted) {
-        captureOutput(write, () =>
-          console.error("sched: try %d of run %s has failed:", context.tryNumber, context.run, formatError(error)),
-        );
-      }
-    }
-    ending.ended_at_ms = Date.now();
-    this.#running.delete(attempt);
-    if (this.#endings.push(ending) === 1) setImmediate(() => this.#advance());
+  #hasEarlierAttempt({ assignment: { run, attempt_number } }: Offer): boolean {
+    return attempt_number > 1 && [...this.#running.values()].some(({ context }) => context.run === run);
+  }
+
+  async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
+    const running = new RunningAttempt(ticket, assignment, this.#send);
+    this.#running.set(assignment.attempt, running);
+    // Only limits need to know which handler blocks the event loop.
+    if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
+    this.#shared.activeTicket = ticket;
+    await scopes.run(running, () => running.run((context) => this.#execute(context)));
+    this.#running.delete(assignment.attempt);
+    // Not at once: a promise that the handler has rejected and not awaited is noticed before.
+    if (this.#returned.push(running) === 1) setImmediate(() => this.#advance());
   }
 
   #execute(context: AttemptContext): Promise<string | undefined> {
@@ -148,22 +168,12 @@ export class Worker {
     if (!job) throw new Snooze(UNKNOWN_JOB_DELAY, `worker ${this.name} does not know the job "${name}"`);
     return job.execute(args, context);
   }
-
-  #createProgressReporter(attempt: string): AttemptContext["progress"] {
-    let last: { progress: number; text: string | undefined; at: number } | undefined;
-    return (percent, text) => {
-      const progress = Math.min(Math.max(Math.round(percent) || 0, 0), 100);
-      if (last?.progress === progress && last.text === text && now() < last.at + SAME_PROGRESS_MS) return;
-      last = { progress, text, at: now() };
-      this.#send({ kind: "progress", attempt, progress, message: text === undefined ? text : shorten(String(text)) });
-    };
-  }
 }
 
 function readOptions(app: App, options: WorkerOptions): Omit<SessionOptions, "transport" | "memory"> {
   checkOptions("work", options, ["slots", "prefetch", "queues", "name", "labels", "grace", "handleSignals", "onStuck"]);
-  const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "abandon" } = options;
-  if (onStuck !== "abandon" && onStuck !== "kill") throw new RangeError(`onStuck: ${onStuck}; expected abandon or kill`);
+  const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "replace" } = options;
+  if (!["replace", "abandon", "kill"].includes(onStuck)) throw new RangeError(`onStuck: ${onStuck}; expected replace, abandon or kill`);
   if (app.jobs.size === 0) throw new RangeError(`${app.name} has no jobs; define them before the worker starts`);
   // Sorted, so that the application's version does not depend on the order of its imports.
   const jobs = [...app.jobs.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
@@ -178,22 +188,4 @@ function readOptions(app: App, options: WorkerOptions): Omit<SessionOptions, "tr
     graceMs: toMilliseconds("grace", grace),
     onStuck,
   };
-}
-
-/** Leaves out the frames of this library and of Node.js. Alerts quote the last lines of the output, and those would fill them. */
-function formatError(error: unknown): string {
-  const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(join(__dirname, "/")) || /[ (]node:/.test(line));
-  const lines = inspect(error).split("\n");
-  return lines.filter((line) => !isForeign(line)).join("\n");
-}
-
-function describeError(error: unknown): Omit<Ending, "attempt"> {
-  if (error instanceof Snooze) return { outcome: "snoozed", delay: `${error.delayMs}ms`, reason: shorten(error.message) };
-  if (error instanceof GiveUp) return { outcome: "failed", retry: false, reason: shorten(error.message) };
-  return { outcome: "failed", reason: shorten(error instanceof Error ? String(error) : inspect(error)) };
-}
-
-/** The node cannot read a request that has half of a surrogate pair. */
-function shorten(text: string): string {
-  return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
 }

@@ -5,6 +5,7 @@ import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App, GiveUp, Snooze } from "sched-client";
 import * as v from "valibot";
+import { healthy, misbehave } from "./neighbours.cjs";
 
 const { app: appName, folder, name, slots, prefetch, grace, periodic } = JSON.parse(process.env.CONFORMANCE);
 const app = new App(appName);
@@ -43,11 +44,22 @@ const jobs = [
   app.job("give_up", { tries: 3 }, () => {
     throw new GiveUp("no such customer");
   }),
-  app.job("snooze", { tries: 1 }, (_, { attemptNumber, tryNumber }) => {
-    if (attemptNumber === 1) throw new Snooze("300ms");
+  app.job("snooze", { tries: 1 }, ({ delay = "300ms" }, { attemptNumber, tryNumber }) => {
+    if (attemptNumber === 1) throw new Snooze(delay);
     return [attemptNumber, tryNumber];
   }),
   app.job("unencodable", { tries: 3 }, () => mark),
+  app.job("span", async ({ tag }, { signal }) => {
+    record("enter", tag);
+    await sleep(500, undefined, { signal });
+    record("leave", tag);
+    return tag;
+  }),
+  app.job("misbehave", ({ kind }, { signal }) => {
+    record("start", process.pid);
+    return misbehave(kind, `${folder}/pids`, signal);
+  }),
+  app.job("healthy", healthy),
 ];
 for (const [name, schedule] of Object.entries(periodic)) app.job(name, schedule, () => {});
 
@@ -59,14 +71,32 @@ function remember(handle) {
   return handle.id;
 }
 
+async function callRepeatedly({ calls, is_patient }) {
+  const job = (is_patient ? new App(appName) : app).declare("mark");
+  let done = 0;
+  while (done < calls) {
+    if (await job.enqueue({ tag: "crowd" }).catch(() => false)) done++;
+    else if (is_patient) await sleep(1000);
+    else break;
+  }
+  return done;
+}
+
 const calls = {
+  crowd: async (request) => (await Promise.all(Array(request.callers).fill(request).map(callRepeatedly))).reduce((a, b) => a + b),
   enqueue: async ({ job, args, options: { at, if_exists, ...options } }) =>
     remember(await findJob(job).enqueue(args, { ...options, at: at && new Date(at), ifExists: if_exists })),
   enqueue_many: async ({ job, args }) => (await findJob(job).enqueueMany(args)).map(remember),
   result: ({ id, timeout }) => handles.get(id).result({ timeout: timeout * 1000 }),
   cancel: ({ id }) => handles.get(id).cancel(),
 };
-const kinds = { InvalidValue: "arguments", JobFailed: "failed", JobCancelled: "cancelled", ResultTimeout: "timeout" };
+const kinds = {
+  InvalidValue: "arguments",
+  JobFailed: "failed",
+  JobCancelled: "cancelled",
+  ResultTimeout: "timeout",
+  ResultNotStored: "unstored",
+};
 
 if (process.argv[2] === "worker") {
   await app.work({ name, slots, prefetch, grace: grace * 1000 }).done;

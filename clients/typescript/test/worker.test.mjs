@@ -33,7 +33,7 @@ test("a handler that ignores its signal is reported, and keeps its slot until it
   const gate = new EventEmitter();
   const stuck = app.job("stuck", { timeLimit: "1s" }, () => once(gate, "open"));
   const quick = app.job("quick", () => "done");
-  startWorker(t, app, { slots: 1 });
+  startWorker(t, app, { slots: 1, onStuck: "abandon" });
   await assert.rejects((await stuck.enqueue()).result(), /time limit.*ignored its signal/);
   const next = await quick.enqueue();
   await assert.rejects(next.result({ timeout: 300 }), /^ResultTimeout/);
@@ -54,7 +54,7 @@ test("onStuck kills a blocked process that has lost contact", async (t) => {
   const app = new App("alone");
   const own = await startNode(app);
   t.after(own.stop);
-  await app.declare("stuck").enqueue();
+  await app.declare("stuck", { concurrency: 1 }).enqueue();
   const code = `app.job("stuck", () => block(console.log("started"))); app.work({ onStuck: "kill" });`;
   const child = startProgram(t, app, code, { endpoints: own.endpoint, token: own.token });
   await once(child.stdout, "data");
@@ -137,7 +137,7 @@ test("every option of a job reaches the node, with the context of schedcli login
   execFileSync("schedcli", ["login", node.endpoint], { input: node.token, stdio: "pipe" });
   const app = new App("options");
   const limits = { tries: 2, retryDelay: 3000, timeLimit: "4m", progressTimeout: "5s", priority: 6, rate: "7/s", concurrency: 8 };
-  const { id } = await app.declare("all", { ...limits, queue: "other", policy: { lease: "9m" } }).enqueue(1);
+  const { id } = await app.declare("all", { ...limits, queue: "other", lease: "9m" }).enqueue(1);
   const { action, policy } = (await app.request("GET", `/tasks/${id}`)).document;
   assert.deepEqual(action, { queue: "other", payload: { job: "all", args: 1 }, progress_timeout: "5s" });
   assert.deepEqual(policy, {
@@ -178,4 +178,65 @@ test("a second SIGTERM leaves a handler its grace", async (t) => {
   const handle = await app.declare("signal").enqueue();
   assert.deepEqual(await exit, [0, null]);
   assert.equal(await handle.result(), "done");
+});
+
+test("a worker whose slots are stuck exits, after it has reported them", async (t) => {
+  const app = new App("replace", connection);
+  const child = startProgram(
+    t,
+    app,
+    `app.job("stuck", () => new Promise((resolve) => setTimeout(resolve, 600_000))); app.work({ slots: 2 });`,
+  );
+  const handle = await app.declare("stuck", { timeLimit: 100 }).enqueue();
+  assert.deepEqual(await once(child, "exit"), [75, null]);
+  await assert.rejects(handle.result({ timeout: 0 }), /time limit/);
+});
+
+test("an error outside of handlers ends the process as usual, and its runs move at once with that error", async (t) => {
+  const app = new App("outside", connection);
+  const code = `process.stdin.on("data", () => { throw new Error("web server"); });
+    app.job("wait", () => new Promise(() => console.log("started")));
+    app.work();`;
+  const child = startProgram(t, app, code);
+  const handle = await app.declare("wait", { lease: "1h" }).enqueue();
+  await once(child.stdout, "data");
+  child.stdin.write("\n");
+  assert.deepEqual(await once(child, "exit"), [1, null]);
+  await eventually(async () => (await readRun(app, handle)).state === "PENDING");
+  assert.match((await readRun(app, handle)).output_tail, /Error: web server/);
+});
+
+test("SIGTERM ends a process that also serves HTTP", async (t) => {
+  const app = new App("server", connection);
+  const child = startProgram(t, app, `app.job("quick", () => {}); app.work(); require("node:http").createServer().listen(0, "127.0.0.1");`);
+  await (await app.declare("quick").enqueue()).result();
+  child.kill();
+  assert.deepEqual(await once(child, "exit"), [0, null]);
+});
+
+test("errors in callbacks, also after a stop or the end, cost neither the process nor a slot", async (t) => {
+  const app = new App("callbacks", connection);
+  const code = `const fail = () => { throw new Error("bad"); };
+    app.job("callback", () => new Promise((resolve) => setTimeout(() => resolve(fail()))));
+    app.job("listener", (_, { signal }) => new Promise(() => signal.addEventListener("abort", fail)));
+    app.job("late", () => void setTimeout(fail, 200));
+    app.job("pid", () => process.pid);
+    app.work({ slots: 1 });`;
+  const child = startProgram(t, app, code);
+  const call = async (name, options) => (await app.declare(name, options).enqueue()).result({ timeout: "1m" });
+  await call("late");
+  await assert.rejects(call("callback", { concurrency: 1, tries: 2, retryDelay: 1 }), /uncaught Error: bad$/);
+  await assert.rejects(call("listener", { timeLimit: 100 }), /time limit of 100 ms$/);
+  assert.equal(await call("pid"), child.pid);
+});
+
+test("a stalled log blocks no handler after a child process has inherited it", async (t) => {
+  const app = new App("inherited", connection);
+  const code = `app.job("log", () => {
+      require("node:child_process").execSync("true", { stdio: "inherit" });
+      console.log("x".repeat(2_000_000));
+    });
+    app.work();`;
+  startProgram(t, app, code);
+  await (await app.declare("log", { timeLimit: "10s" }).enqueue()).result();
 });

@@ -1,0 +1,25 @@
+import { now } from "./duration.js";
+
+/** Size of the bucket. */
+const TOKENS_MAX = 32;
+/** Refill by time: enough for a single call at its longest pause. */
+const TOKENS_PER_SECOND = 4;
+/** Refill by an answer. It is above 1, so that the waiting calls return to a healthy cluster in waves that double. */
+const TOKENS_PER_ANSWER = 2;
+
+/** The retry budget that all calls of a client share, as a token bucket. A token pays for one more round of all nodes. */
+export class RetryBudget {
+  #tokens = TOKENS_MAX;
+  #refilledAt = now();
+
+  recordAnswer(): void {
+    this.#tokens += TOKENS_PER_ANSWER;
+  }
+
+  tryWithdraw(): boolean {
+    const time = now();
+    const tokens = Math.min(this.#tokens + (TOKENS_PER_SECOND * (time - this.#refilledAt)) / 1000, TOKENS_MAX);
+    [this.#tokens, this.#refilledAt] = [tokens >= 1 ? tokens - 1 : tokens, time];
+    return tokens >= 1;
+  }
+}

@@ -1,0 +1,141 @@
+// An attempt whose handler has started, in the application's thread.
+
+import type { ChildProcess } from "node:child_process";
+import { join } from "node:path";
+import { inspect } from "node:util";
+import type { Assignment } from "./api.js";
+import { AttemptContext } from "./context.js";
+import { now } from "./duration.js";
+import { GiveUp, Snooze, Stopped } from "./errors.js";
+import { isGarbage } from "./garbage.js";
+import { TAIL_BYTES_MAX } from "./output.js";
+import { signalAll, withDescendants } from "./processes.js";
+import { type Scope, scopes } from "./scope.js";
+import type { Ending, ToSession } from "./threads.js";
+
+/** Keeps reasons and progress messages below the node's 4 KiB. */
+const TEXT_CHARACTERS_MAX = 1000;
+/** Unchanged progress is passed on no more often, so a tight loop can report it. */
+const SAME_PROGRESS_MS = 50;
+/** Time between SIGTERM and SIGKILL for the processes of a stopped handler. It is within the margin of the shortest lease. */
+const KILL_DELAY_MS = 1500;
+
+export class RunningAttempt implements Scope {
+  readonly context: AttemptContext;
+  readonly ending: Ending;
+  /** The session has its ending, so later events cannot change it. */
+  isReported = false;
+  readonly #send: (message: ToSession) => void;
+  #children: Set<ChildProcess> | undefined;
+  /** Processes that have got SIGTERM. Their parents may be gone by the time of SIGKILL. */
+  #terminated: number[] = [];
+  #isStopped = false;
+  /** The promise of the handler, until it is stopped. */
+  #handler: Promise<string | undefined> | undefined;
+  #stopWaiting: (() => void) | undefined;
+  #lastProgress: { progress: number; text: string | undefined; at: number } | undefined;
+
+  constructor(
+    readonly ticket: number,
+    assignment: Assignment,
+    send: (message: ToSession) => void,
+  ) {
+    this.context = new AttemptContext(assignment, (percent, text) => this.#reportProgress(percent, text));
+    this.ending = { attempt: assignment.attempt, outcome: "finished", started_at_ms: Date.now() };
+    this.#send = send;
+  }
+
+  /** Runs the handler, and completes `ending`. Call it in this scope. */
+  async run(execute: (context: AttemptContext) => Promise<string | undefined>): Promise<void> {
+    try {
+      this.#handler = execute(this.context);
+      this.ending.result = await new Promise<string | undefined>((resolve, reject) => {
+        this.#stopWaiting = reject;
+        this.#handler?.then(resolve, reject);
+      });
+    } catch (error) {
+      Object.assign(this.ending, describeError(error));
+      if (this.ending.outcome === "failed" && !this.#isStopped) this.#printFailure(error);
+    }
+    if (this.#isStopped) {
+      this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
+      this.killProcesses();
+    }
+    this.ending.ended_at_ms = Date.now();
+  }
+
+  stop(reason: string): void {
+    if (this.#isStopped) return;
+    this.#isStopped = true;
+    // Before the signal, which can end a shell and so hide its children.
+    signalAll((this.#terminated = this.#findProcesses()), "SIGTERM");
+    const handler = this.#handler && new WeakRef(this.#handler);
+    this.#handler = undefined;
+    setTimeout(() => this.#enforceStop(handler), KILL_DELAY_MS).unref();
+    // In this scope, because a listener of the signal can throw.
+    scopes.run(this, () => this.context.abort(new Stopped(reason)));
+  }
+
+  /** A handler that can never continue has ended, for example because the callback that it waits for has thrown. */
+  #enforceStop(handler: WeakRef<object> | undefined): void {
+    this.killProcesses();
+    if (!this.isReported && handler && isGarbage(handler)) this.#stopWaiting?.();
+  }
+
+  killProcesses(): void {
+    signalAll(this.#findProcesses(), "SIGKILL");
+    this.#terminated = [];
+  }
+
+  #findProcesses(): number[] {
+    return withDescendants([...(this.#children ?? [])].flatMap(({ pid }) => pid ?? []).concat(this.#terminated));
+  }
+
+  adopt(child: ChildProcess): void {
+    (this.#children ??= new Set()).add(child.once("exit", () => this.#children?.delete(child)));
+  }
+
+  write(text: string): void {
+    if (this.isReported) return;
+    this.#send({ kind: "output", attempt: this.ending.attempt, text: text.slice(-TAIL_BYTES_MAX), bytes: Buffer.byteLength(text) });
+  }
+
+  contain(error: unknown): void {
+    if (this.isReported)
+      return console.error("sched: uncaught error in what run %s has left behind:", this.context.run, formatError(error));
+    if (this.#isStopped) return;
+    this.#printFailure(error);
+    const reason = `uncaught ${describeError(error).reason}`;
+    this.#send({ kind: "failed", attempt: this.ending.attempt, reason });
+    this.stop(reason);
+  }
+
+  #printFailure(error: unknown): void {
+    console.error("sched: try %d of run %s has failed:", this.context.tryNumber, this.context.run, formatError(error));
+  }
+
+  #reportProgress(percent: number, text: string | undefined): void {
+    const [progress, last] = [Math.min(Math.max(Math.round(percent) || 0, 0), 100), this.#lastProgress];
+    if (last?.progress === progress && last.text === text && now() < last.at + SAME_PROGRESS_MS) return;
+    this.#lastProgress = { progress, text, at: now() };
+    this.#send({ kind: "progress", attempt: this.ending.attempt, progress, message: text === undefined ? text : shorten(String(text)) });
+  }
+}
+
+/** Leaves out the frames of this library and of Node.js. Alerts quote the last lines of the output, and those would fill them. */
+export function formatError(error: unknown): string {
+  const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(join(__dirname, "/")) || /[ (]node:/.test(line));
+  const lines = inspect(error).split("\n");
+  return lines.filter((line) => !isForeign(line)).join("\n");
+}
+
+function describeError(error: unknown): Omit<Ending, "attempt"> {
+  if (error instanceof Snooze) return { outcome: "snoozed", delay: `${error.delayMs}ms`, reason: shorten(error.message) };
+  if (error instanceof GiveUp) return { outcome: "failed", retry: false, reason: shorten(error.message) };
+  return { outcome: "failed", reason: shorten(error instanceof Error ? String(error) : inspect(error)) };
+}
+
+/** The node cannot read a request that has half of a surrogate pair. */
+function shorten(text: string): string {
+  return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
+}

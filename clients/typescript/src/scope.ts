@@ -1,0 +1,40 @@
+// Handlers share one process. This module tells which of them has caused an event of that process, from the asynchronous context that
+// follows a handler into its promises, timers and sockets.
+
+import { AsyncLocalStorage, createHook } from "node:async_hooks";
+import type { ChildProcess } from "node:child_process";
+import { subscribe } from "node:diagnostics_channel";
+import { wrapStream } from "./output.js";
+
+/** The receiver of what one attempt causes. */
+export interface Scope {
+  readonly ticket: number;
+  write(text: string): void;
+  adopt(child: ChildProcess): void;
+  /** Gets an error that would end the process. */
+  contain(error: unknown): void;
+}
+
+export const scopes = new AsyncLocalStorage<Scope>();
+/** The last error that no scope has contained. */
+export let fatalError: unknown;
+let isWatching = false;
+
+/** Passes output, child processes and uncaught errors to their scopes. What happens outside of handlers stays as it is. */
+export function watchProcess(): void {
+  if (isWatching) return;
+  isWatching = true;
+  for (const stream of [process.stdout, process.stderr]) wrapStream(stream, () => scopes.getStore());
+  subscribe("child_process", (message) => scopes.getStore()?.adopt((message as { process: ChildProcess }).process));
+  // A lasting listener of `uncaughtException` would also swallow the errors of the rest of the program.
+  process.on("uncaughtExceptionMonitor", (error) => {
+    const scope = scopes.getStore();
+    if (scope) process.once("uncaughtException", () => scope.contain(error));
+    else fatalError = error;
+  });
+}
+
+/** Returns a hook that names the scope of each callback before it runs. It slows all promises down while it is enabled. */
+export function createTurnHook(onTurn: (scope: Scope | undefined) => void): ReturnType<typeof createHook> {
+  return createHook({ before: () => onTurn(scopes.getStore()) });
+}
