@@ -5,9 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import resource
 import signal
 import socket
 import ssl
+import struct
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -186,6 +188,35 @@ class Cluster:
         for node in self.nodes:
             node.kill()
 
+    def restart(self) -> None:
+        for node in self.nodes:
+            node.start()
+        eventually("the cluster is back", lambda: self.api("GET", "/tasks?limit=1"))
+
+
+class ShiftedClock:
+    """The wall clock of all programs that get this environment."""
+
+    def __init__(self, folder: Path) -> None:
+        library, self._controls, self._seconds = folder / "shim.so", folder / "shim", 0.0
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, REPOSITORY / "tests/src/chaos/tools/shim.c"], check=True)
+        self._controls.write_bytes(bytes(32))
+        self.environment = {"LD_PRELOAD": str(library), "CHAOS_SHIM": str(self._controls)}
+
+    def advance(self, seconds: float) -> None:
+        self._seconds += seconds
+        with self._controls.open("r+b") as controls:
+            controls.write(struct.pack("q", int(1e9 * self._seconds)))
+
+
+@pytest.fixture
+def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ShiftedClock:
+    """It holds for the programs that start afterwards, so name it before other fixtures."""
+    shifted = ShiftedClock(tmp_path)
+    for name, value in shifted.environment.items():
+        monkeypatch.setenv(name, value)
+    return shifted
+
 
 def _free_ports(count: int) -> list[int]:
     sockets = [socket.socket() for _ in range(count)]
@@ -201,6 +232,8 @@ def _free_ports(count: int) -> list[int]:
 @pytest.fixture(scope="session", autouse=True)
 def own_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Gives the tests and their nodes a key of their own, and hides the user's contexts and settings."""
+    # Some tests crash their workers.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     with pytest.MonkeyPatch.context() as environment:
         for name in [name for name in os.environ if name.startswith("SCHED_")]:
             environment.delenv(name)

@@ -3,11 +3,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from clusters import Cluster, cluster, own_settings, three
+from clusters import Cluster, clock, cluster, own_settings, three
 from drivers import LIBRARIES, Application
 from fault_proxy import FaultProxy
 
-__all__ = ["cluster", "own_settings", "three"]
+__all__ = ["clock", "cluster", "own_settings", "three"]
 
 
 @pytest.fixture(params=LIBRARIES)

@@ -8,6 +8,7 @@ import select
 import signal
 import subprocess
 import sys
+import threading
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
@@ -19,15 +20,24 @@ from clusters import REPOSITORY, SOON, Cluster, eventually
 
 LIBRARIES = {
     "python": [sys.executable, f"{REPOSITORY}/clients/python/tests/conformance_driver.py"],
-    "typescript": ["node", f"{REPOSITORY}/clients/typescript/test/conformance-driver.mjs"],
+    # With a small heap, a leak ends the process soon.
+    "typescript": ["node", "--max-old-space-size=128", f"{REPOSITORY}/clients/typescript/test/conformance-driver.mjs"],
 }
+
+
+def is_alive(pid: int) -> bool:
+    with suppress(OSError):
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    return False
 
 
 class Process:
     """A program in a session of its own. Its stderr is that of the test."""
 
     def __init__(self, command: Sequence[str], env: dict[str, str], **options: Any) -> None:
-        env = {**os.environ, "PYTHONPATH": f"{REPOSITORY}/clients/python", **env}
+        # Without compiled modules, each of the many Python processes needs a second to start.
+        cache = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": f"{REPOSITORY}/target/pycache"}
+        env = {**os.environ, "PYTHONPATH": f"{REPOSITORY}/clients/python", **cache, **env}
         self.popen = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True, start_new_session=True, **options)
 
     def read_line(self) -> str:
@@ -61,7 +71,13 @@ class DriverError(Exception):
 
 class Client(Process):
     def call(self, call: str, **fields: Any) -> Any:
+        self.send(call, **fields)
+        return self.receive()
+
+    def send(self, call: str, **fields: Any) -> None:
         print(json.dumps({"call": call, **fields}), file=self.popen.stdin, flush=True)
+
+    def receive(self) -> Any:
         answer = json.loads(self.read_line())
         if "error" in answer:
             raise DriverError(f"{answer['error']}: {answer['message']}")
@@ -84,9 +100,14 @@ class Application:
         self.name = f"app{uuid.uuid4().hex[:8]}"
         self.token = cluster.create_token(self.name, "app")
         self._processes: list[Process] = []
+        self._keepers: list[threading.Thread] = []
+        self._closed = threading.Event()
         (folder / "events").touch()
 
     def close(self) -> None:
+        self._closed.set()
+        for keeper in self._keepers:
+            keeper.join()
         for process in self._processes:
             process.kill()
 
@@ -96,15 +117,27 @@ class Application:
         endpoints = endpoints or self.cluster.endpoints
         return {"SCHED_ENDPOINT": endpoints, "SCHED_TOKEN": self.token, "CONFORMANCE": json.dumps(defaults | settings)}
 
-    def start_worker(self, endpoints: str | None = None, **settings: Any) -> Process:
+    def start_worker(self, endpoints: str | None = None, stdout: int | None = None, stderr: int | None = None, **settings: Any) -> Process:
         env = self._env(endpoints, **settings)
         if self.language == "shell":
             command = ["bash", f"{REPOSITORY}/examples/worker.sh", self.name, str(Path(__file__).with_name("shell_jobs.sh"))]
             env |= {"SCHED_CA_FILE": str(self.cluster.ca_file), "TMPDIR": str(self.folder)}
         else:
             command = [*LIBRARIES[self.language], "worker"]
-        self._processes.append(Process(command, env))
+        self._processes.append(Process(command, env, stdout=stdout, stderr=stderr))
         return self._processes[-1]
+
+    def keep_worker(self, **settings: Any) -> None:
+        """Runs a worker, and starts another whenever it has ended, as systemd would."""
+
+        def keep() -> None:
+            worker = self.start_worker(**settings)
+            while not self._closed.wait(0.1):
+                if worker.popen.poll() is not None:
+                    worker = self.start_worker(**settings)
+
+        self._keepers.append(threading.Thread(target=keep))
+        self._keepers[-1].start()
 
     def start_client(self, endpoints: str | None = None, language: str | None = None) -> Client:
         client = Client([*LIBRARIES[language or self.language], "client"], self._env(endpoints), stdout=subprocess.PIPE)
@@ -138,9 +171,9 @@ class Application:
     def run(self, task: int) -> Any:
         return self.cluster.api("GET", f"/runs/{task}:1")
 
-    def wait_for_end(self, task: int, state: str = "FINISHED") -> Any:
+    def wait_for_end(self, task: int, state: str = "FINISHED", limit: float = SOON) -> Any:
         """Returns the run of a task, which must end in this state."""
-        self.cluster.api("GET", f"/tasks/{task}?wait={SOON}s")
+        eventually(f"the end of task {task}", lambda: self.cluster.api("GET", f"/tasks/{task}?wait=10s")["ended_at"], limit)
         run = self.cluster.api("GET", f"/runs/{task}:1?wait=10s")
         assert run["state"] == state, run
         return run

@@ -32,6 +32,10 @@ class Fault(Enum):
     DELAY_ANSWER = auto()
     #: The connection stays open, and nothing passes.
     SILENCE = auto()
+    #: The proxy answers with the status 503.
+    UNAVAILABLE = auto()
+    #: The node gets the request without its token.
+    FORGET_TOKEN = auto()
 
 
 @dataclass
@@ -90,6 +94,12 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.closed.wait()
         if fault in (Fault.SILENCE, Fault.DROP_REQUEST):
             raise ConnectionAbortedError
+        if fault is Fault.UNAVAILABLE:
+            problem = b'{"status": 503, "code": "no_quorum", "detail": "no quorum"}'
+            self.wfile.write(b"HTTP/1.1 503 \r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b" % (len(problem), problem))
+            return
+        if fault is Fault.FORGET_TOKEN:
+            del self.headers["Authorization"]
         if fault is Fault.DELAY_REQUEST:
             time.sleep(DELAY)
         if fault is Fault.REPEAT:

@@ -65,7 +65,7 @@ def prefetch(app: Application, proxy: FaultProxy, tag: str) -> int:
 
 def test_prefetched_job_starts_neither_after_its_cancel_nor_without_contact(app: Application, proxy: FaultProxy) -> None:
     app.start_worker(proxy.address, prefetch=2)
-    app.hold("a")
+    app.hold("a", group=f"{app.name}:1")
     cancelled, waiting = prefetch(app, proxy, "cancelled"), prefetch(app, proxy, "waiting")
     app.cluster.api("POST", f"/runs/{cancelled}:1/cancel")
     app.wait_for_end(cancelled, "TERMINATED")
@@ -138,3 +138,9 @@ def test_node_of_another_cluster_gets_no_token(app: Application, proxy: FaultPro
     with pytest.raises(DriverError, match="does not belong to cluster"):
         app.start_client(proxy.address).enqueue("add", {"a": 1, "b": 2})
     assert {request.path for request in proxy.requests} == {"/trust"} and "sched_" not in str(proxy.requests)
+
+
+def test_refusal_by_one_node_does_not_end_the_worker(app: Application, proxy: FaultProxy) -> None:
+    proxy.choose_fault = lambda _: Fault.FORGET_TOKEN
+    app.start_worker(f"{proxy.address},{app.cluster.endpoints}")
+    app.wait_for_end(app.submit("mark", {"tag": "a"}))

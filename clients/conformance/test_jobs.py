@@ -60,11 +60,25 @@ def test_hopeless_calls_fail_without_another_try(app: Application) -> None:
     app.start_worker()
     for task, reason in (
         (app.client.enqueue("give_up"), "no such customer"),
-        (app.client.enqueue("unencodable"), "result"),
         (app.submit("flaky", {"tag": "a", "failures": "many"}, tries=3), "failures"),
     ):
         run = app.wait_for_end(task, "FAILED")
         assert run["attempts"] == 1 and reason in run["reason"]
+
+
+def test_result_that_cannot_be_stored_fails_only_its_readers(app: Application) -> None:
+    app.start_worker()
+    for client in [app.start_client(language=language) for language in LIBRARIES]:
+        for task in (client.enqueue("unencodable"), client.enqueue("echo", {"value": list(range(5000))})):
+            run = app.wait_for_end(task)
+            assert run["attempts"] == 1 and "not stored" in run["output_tail"]
+            with pytest.raises(DriverError, match=r"^unstored: .*result"):
+                client.result(task)
+
+
+def test_negative_delay_means_now(app: Application) -> None:
+    app.start_worker()
+    assert app.client.result(app.client.enqueue("snooze", {"delay": -5}, delay=-5)) == [2, 1]
 
 
 def test_unknown_job_waits_for_a_newer_worker(app: Application) -> None:

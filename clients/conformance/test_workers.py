@@ -16,7 +16,7 @@ def test_payloads_results_and_failures_arrive(app: Application) -> None:
     for value in ({"text": 'é 😀 "\\\n$HOME', "list": [1, -2.5, None, {}]}, None, False, "17", "x" * 16_000):
         assert app.wait_for_end(app.submit("echo", {"value": value}))["result"] == value
     assert app.wait_for_end(app.submit("flaky", {"tag": "a", "failures": 1}), "FAILED")["reason"]
-    assert "result" in app.wait_for_end(app.submit("echo", {"value": "x" * 17_000}), "FAILED")["reason"]
+    assert "bytes" in app.wait_for_end(app.submit("echo", {"value": "x" * 17_000}))["result"]["$unstored"]
 
 
 def test_cancel_stops_the_handler_and_frees_its_slot(app: Application) -> None:
@@ -66,9 +66,9 @@ def test_run_that_is_cancelled_while_its_answer_is_late_never_starts(app: Applic
     assert app.events() == ["start next"]
 
 
-def test_worker_without_contact_stops_its_handler_before_the_run_moves(app: Application, proxy: FaultProxy) -> None:
+def test_worker_without_contact_stops_an_exclusive_job_before_the_run_moves(app: Application, proxy: FaultProxy) -> None:
     app.start_worker(proxy.address)
-    task = app.hold("a")
+    task = app.hold("a", group=f"{app.name}:1")
     proxy.choose_fault = lambda _: Fault.SILENCE
     app.start_worker()
     app.wait_for_event("start a", times=2)
@@ -78,7 +78,8 @@ def test_worker_without_contact_stops_its_handler_before_the_run_moves(app: Appl
     proxy.choose_fault = lambda _: None
     app.wait_for_end(app.submit("mark", {"tag": "b"}))
     app.release("a")
-    assert app.wait_for_end(task)["attempts"] == 2
+    run = app.wait_for_end(task)
+    assert (run["attempts"], run["losses"]) == (2, 0)
 
 
 def test_at_most_once_job_continues_without_contact(app: Application, proxy: FaultProxy) -> None:

@@ -1,0 +1,80 @@
+"""The jobs of `make chaos`: `chaos_load.py FOLDER SEED` calls them in both libraries until its input ends, and kills workers meanwhile.
+
+It then prints each violation: a call that was acknowledged and did not run, or two calls with one key that ran at once.
+"""
+
+import json
+import os
+import random
+import select
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from subprocess import DEVNULL, PIPE
+
+from drivers import LIBRARIES, Client, DriverError, Process
+
+#: Mean time between two calls, and between two kills of a worker, in seconds.
+CALL_INTERVAL, KILL_INTERVAL = 0.15, 25
+#: Time for all calls to end after the load.
+END_TIMEOUT = 90
+
+
+def run_load(language: str, folder: Path, rng: random.Random, stack: ExitStack) -> list[str]:
+    def environment(**settings: int) -> dict[str, str]:
+        common = {"app": language, "folder": str(folder), "name": os.urandom(4).hex(), "slots": 2, "grace": 5, "periodic": {}}
+        return {"CONFORMANCE": json.dumps(common | settings)}
+
+    def start_worker(prefetch: int) -> Process:
+        return stack.enter_context(Process([*LIBRARIES[language], "worker"], environment(prefetch=prefetch), stdout=DEVNULL, stderr=log))
+
+    log = stack.enter_context(open(folder / "workers.log", "w"))
+    client = stack.enter_context(Client([*LIBRARIES[language], "client"], environment(), stdout=PIPE))
+    workers, calls = {prefetch: start_worker(prefetch) for prefetch in (0, 8)}, dict[int, str]()
+    kill_at = time.monotonic() + rng.uniform(0, KILL_INTERVAL)
+    while not select.select([sys.stdin], [], [], rng.expovariate(1 / CALL_INTERVAL))[0]:
+        if time.monotonic() > kill_at:
+            prefetch, kill_at = rng.choice(list(workers)), time.monotonic() + KILL_INTERVAL
+            workers[prefetch].kill()
+            workers[prefetch] = start_worker(prefetch)
+        job, options = rng.choices([("mark", {}), ("mark", {"delay": "2s"}), ("limited", {}), ("span", {"key": "k"})], [9, 3, 1, 3])[0]
+        tag = os.urandom(6).hex()
+        with suppress(DriverError):
+            calls.setdefault(client.enqueue(job, {"tag": tag}, **options), "" if job == "span" else tag)
+
+    wrongs, results, until = [], [], time.monotonic() + END_TIMEOUT
+    for task, tag in calls.items():
+        try:
+            results.append(client.result(task, max(0, until - time.monotonic())))
+            wrongs += [f"task {task} has the result {results[-1]}, not {tag}"] if tag and results[-1] != tag else []
+        except DriverError as error:
+            wrongs.append(f"task {task}: {error}")
+    events = [line.split() for line in (folder / "events").read_text().splitlines()]
+    wrongs += [f"{tag} has finished and never started" for tag in set(results) - {tag for _, tag in events}]
+    wrongs += [f"a worker has exited with {code}" for worker in workers.values() if (code := worker.popen.poll()) is not None]
+    wrongs += [f"only {len(calls)} calls were acknowledged"] if len(calls) < 10 else []
+    print(f"{language}: {len(calls)} calls, {len(results)} results", file=sys.stderr)
+    return wrongs + find_overlaps(events)
+
+
+def find_overlaps(events: list[list[str]]) -> list[str]:
+    """A killed job never leaves. One that leaves must have been the last to enter."""
+    spans = [(event, tag) for event, tag in events if event in ("enter", "leave")]
+    pairs = zip(spans, spans[1:], strict=False)
+    return [
+        f"{tag} ran beside another call with its key" for before, (event, tag) in pairs if event == "leave" and before != ("enter", tag)
+    ]
+
+
+def check(language: str) -> None:
+    (folder := Path(sys.argv[1], language)).mkdir()
+    with ExitStack() as stack:
+        for wrong in run_load(language, folder, random.Random(sys.argv[2] + language), stack)[:20]:
+            print(f"{language}: {wrong}")
+
+
+if __name__ == "__main__":
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(check, LIBRARIES))

@@ -1,0 +1,68 @@
+"""A crowd returns to a starved cluster. It needs the whole machine and optimised programs, so only `make prove` runs it."""
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from clusters import Cluster, eventually
+from drivers import Application
+
+WORKERS = {"typescript": 80, "python": 20}
+#: Processes with callers, callers in each of them, and calls of each caller. Each caller has a client of its own.
+CROWDS, CALLERS, CALLS = ["typescript", "python"] * 2, 125, 10
+RECOVERY_SECONDS_MAX = 120
+
+
+@contextmanager
+def on_half_a_core(cluster: Cluster, core: int) -> Iterator[None]:
+    """Starts the nodes on one core, and stops them for half of every 100 ms, as a quota of a container does."""
+    own_cores, is_over = os.sched_getaffinity(0), threading.Event()
+    os.sched_setaffinity(0, {core})
+    for node in cluster.nodes:
+        node.start()
+
+    def throttle() -> None:
+        while not is_over.is_set():
+            for number in (signal.SIGSTOP, signal.SIGCONT):
+                for node in cluster.nodes:
+                    node.process.send_signal(number)
+                time.sleep(0.05)
+
+    (thread := threading.Thread(target=throttle)).start()
+    os.sched_setaffinity(0, own_cores)
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(three: Cluster, tmp_path: Path) -> None:
+    core, *other_cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, other_cores)
+    with closing(Application("typescript", three, tmp_path)) as app:
+        for app.language, count in WORKERS.items():
+            for _ in range(count):
+                app.start_worker()
+        eventually("all workers", lambda: len(app.workers()) == sum(WORKERS.values()), 180)
+        held = [app.submit("hold", {"tag": "long"}) for _ in range(20)]
+        app.wait_for_event("start long", len(held))
+        three.stop()
+        crowds = [app.start_client(language=language) for language in CROWDS]
+        for crowd in crowds:
+            crowd.send("crowd", callers=CALLERS, calls=CALLS, is_patient=True)
+        assert app.start_client(language="python").call("crowd", callers=1, calls=1, is_patient=False) == 0
+
+        returned_at, total = time.monotonic(), len(CROWDS) * CALLERS * CALLS
+        with on_half_a_core(three, core):
+            try:
+                eventually("all calls run", lambda: time.sleep(0.5) or app.events().count("start crowd") >= total, RECOVERY_SECONDS_MAX)
+            finally:
+                print(f"{app.events().count('start crowd')} of {total} calls have run after {time.monotonic() - returned_at:.0f} s")
+            assert sum(crowd.receive() for crowd in crowds) == total
+            app.release("long")
+            print("attempts of the long jobs:", [app.wait_for_end(task)["attempts"] for task in held])

@@ -1,0 +1,149 @@
+"""The bad day: outages of the cluster, killed workers, and queues that stand still."""
+
+import signal
+import time
+from contextlib import ExitStack, closing
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+
+import pytest
+from clusters import SOON, Cluster, ShiftedClock, eventually
+from drivers import Application, DriverError
+from fault_proxy import Fault, FaultProxy
+
+
+def test_calls_and_one_time_tasks_run_however_late_they_are(clock: ShiftedClock, app: Application, three: Cluster) -> None:
+    def submit(**fields: object) -> int:
+        action = {"queue": app.name, "payload": {"job": "mark", "args": {"tag": "strict"}}}
+        return int(three.api("POST", "/tasks", {"schedule": {"in": "10m"}, "action": action, **fields})["id"])
+
+    late = [app.client.enqueue("mark", {"tag": "a"}, delay="10m", **options) for options in ({}, {"key": "k", "if_exists": "replace"})]
+    late += [submit(action={"sample": "ok"}), paused := app.client.enqueue("mark", {"tag": "a"}, delay="10m")]
+    strict = submit(policy={"grace": "1m"})
+    three.api("POST", f"/tasks/{paused}/pause", {})
+    three.api("POST", "/scheduler/shutdown", {})
+    late.append(app.client.enqueue("mark", {"tag": "a"}))
+    three.stop()
+    clock.advance(80 * 60)
+    three.restart()
+    three.api("POST", "/scheduler/start")
+    eventually("it is resumed", lambda: three.api("POST", f"/tasks/{paused}/resume"))
+    app.start_worker()
+    for task in late:
+        app.wait_for_end(task)
+
+    eventually("the missed call counts as failed", lambda: [queue["failed"] for queue in three.api("GET", "/queues")["queues"]] == [1])
+    assert "start strict" not in app.events()
+    three.api("POST", f"/queues/{app.name}/retry")
+    app.wait_for_end(strict)
+
+
+@pytest.mark.parametrize("fault", ["all killed", "quorum frozen"])
+def test_jobs_outlast_a_minute_without_the_cluster_and_enqueue_fails_at_once(app: Application, three: Cluster, fault: str) -> None:
+    app.start_worker(slots=3)
+    waiter = app.start_client()
+    tasks = {tag: waiter.enqueue("hold", {"tag": tag}) for tag in ("short", "long")}
+    exclusive = app.client.enqueue("hold", {"tag": "exclusive"}, key="k")
+    eventually("they start", lambda: len(app.events()) == 3)
+    waiter.send("result", id=tasks["short"], timeout=600)
+    frozen = [three.nodes[(three.leader() + step) % 3] for step in (0, 1)]
+    until = time.monotonic() + 60
+    three.stop() if fault == "all killed" else [node.process.send_signal(signal.SIGSTOP) for node in frozen]
+
+    with pytest.raises(DriverError, match="within 10"):
+        app.client.enqueue("echo", {"value": 1})
+    app.wait_for_event("stop exclusive")
+    app.release("short")
+    while time.monotonic() < until:
+        with pytest.raises(DriverError, match="not sent"):
+            app.client.enqueue("echo", {"value": 1})
+        time.sleep(0.5)
+
+    three.restart() if fault == "all killed" else [node.process.send_signal(signal.SIGCONT) for node in frozen]
+    assert waiter.receive() == "short"
+    eventually("calls succeed again", lambda: app.client.enqueue("echo", {"value": 1}))
+    app.release("long")
+    app.release("exclusive")
+    assert [app.wait_for_end(task)["attempts"] for task in tasks.values()] == [1, 1]
+    assert app.wait_for_end(exclusive)["losses"] == 0
+
+
+def test_worker_that_was_cut_off_keeps_the_jobs_that_no_other_has_taken(app: Application, proxy: FaultProxy) -> None:
+    app.start_worker(proxy.address, slots=2)
+    short, long = app.hold("short"), app.hold("long")
+    proxy.choose_fault = lambda _: Fault.DROP_REQUEST
+    eventually("the leases end", lambda: app.run(long)["state"] == "PENDING")
+    app.release("short")
+    proxy.choose_fault = lambda _: None
+    app.wait_for_end(short)
+    app.release("long")
+    assert app.wait_for_end(long)["losses"] == 0
+    assert app.events() == ["start short", "start long"]
+
+
+def test_jobs_of_a_killed_worker_run_elsewhere_within_30_seconds(app: Application) -> None:
+    first = app.start_worker(slots=2)
+    tasks = [app.hold("plain"), app.hold("exclusive", group=f"{app.name}:1")]
+    app.start_worker(slots=2)
+    eventually("the second worker", lambda: len(app.workers()) == 2)
+    killed_at = time.time()
+    first.kill()
+    eventually("both start again", lambda: len(app.events()) == 4)
+    for task in tasks:
+        assert max(datetime.fromisoformat(one["assigned_at"]).timestamp() for one in app.run(task)["attempt_list"]) < killed_at + 30
+
+
+def test_sighup_stops_a_worker_like_sigterm(app: Application, request: pytest.FixtureRequest) -> None:
+    # Under nohup, the worker would inherit that the signal is ignored.
+    request.addfinalizer(partial(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, signal.SIG_DFL)))
+    worker = app.start_worker()
+    task = app.hold("a")
+    worker.popen.send_signal(signal.SIGHUP)
+    app.release("a")
+    assert (worker.popen.wait(SOON), app.run(task)["state"]) == (0, "FINISHED")
+
+
+def test_callers_of_one_client_share_a_budget_of_retries(app: Application, proxy: FaultProxy) -> None:
+    proxy.choose_fault = lambda _: Fault.UNAVAILABLE
+    assert app.start_client(proxy.address).call("crowd", callers=50, calls=1, is_patient=False) == 0
+    # Each call, a full bucket, and its refill until the deadline. Without a budget, each call is sent about 20 times.
+    assert sum(request.body is not None for request in proxy.requests) < 150
+
+
+def test_each_queue_that_stands_still_has_one_problem_that_names_the_cause(language: str, clock: ShiftedClock, tmp_path: Path) -> None:
+    def problems() -> list[str]:
+        return sorted(problem["text"] for problem in node.api("GET", "/status")["problems"] if problem["kind"] == "waiting")
+
+    with ExitStack() as stack:
+        # Only a single node follows its clock at once.
+        stack.callback((node := Cluster(tmp_path, 1)).stop)
+
+        def start(**settings: int) -> Application:
+            app = stack.enter_context(closing(Application(language, node, tmp_path)))
+            app.start_worker(**settings)
+            return app
+
+        hung, blocked, grouped, prefetching, unknown, moving = start(), start(), start(slots=2), start(prefetch=4), start(), start()
+        causes = {
+            hung: f"(run {hung.hold('a')}:1) on {hung.name}",
+            blocked: f"(run {blocked.submit('block', {'tag': 'b', 'seconds': 600})}:1) on {blocked.name}",
+            grouped: f"The group is held by {grouped.name} {grouped.hold('c', group='single:1')} ",
+            prefetching: f"(run {prefetching.hold('d')}:1)",
+            unknown: "does not know the job",
+        }
+        blocked.wait_for_event("start b")
+        unknown.submit("from_next_release")
+        for app in (hung, blocked, grouped, prefetching) * 2:
+            app.submit("mark", {"tag": "waits"}, **({"group": "single:1"} if app is grouped else {}))
+        moving.client.result(moving.client.call("enqueue_many", job="healthy", args=[{}] * 500)[0])
+        assert problems() == []
+
+        clock.advance(240)
+        # The leader may first look at a queue after that step, so the time continues to run fast.
+        found = eventually("the problems", lambda: clock.advance(0.4) or (len(texts := problems()) >= len(causes) and texts), 3 * SOON)
+        assert len(found) == len(causes)
+        for app, cause in causes.items():
+            assert any(f"Queue {app.name} stands still" in text and cause in text for text in found), (cause, found)
+        hung.release("a")
+        eventually("its problem closes", lambda: not any(hung.name in text for text in problems()))
