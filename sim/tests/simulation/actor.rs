@@ -322,6 +322,7 @@ impl Machine {
             worker: actor.name.clone(),
             scheduled_at_ms: job.scheduled_at.as_millis(),
             at_most_once: job.delivery == DeliveryGuarantee::AtMostOnce,
+            may_overlap: false,
             lease: job.lease,
         };
         actor.recorder.record_start(&self.env, &start);

@@ -2,6 +2,7 @@
 //! request key until it is answered.
 
 use crate::faults::FaultFocus;
+use crate::jobs::{JobHistory, random_call};
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::ids::{RunId, TaskId};
 use sched_proto::convert;
@@ -64,9 +65,14 @@ pub(crate) struct ClientHistory {
     /// Number of clients that still run.
     pub(crate) busy: AtomicUsize,
     pub(crate) calls: AtomicUsize,
+    pub(crate) jobs: JobHistory,
 }
 
 impl ClientHistory {
+    pub(crate) fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::SeqCst)
+    }
+
     pub(crate) fn lock_tasks(&self) -> MutexGuard<'_, BTreeMap<String, AcknowledgedTask>> {
         self.told.lock()
     }
@@ -125,9 +131,13 @@ impl Client {
 
     async fn run(mut self) {
         let pace = self.chance.range(100, 900);
-        while !self.answers.closing.load(Ordering::SeqCst) {
+        while !self.answers.is_closing() {
             let pause = self.chance.next_below(pace);
             sleep(Duration::from_millis(pause)).await;
+            // Calls come in bursts, so that some wait.
+            while self.chance.chance_permille(400) {
+                self.call_job().await;
+            }
             match self.chance.next_below(100) {
                 0..55 => self.submit(None).await,
                 55..70 => self.trigger().await,
@@ -322,6 +332,26 @@ impl Client {
                 self.env
                     .record_finding(format!("{mark}: its own name is taken: {}", failure.message));
             }
+            Err(failure) => self.env.record_finding(format!("{mark}: refused: {}", failure.message)),
+        }
+    }
+
+    async fn call_job(&mut self) {
+        self.submitted += 1;
+        let (mark, asked_ms) = (format!("{}-{}", self.name, self.submitted), self.env.now_ms());
+        let request = SubmitRequest {
+            request: self.new_request_key(),
+            task: Some(random_call(&mut self.chance, mark.clone())),
+            ..SubmitRequest::default()
+        };
+        let submit = move |mut client: SchedulerClient<Channel>| {
+            let request = request.clone();
+            async move { Ok(client.submit(request).await?.into_inner()) }
+        };
+        match self.call("call", submit).await {
+            // The operator may clear the spool.
+            Ok(reply) if reply.state() == TaskState::Spooled => {}
+            Ok(reply) => self.answers.jobs.record_call(TaskId(reply.id), asked_ms),
             Err(failure) => self.env.record_finding(format!("{mark}: refused: {}", failure.message)),
         }
     }

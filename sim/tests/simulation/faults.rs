@@ -1,6 +1,7 @@
 //! Faults of nodes, workers and the network.
 
 use crate::actor::SimWorker;
+use crate::poller::POLLER_HOSTS;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
 use sched_sim::{Environment, Host, NetworkConditions, Port, SeededRng};
@@ -127,7 +128,24 @@ impl FaultInjector {
         }
     }
 
+    /// Cuts a polling worker off from all nodes, mostly for longer than its lease.
+    fn isolate_poller(&self, chance: &mut SeededRng) {
+        let Some(&poller) = chance.pick(&POLLER_HOSTS) else {
+            return;
+        };
+        let both = |name: String| [(poller.to_owned(), name.clone()), (name, poller.to_owned())];
+        self.env.log_event(format!("{poller} is cut off"));
+        self.cut_links_for(
+            poller,
+            self.host_names().into_iter().flat_map(both).collect(),
+            chance.range(8_000, 20_000),
+        );
+    }
+
     fn inject_random_fault(&self, chance: &mut SeededRng) {
+        if chance.chance_permille(80) {
+            self.isolate_poller(chance);
+        }
         if self.focus == FaultFocus::Workers && chance.chance_permille(700) {
             return self.inject_worker_fault(chance);
         }
@@ -208,6 +226,7 @@ impl FaultInjector {
                     .iter()
                     .map(|seat| seat.actor.name())
                     .chain(["c1", "c2", "c3"])
+                    .chain(POLLER_HOSTS)
                 {
                     both(&mut cut, &hit, name);
                 }

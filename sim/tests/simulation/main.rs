@@ -1,7 +1,8 @@
 //! The simulation: a whole cluster in one process and in virtual time. One seed determines everything.
 //!
 //! Nodes run the product's own crates: consensus, the leader's duties, the client API, every message in its gRPC encoding. Workers run the
-//! product's engine and driver. Only their environment is simulated: disk, network, clock, randomness, and the processes of runs.
+//! product's engine and driver, or poll.
+//! Only their environment is simulated: disk, network, clock, randomness, and the processes of runs.
 //!
 //! `make sim SEEDS=N SEED=S` runs more seeds. A failed seed prints its number and its event log, and can be replayed. `SIM_SECONDS=N` runs as
 //! many as that time allows, `SIM_LOG=1` prints the log of every seed, and `SIM_MUTANT=NAME` enables a mutant.
@@ -11,6 +12,8 @@ mod actor;
 mod client;
 mod crowds;
 mod faults;
+mod jobs;
+mod poller;
 mod recorder;
 mod run;
 mod slow_disks;
@@ -61,11 +64,12 @@ fn print_summary(outcomes: &[Outcome], began: Instant) {
     let mut rest: Vec<u64> = outcomes.iter().filter_map(|outcome| outcome.rest_ms).collect();
     rest.sort_unstable();
     eprintln!(
-        "{} seeds: {} events, {} states checked, {} processes started, {} calls; at rest after p50 {:?} ms, at most {:?} ms; {:.1} s",
+        "{} seeds: {} events, {} states checked, {} processes started, {} jobs prefetched, {} calls; at rest after p50 {:?} ms, at most {:?} ms; {:.1} s",
         outcomes.len(),
         sum(|outcome| outcome.trace.1),
         sum(|outcome| outcome.states),
         sum(|outcome| outcome.starts),
+        sum(|outcome| outcome.prefetched),
         sum(|outcome| outcome.calls as u64),
         rest.get(rest.len() / 2),
         rest.last(),
@@ -85,6 +89,10 @@ fn invariants_hold_for_all_seeds() {
     assert!(failed.is_empty(), "`make sim SEED=N` replays each of {failed:?}");
     let count = outcomes.len() as u64;
     assert!(count > 0, "no seed was run");
+    assert!(
+        count < 10 || outcomes.iter().any(|outcome| outcome.prefetched > 0),
+        "no job was prefetched"
+    );
     let starts: u64 = outcomes.iter().map(|outcome| outcome.starts).sum();
     assert!(
         starts > 10 * count,

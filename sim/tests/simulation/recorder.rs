@@ -47,6 +47,7 @@ pub(crate) struct ProcessStart {
     pub(crate) worker: String,
     pub(crate) scheduled_at_ms: i64,
     pub(crate) at_most_once: bool,
+    pub(crate) may_overlap: bool,
     pub(crate) lease: Duration,
 }
 
@@ -80,7 +81,7 @@ impl Recorder {
             env.record_finding(format!(
                 "at-most-once run {run} is started again, under {token} after {before:?}"
             ));
-        } else if !beside.is_empty() {
+        } else if !beside.is_empty() && !start.may_overlap {
             env.record_finding(format!("run {run} overlaps itself: {token} beside {beside:?}"));
         }
     }

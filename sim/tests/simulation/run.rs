@@ -3,6 +3,7 @@
 use crate::actor::SimWorker;
 use crate::client::{Client, ClientHistory};
 use crate::faults::{FaultFocus, FaultInjector, WorkerHandle};
+use crate::poller::{POLLER_HOSTS, Poller};
 use crate::recorder::Recorder;
 use crate::verdict;
 use sched_sim::{ClusterSetup, Environment, Host, Mutant, SeededRng, client_address};
@@ -32,6 +33,8 @@ pub(crate) struct Outcome {
     pub(crate) states: u64,
     /// Number of processes started.
     pub(crate) starts: u64,
+    /// Number of prefetched attempts.
+    pub(crate) prefetched: u64,
     /// Number of client calls.
     pub(crate) calls: usize,
     /// Time from the last fault until the cluster was at rest, in milliseconds.
@@ -114,6 +117,9 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
     };
     // Some faults happen during the bootstrap.
     let end = Instant::now() + Duration::from_millis(chance.range(15_000, 45_000));
+    for host in POLLER_HOSTS {
+        Poller::start(host, setup.nodes, end, &recorder, &answers);
+    }
     targets.clone().inject_until(end, chance.clone()).await;
     // Wait until all faults have ended by themselves, so that none begins or ends after `heal`.
     if env.has_no_findings() {
@@ -128,11 +134,13 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
         .iter()
         .find(|host| host.is_leader())
         .and_then(|host| host.replica());
-    if let Some(leader) = leader
-        && let Err(fault) = verdict::check_acknowledged_tasks(&env, &leader.view(), &answers, &recorder)
-    {
-        env.record_finding(fault.to_string());
-    }
+    let checked = leader.map_or(Ok(0), |leader| {
+        verdict::check_acknowledged_tasks(&env, &leader.view(), &answers, &recorder)?;
+        answers.jobs.check(&env, &leader.view())
+    });
+    let prefetched = checked
+        .inspect_err(|fault| env.record_finding(fault.to_string()))
+        .unwrap_or(0);
     Outcome {
         seed,
         findings: env.findings(),
@@ -141,6 +149,7 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
         states: env.checked_state_count(),
         starts: recorder.start_count(),
         calls: answers.calls.load(Ordering::SeqCst),
+        prefetched,
         rest_ms,
     }
 }

@@ -88,7 +88,7 @@ fn find_overdue_work(env: &Environment, view: &impl View) -> Result<Option<Strin
     Ok(None)
 }
 
-/// Finds a run that is in progress in the tables but not on any worker.
+/// Finds a run that is in progress in the tables but not on any worker, or a job that has not ended.
 fn find_orphaned_run(
     view: &impl View,
     recorder: &Recorder,
@@ -98,6 +98,9 @@ fn find_orphaned_run(
     for (key, value) in view.scan(Table::Runs, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
         match run.state {
+            state if run.application_queue().is_some() && !state.is_terminal() => {
+                return Ok(Some(format!("the job {} is {state:?}", run.id)));
+            }
             RunState::Running { token, .. } | RunState::Assigned { token, .. } => {
                 let since = run.attempts.last().map_or(0, |attempt| attempt.assigned_at.as_millis());
                 if !recorder.is_executing(run.id, token) && since + PROGRESS_TIMEOUT_MS < env.now_ms() {

@@ -1,0 +1,131 @@
+//! The jobs of a simulated application, and what must hold for them: keys, limits and rates, and that no call is dropped.
+
+use parking_lot::Mutex;
+use sched_core::StorageFault;
+use sched_core::codec::Kind;
+use sched_core::ids::{AttemptToken, RunId, TaskId};
+use sched_core::run::{Run, RunState};
+use sched_core::tables::{Key, View, read_record};
+use sched_proto::v1::{Action, NowSchedule, Param, Schedule, TaskSpec, WorkerAction, action, schedule::Form};
+use sched_sim::{Environment, SeededRng};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(crate) const QUEUE: &str = "jobs";
+/// The job that crashes its worker.
+pub(crate) const POISON: &str = "poison";
+/// Starts of the job `rated` in a second.
+const RATE_PER_SECOND: usize = 2;
+/// The jobs, each as often as it is called. A payload is the name of a job.
+const JOBS: [&str; 8] = ["plain", "plain", "plain", "rated", "rated", "single", "keep", "replace"];
+
+/// Returns a random call.
+pub(crate) fn random_call(chance: &mut SeededRng, mark: String) -> TaskSpec {
+    let job = chance
+        .pick(&JOBS)
+        .copied()
+        .filter(|_| !chance.chance_permille(40))
+        .unwrap_or(POISON);
+    let (name, policy) = match job {
+        "rated" => (
+            None,
+            vec![
+                Param::new("group", job),
+                Param::new("rate", format!("{RATE_PER_SECOND}/s")),
+            ],
+        ),
+        "single" => (None, vec![Param::new("group", "single:1")]),
+        "keep" | "replace" => (Some(job.to_owned()), vec![Param::new("if_exists", job)]),
+        _ => (None, Vec::new()),
+    };
+    let action = WorkerAction {
+        queue: QUEUE.to_owned(),
+        payload: job.into(),
+        progress_timeout_ms: None,
+    };
+    TaskSpec {
+        name,
+        description: mark,
+        schedule: Some(Schedule {
+            form: Some(Form::Now(NowSchedule {})),
+        }),
+        action: Some(Action {
+            kind: Some(action::Kind::Worker(action)),
+        }),
+        policy,
+        ..TaskSpec::default()
+    }
+}
+
+/// What callers and workers have seen, in true time.
+#[derive(Default)]
+pub(crate) struct JobHistory(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    /// The task that stands for each acknowledged call, and when its newest call was made.
+    calls: BTreeMap<TaskId, i64>,
+    /// Newest start of each task.
+    starts: BTreeMap<TaskId, i64>,
+    /// The job of each attempt that runs.
+    running: BTreeMap<AttemptToken, String>,
+    /// Attempts of healthy jobs that a crash has ended.
+    victims: BTreeSet<AttemptToken>,
+}
+
+impl JobHistory {
+    pub(crate) fn record_call(&self, task: TaskId, asked_ms: i64) {
+        let calls = &mut self.0.lock().calls;
+        let newest = calls.entry(task).or_default();
+        *newest = asked_ms.max(*newest);
+    }
+
+    /// Records a start, and checks that a job with a key or a limit of 1 runs once at a time.
+    pub(crate) fn record_start(&self, env: &Environment, (token, run): (AttemptToken, RunId), job: &str) {
+        let mut inner = self.0.lock();
+        if matches!(job, "single" | "keep" | "replace") && inner.running.values().any(|other| other == job) {
+            env.record_finding(format!("run {run} starts beside another call of {job}"));
+        }
+        inner.running.insert(token, job.to_owned());
+        inner.starts.insert(run.task, env.now_ms());
+    }
+
+    pub(crate) fn record_end(&self, token: AttemptToken, is_crash: bool) {
+        let mut inner = self.0.lock();
+        if inner.running.remove(&token).is_some_and(|job| job != POISON) && is_crash {
+            inner.victims.insert(token);
+        }
+    }
+
+    /// Checks that each call has run after it was made, that no crash has failed a healthy job, and that the rate has held. Returns the
+    /// number of prefetched attempts.
+    pub(crate) fn check(&self, env: &Environment, view: &impl View) -> Result<u64, StorageFault> {
+        let (inner, mut rated_ms, mut prefetched) = (self.0.lock(), Vec::new(), 0);
+        for (task, asked_ms) in &inner.calls {
+            let Some(run) = read_record::<Run>(view, &Key::Run(RunId::new(*task, 1)), Kind::Run)? else {
+                env.record_finding(format!("the call {task} was acknowledged, and has no run"));
+                continue;
+            };
+            let is_victim = run
+                .attempts
+                .last()
+                .is_some_and(|last| inner.victims.contains(&last.token));
+            let is_right = match run.state {
+                RunState::Finished => inner.starts.get(task) >= Some(asked_ms) && run.tries == 1,
+                _ => run.reason == "worker_lost" && !is_victim,
+            };
+            if !is_right {
+                env.record_finding(format!("the call of {asked_ms} has ended wrongly: {run:?}"));
+            }
+            for attempt in &run.attempts {
+                prefetched += u64::from(attempt.is_prefetched);
+                rated_ms.extend(run.rate().map(|_| attempt.assigned_at.as_millis()));
+            }
+        }
+        rated_ms.sort_unstable();
+        let is_too_fast = |starts: &&[i64]| starts[RATE_PER_SECOND] - starts[0] < 1000;
+        if let Some(starts) = rated_ms.windows(RATE_PER_SECOND + 1).find(is_too_fast) {
+            env.record_finding(format!("the starts at {starts:?} exceed their rate"));
+        }
+        Ok(prefetched)
+    }
+}
