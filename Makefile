@@ -73,7 +73,7 @@ bench-peers: setup ## the same loads beside four other job queues; LOADS="backlo
 	$(JOBS) --peers
 
 chaos: setup ## run a cluster under real faults: MINUTES=60, MIXES=…, SECONDS of load per mix; needs root
-	@scripts/setup.sh prove
+	@scripts/setup.sh client prove
 	$(PROGRAMS)
 	target/$(PROFILE)/chaos --minutes "$${MINUTES:-60}" $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(if $(MIXES),--mixes $(MIXES))
 

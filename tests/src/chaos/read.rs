@@ -5,6 +5,7 @@ use super::workload::CALLS_PREFIX;
 use crate::Node;
 use crate::checker::{Replica, StoredRun, StoredTask};
 use anyhow::{Context, Result};
+use sched_core::queue::JOB_LABEL;
 use sched_proto::v1::ledger_line::Fact;
 use sched_proto::{metadata, v1};
 use std::collections::BTreeMap;
@@ -48,7 +49,8 @@ async fn tasks(node: &Node) -> Result<BTreeMap<u64, StoredTask>> {
             let state = strip_enum_prefix(task.state().as_str_name(), "TASK_STATE_");
             let spec = task.spec.unwrap_or_default();
             let key = spec.name.unwrap_or_default();
-            if key.starts_with(CALLS_PREFIX) {
+            // The applications check their own jobs.
+            if key.starts_with(CALLS_PREFIX) || spec.labels.contains_key(JOB_LABEL) {
                 continue;
             }
             // Read the ledger only if an occurrence did not become a run.

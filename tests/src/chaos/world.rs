@@ -1,5 +1,6 @@
 //! A cluster in its sandbox, with its load, faults and recorder.
 
+use super::applications::Applications;
 use super::disk::Disk;
 use super::net::{self, Network};
 use super::proxy::Proxies;
@@ -89,6 +90,7 @@ pub(super) struct World {
     pub(super) clock: Clock,
     pub(super) recorder: Arc<Recorder>,
     workload: Option<Workload>,
+    applications: Option<Applications>,
     pub(super) faults: Vec<Fault>,
     pub(super) deaths: Vec<checker::Death>,
     pub(super) measured: Measurements,
@@ -142,6 +144,7 @@ impl World {
         for site in spares {
             cluster.add_at(site, setting.arguments)?;
         }
+        let applications = Applications::start(&cluster, seed).await?;
         let clock = Clock::start();
         let recorder = Arc::new(Recorder::bind(folder.join("told"), clock)?);
         let started_at_ms = clock.now_ms();
@@ -162,6 +165,7 @@ impl World {
             clock,
             recorder,
             workload: Some(workload),
+            applications: Some(applications),
             faults: Vec::new(),
             deaths: Vec::new(),
             measured: Measurements::default(),
@@ -244,6 +248,8 @@ impl World {
         tokio::time::sleep_until(self.load_ends).await;
         let workload = self.workload.take().context("finished twice")?;
         let (tasks, operations) = workload.stop().await?;
+        let applications = self.applications.take().context("finished twice")?;
+        self.measured.wrongs.extend(applications.finish().await?);
         let healed = last_heal_ms(&self.faults).unwrap_or_default();
         let settled = healed + bounds.heal_ms_max - self.clock.now_ms();
         sleep(Duration::from_millis(u64::try_from(settled.max(0))? + 500)).await;
