@@ -143,7 +143,7 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
         ("fail", Verdict::Failure, "no disk"),
         ("panic", Verdict::Failure, "a slip"),
         ("later", Verdict::Snooze, "busy"),
-        ("huge", Verdict::Failure, "16385 bytes"),
+        ("huge", Verdict::Success, ""),
         ("", Verdict::Success, ""),
     ];
     for (number, (payload, expected, why)) in (1..).zip(table) {

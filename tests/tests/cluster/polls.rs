@@ -121,11 +121,14 @@ fn only_failures_use_tries_and_giving_up_ends_them() {
                 "9",
                 "--retry-delay",
                 "10ms",
+                "--group",
+                "single:1",
             ])
             .await?;
         for (end, try_number) in [
             (json!({"outcome": "refused"}), 1),
             (json!({"outcome": "stopped"}), 1),
+            (json!({"outcome": "crashed"}), 1),
             (json!({"outcome": "snoozed", "delay": "1s"}), 1),
             (json!({"outcome": "failed", "result": {"page": 7}}), 1),
             (
@@ -140,6 +143,7 @@ fn only_failures_use_tries_and_giving_up_ends_them() {
         }
         let run = cluster.json(&["get", "1:1"]).await?;
         ensure!(run["state"] == "FAILED" && run["reason"] == "no such order", "{run}");
+        ensure!(run["losses"] == 1, "{run}");
         ensure!(cluster.cli_ok(&["runs", "-o", "table"]).await?.contains("q/add"));
         ensure!(cluster.cli_ok(&["logs", "1:1"]).await?.contains("last words"));
         Ok(())
@@ -249,6 +253,11 @@ fn wrong_polls_are_refused_with_their_field() {
             (json!({"queues": ["@any"]}), 422, "reserved"),
             (json!({"slots": 10_001}), 422, "slots"),
             (json!({"slot": 1}), 422, "slots"),
+            (
+                json!({"ended": [["1:1@5.0", "finished", "", 7, true, null, 0, 0, "", 0]]}),
+                422,
+                "ended[0].result",
+            ),
             (json!({"running": [{"attempt": "1:1"}]}), 422, "running[0].attempt"),
             (json!({"running": [held, held]}), 422, "once"),
             (json!({"running": [held], "leave": true}), 422, "leave"),

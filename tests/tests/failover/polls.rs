@@ -184,7 +184,17 @@ async fn submit(cluster: &Cluster, clock: &Clock, number: usize) -> Result<Submi
     ][number % 2];
     let (key, asked_at_ms) = (format!("job-{number}"), clock.now_ms());
     let task = cluster
-        .enqueue(&["--name", &key, "--queue", "q", "--delivery", word])
+        // A key makes the job exclusive.
+        .enqueue(&[
+            "--name",
+            &key,
+            "--if-exists",
+            "keep",
+            "--queue",
+            "q",
+            "--delivery",
+            word,
+        ])
         .await?;
     let (answer, plan) = (
         Answer::Accepted {
