@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from clusters import REPOSITORY, SOON, Cluster, eventually
 
@@ -34,11 +34,13 @@ def is_alive(pid: int) -> bool:
 class Process:
     """A program in a session of its own. Its stderr is that of the test."""
 
+    isolation: ClassVar[dict[str, Any]] = {"start_new_session": True}
+
     def __init__(self, command: Sequence[str], env: dict[str, str], **options: Any) -> None:
         # Without compiled modules, each of the many Python processes needs a second to start.
         cache = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": f"{REPOSITORY}/target/pycache"}
         env = {**os.environ, "PYTHONPATH": f"{REPOSITORY}/clients/python", **cache, **env}
-        self.popen = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True, start_new_session=True, **options)
+        self.popen = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True, **self.isolation, **options)
 
     def read_line(self) -> str:
         assert self.popen.stdout and select.select([self.popen.stdout], [], [], 3 * SOON)[0], "the program prints nothing"

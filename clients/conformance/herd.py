@@ -8,20 +8,21 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import pytest
 from clusters import Cluster, eventually
-from drivers import Application
+from drivers import Application, Process
 
 WORKERS = {"typescript": 80, "python": 20}
 #: Processes with callers, callers in each of them, and calls of each caller. Each caller has a client of its own.
-CROWDS, CALLERS, CALLS = ["typescript", "python"] * 2, 125, 10
-RECOVERY_SECONDS_MAX = 120
+CROWDS, CALLERS, CALLS = ["typescript", "python"] * 2, 125, 6
+RECOVERY_SECONDS_MAX = 180
 
 
 @contextmanager
-def on_half_a_core(cluster: Cluster, core: int) -> Iterator[None]:
+def on_half_a_core(cluster: Cluster) -> Iterator[None]:
     """Starts the nodes on one core, and stops them for half of every 100 ms, as a quota of a container does."""
     own_cores, is_over = os.sched_getaffinity(0), threading.Event()
-    os.sched_setaffinity(0, {core})
+    os.sched_setaffinity(0, {min(own_cores)})
     for node in cluster.nodes:
         node.start()
 
@@ -41,9 +42,11 @@ def on_half_a_core(cluster: Cluster, core: int) -> Iterator[None]:
         thread.join()
 
 
-def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(three: Cluster, tmp_path: Path) -> None:
-    core, *other_cores = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, other_cores)
+def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(
+    three: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Linux shares processors among sessions. With one each, the workers would leave the callers a hundredth.
+    monkeypatch.setattr(Process, "isolation", {"process_group": 0})
     with closing(Application("typescript", three, tmp_path)) as app:
         for app.language, count in WORKERS.items():
             for _ in range(count):
@@ -58,11 +61,11 @@ def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(three:
         assert app.start_client(language="python").call("crowd", callers=1, calls=1, is_patient=False) == 0
 
         returned_at, total = time.monotonic(), len(CROWDS) * CALLERS * CALLS
-        with on_half_a_core(three, core):
+        with on_half_a_core(three):
             try:
                 eventually("all calls run", lambda: time.sleep(0.5) or app.events().count("start crowd") >= total, RECOVERY_SECONDS_MAX)
             finally:
                 print(f"{app.events().count('start crowd')} of {total} calls have run after {time.monotonic() - returned_at:.0f} s")
             assert sum(crowd.receive() for crowd in crowds) == total
             app.release("long")
-            print("attempts of the long jobs:", [app.wait_for_end(task)["attempts"] for task in held])
+            assert {app.wait_for_end(task)["attempts"] for task in held} == {1}

@@ -100,7 +100,8 @@ class Runner:
             io.TextIOWrapper(OutputTee(number, self._send_output), "utf-8", "backslashreplace", write_through=True) for number in (1, 2)
         )
         self._app = _load_app(target)
-        self._streams, self._folder = (sys.stdout, sys.stderr), os.getcwd()
+        self._streams = sys.stdout, sys.stderr
+        self._folder = os.open(".", os.O_RDONLY) if os.access(".", os.R_OK) else None
         self._leftovers = Leftovers()
         # After the import, which may have patched them for gevent.
         self._lock = threading.RLock()
@@ -215,13 +216,13 @@ class Runner:
         """Undoes the changes of the whole process that would fail the next job. Returns why that is impossible, or an empty text."""
         sys.stdout, sys.stderr = self._streams
         signal.alarm(0)
-        with suppress(OSError):
-            os.chdir(self._folder)
         try:
+            if self._folder is not None:
+                os.fchdir(self._folder)
             for stream in self._streams:
                 stream.flush()
         except Exception as error:
-            return f"its output is broken: {error}"
+            return f"its folder or output is broken: {error}"
         return ""
 
     def _bind(self, payload: Any) -> tuple[Job[..., Any, Any], Callable[[], Any]]:

@@ -12,6 +12,7 @@ import re
 import socket
 import ssl
 import threading
+from contextlib import suppress
 
 from .errors import Untrusted
 from .keys import AccessToken, fingerprint_of, pem_blocks
@@ -120,7 +121,7 @@ def _get_trust(address: str, timeout: float) -> bytes:
                 "through instead of ending TLS"
             )
         # `timeout` limits each read, so a server could send one byte after the other without end.
-        watchdog = threading.Timer(2 * timeout, stream.shutdown, [socket.SHUT_RDWR])
+        watchdog = threading.Timer(2 * timeout, _interrupt, [stream])
         watchdog.start()
         try:
             stream.sendall(f"GET /trust HTTP/1.1\r\nHost: {CLUSTER_NAME}\r\n\r\n".encode())
@@ -129,6 +130,11 @@ def _get_trust(address: str, timeout: float) -> bytes:
         finally:
             watchdog.cancel()
             watchdog.join()
+
+
+def _interrupt(stream: ssl.SSLSocket) -> None:
+    with suppress(OSError):
+        stream.shutdown(socket.SHUT_RDWR)
 
 
 def _undated(certificate: bytes) -> bytes:

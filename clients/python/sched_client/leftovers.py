@@ -4,6 +4,8 @@ import asyncio
 import os
 import resource
 import sys
+import threading
+import time
 from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -13,6 +15,8 @@ from .supervisor import find_children
 
 #: A process leaks when its memory has doubled, and has grown by this much.
 LEAK_BYTES_MIN = 128 * 1024 * 1024
+#: Shortest time between two readings of the memory, in seconds. Very short jobs share one.
+MEASURE_INTERVAL_MIN = 0.02
 
 
 class Leftovers:
@@ -24,6 +28,7 @@ class Leftovers:
         self._seen_jobs: set[str] = set()
         self._files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._statm = os.open("/proc/self/statm", os.O_RDONLY) if sys.platform == "linux" else None
+        self._measured_at = 0.0
         self._normal_bytes = self._last_bytes = self._resident_bytes()
 
     def create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
@@ -46,6 +51,8 @@ class Leftovers:
 
     def has_threads(self) -> bool:
         """Whether threads that jobs have started are at work."""
+        if threading.active_count() == 1:
+            return False
         # An idle thread of an executor waits in this function.
         return any(thread not in self._threads and frame.f_code.co_name != "_worker" for thread, frame in sys._current_frames().items())
 
@@ -54,6 +61,11 @@ class Leftovers:
         try:
             # A new descriptor gets the lowest free number.
             os.close(files := os.dup(2))
+            if 0 < self._files_max < 2 * files:
+                return f"it has {files} of at most {self._files_max} files open"
+            if job in self._seen_jobs and time.monotonic() < self._measured_at + MEASURE_INTERVAL_MIN:
+                return ""
+            self._measured_at = time.monotonic()
             before, self._last_bytes = self._last_bytes, self._resident_bytes()
         except OSError as error:
             return f"it cannot use its files: {error}"
@@ -63,7 +75,7 @@ class Leftovers:
             self._normal_bytes += max(0, self._last_bytes - before)
         if self._last_bytes > self._normal_bytes + max(self._normal_bytes, LEAK_BYTES_MIN):
             return f"its memory has grown from {self._normal_bytes >> 20} to {self._last_bytes >> 20} MiB"
-        return f"it has {files} of at most {self._files_max} files open" if 0 < self._files_max < 2 * files else ""
+        return ""
 
     def _resident_bytes(self) -> int:
         if self._statm is None:

@@ -171,7 +171,7 @@ class Pool:
             may_share = attempt.start["is_async"] and self._slots > self._processes and attempt.start["run"] not in self._suspects
             usable = (one for one in self._children if one.is_ready and (not one.attempts or (may_share and one.is_shared)))
             child = min(usable, key=lambda one: len(one.attempts), default=None)
-            if child is None or self._has_earlier_attempt(attempt):
+            if child is None or (attempt.start["attempt_number"] > 1 and self._is_running(attempt.start["run"])):
                 return
             if child.attempts:
                 attempt.has_neighbours = next(iter(child.attempts.values())).has_neighbours = True
@@ -184,9 +184,8 @@ class Pool:
                 child.update_deadline(self.contact_at)
             child.channel.write(encode_message("start", attempt.id, attempt.start))
 
-    def _has_earlier_attempt(self, attempt: Attempt) -> bool:
-        running = (other.start["run"] for child in self._children for other in child.attempts.values())
-        return attempt.start["attempt_number"] > 1 and attempt.start["run"] in running
+    def _is_running(self, run: str) -> bool:
+        return any(attempt.start["run"] == run for child in self._children for attempt in child.attempts.values())
 
     def stop(self, attempt: Attempt, reason: str, outcome: str = "stopped") -> None:
         """Asks a running attempt to end, or refuses a waiting one."""

@@ -39,8 +39,8 @@ KEY_LIFETIME_MS = 5 * 60 * 1000
 TOKENS_MAX, TOKENS_PER_SECOND, TOKENS_PER_ANSWER = 32.0, 4.0, 2.0
 #: The breaker closes by itself this long after a failed probe, because a host may freeze the thread that probes.
 BREAKER_SECONDS = 10.0
-#: A cheap request that needs a quorum.
-PROBE_PATH = "/v1/tasks?limit=1"
+#: A cheap request that needs a quorum, and the longest pause before it.
+PROBE_PATH, PROBE_PAUSE_MAX = "/v1/tasks?limit=1", 1.0
 #: Probes end when no request was made for this long.
 PROBING_SECONDS = 300.0
 
@@ -111,7 +111,7 @@ class Transport:
         """Asks one node after the other. Any good answer closes the breaker."""
         while time.monotonic() < min(self._broken_until, self._requested_at + PROBING_SECONDS):
             self._broken_until = time.monotonic() + BREAKER_SECONDS
-            time.sleep(PAUSE_MAX * random.uniform(0.5, 1))
+            time.sleep(PROBE_PAUSE_MAX * random.uniform(0.5, 1))
             with suppress(SchedError):
                 self.send(self.preferred, "GET", PROBE_PATH, b"", 2 * NODE_TIMEOUT)
         self._broken_until = -math.inf

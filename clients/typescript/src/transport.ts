@@ -27,6 +27,7 @@ const BREAKER_MS = 10_000;
 const PROBING_MS = 300_000;
 /** A cheap request that needs a quorum. */
 const PROBE: Request = { method: "GET", path: "/tasks?limit=1" };
+const PROBE_PAUSE_MS_MAX = 1000;
 
 export interface TransportOptions {
   endpoints?: string | readonly string[];
@@ -142,7 +143,7 @@ export class Transport {
     if (now() < this.#brokenUntil) return;
     do {
       this.#brokenUntil = now() + BREAKER_MS;
-      await sleep(backOffMs(Infinity), undefined, { ref: false });
+      await sleep(PROBE_PAUSE_MS_MAX * (0.5 + Math.random() / 2), undefined, { ref: false });
       await this.send(PROBE, 2 * TRY_MS).catch(() => {});
     } while (now() < Math.min(this.#brokenUntil, this.#calledAt + PROBING_MS));
     this.#brokenUntil = 0;
