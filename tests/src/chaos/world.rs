@@ -207,6 +207,10 @@ impl World {
     /// # Errors
     /// Nothing runs.
     pub(super) async fn wait_for_progress(&self) -> Result<()> {
+        // A slow fault, such as a disk that fills, can outlast the load. The checker still requires all due runs.
+        if Instant::now() + Duration::from_secs(1) >= self.load_ends {
+            return Ok(());
+        }
         self.recorder
             .wait_for_more_starts(20, Duration::from_secs(40))
             .await
