@@ -99,15 +99,14 @@ export class Connection {
     if (body !== undefined) headers["content-type"] = "application/json";
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
     const agent = await this.#agent;
-    const until = now() + timeoutMs;
-    // The wait ends with the timeouts of the handshakes before it.
+    // The wait ends with the answers or the first failure of the calls before it. It is no part of the timeout: a call that started with the
+    // rest of its time would be late too, and cost its socket.
     return new Promise((resolve, reject) => {
       this.#waiting.add(() => {
         if (this.#isClosed) return reject(new Error("another call to it has just failed"));
-        if (now() > until) return reject(new Error(`no connection within ${timeoutMs} ms`));
         const outgoing = request({ ...this.#options, method, path: `/v1${path}`, headers, agent });
         this.#countHandshake(agent, outgoing);
-        resolve(exchange(outgoing, body, until - now(), ANSWER_BYTES_MAX));
+        resolve(exchange(outgoing, body, timeoutMs, ANSWER_BYTES_MAX));
       });
       this.#admit(agent);
     });

@@ -80,13 +80,18 @@ test("a batch is repeated with its key, and a final refusal names the accepted c
   assert.equal(server.calls[0]["idempotency-key"], server.calls[1]["idempotency-key"]);
 });
 
-test("after a stall, a client stays with its node and its sockets", async (t) => {
+test("after a stall, a client stays with its node", async (t) => {
   const stalls = [0, 3000];
   const answer = () => (Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, stalls.shift() ?? 0), {});
   const [leader, follower] = [await startServer(t, { answer }), await startServer(t)];
   const app = connect([leader, follower]);
-  for (let call = 0; call < 2; call++) await app.request("GET", "/status");
+  for (let call = 0; call < 3; call++) await app.request("GET", "/status");
+  assert.deepEqual([leader.calls.length, follower.calls.length], [3, 0]);
+});
+
+test("the calls of a burst share sockets, instead of opening one each", async (t) => {
+  const server = await startServer(t);
+  const app = connect([server], { deadline: "2m" });
   await Promise.all(Array.from({ length: 128 }, () => app.request("GET", "/status")));
-  assert.deepEqual([leader.calls.length, follower.calls.length], [130, 0]);
-  assert.ok(new Set(leader.calls.map(({ port }) => port)).size < 64);
+  assert.ok(new Set(server.calls.map(({ port }) => port)).size < 64);
 });
