@@ -1,6 +1,6 @@
 //! Faults of the product that the simulation must find, one at a time. Each is made where the product meets its environment.
 
-/// One of ten faults.
+/// An injected fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Mutant {
     /// The log reports writes as durable that are not.
@@ -23,11 +23,21 @@ pub enum Mutant {
     DedupDropped,
     /// The operations of the spool are executed out of order.
     DrainOutOfOrder,
+    /// The key of a call is lost on its way.
+    KeyDropped,
+    /// The rate of a call arrives ten times as high.
+    RateRaised,
+    /// A worker reports a prefetched job as finished when it gives it back.
+    PrefetchDropped,
+    /// A crash of a worker fails all its jobs.
+    CrashFailsNeighbours,
+    /// A polling worker keeps an exclusive job beyond its lease.
+    ExclusiveJobKept,
 }
 
 impl Mutant {
     /// All of them.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 15] = [
         Self::FsyncSkipped,
         Self::AckBeforeCommit,
         Self::TokenIgnored,
@@ -38,5 +48,10 @@ impl Mutant {
         Self::LeaseNotAwaited,
         Self::DedupDropped,
         Self::DrainOutOfOrder,
+        Self::KeyDropped,
+        Self::RateRaised,
+        Self::PrefetchDropped,
+        Self::CrashFailsNeighbours,
+        Self::ExclusiveJobKept,
     ];
 }

@@ -7,7 +7,7 @@ use sched_core::ids::{AttemptToken, RunId, TaskId};
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, View, read_record};
 use sched_proto::v1::{Action, NowSchedule, Param, Schedule, TaskSpec, WorkerAction, action, schedule::Form};
-use sched_sim::{Environment, SeededRng};
+use sched_sim::{Environment, Mutant, SeededRng, env};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const QUEUE: &str = "jobs";
@@ -25,16 +25,16 @@ pub(crate) fn random_call(chance: &mut SeededRng, mark: String) -> TaskSpec {
         .copied()
         .filter(|_| !chance.chance_permille(40))
         .unwrap_or(POISON);
+    let rate = RATE_PER_SECOND * if env().has_mutant(Mutant::RateRaised) { 10 } else { 1 };
     let (name, policy) = match job {
         "rated" => (
             None,
-            vec![
-                Param::new("group", job),
-                Param::new("rate", format!("{RATE_PER_SECOND}/s")),
-            ],
+            vec![Param::new("group", job), Param::new("rate", format!("{rate}/s"))],
         ),
         "single" => (None, vec![Param::new("group", "single:1")]),
-        "keep" | "replace" => (Some(job.to_owned()), vec![Param::new("if_exists", job)]),
+        "keep" | "replace" if !env().has_mutant(Mutant::KeyDropped) => {
+            (Some(job.to_owned()), vec![Param::new("if_exists", job)])
+        }
         _ => (None, Vec::new()),
     };
     let action = WorkerAction {

@@ -110,7 +110,7 @@ fn a_seed_replays_to_the_same_trace() {
 }
 
 /// Seeds that caught each mutant. They are tried first, to save time. After a change of the simulation they are like any others.
-const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 10] = [
+const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 11] = [
     (Mutant::FsyncSkipped, 2_433_363_436),
     (Mutant::AckBeforeCommit, 2_433_363_436),
     (Mutant::TokenIgnored, 1_953_943_434),
@@ -121,6 +121,7 @@ const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 10] = [
     (Mutant::LeaseNotAwaited, 2_433_363_436),
     (Mutant::DedupDropped, 2_433_363_436),
     (Mutant::DrainOutOfOrder, 2_433_363_436),
+    (Mutant::ExclusiveJobKept, 8),
 ];
 
 #[test]

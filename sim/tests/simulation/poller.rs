@@ -9,7 +9,7 @@ use sched_proto::action::Action;
 use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, attempt_to_wire, lease_from_wire};
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_proto::worker::{self as pb, PollReply, PollRequest, Verdict};
-use sched_sim::{Environment, Port, SeededRng, client_address, env};
+use sched_sim::{Environment, Mutant, Port, SeededRng, client_address, env};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +51,8 @@ pub(crate) struct Poller {
     ended: BTreeMap<AttemptKey, Option<Verdict>>,
     /// When the last answered poll was sent.
     contact_at: Duration,
+    /// A lease ends only under a stable leader, which random cuts seldom meet. So some begin with a long job, also after the other faults.
+    cut_off_until: Instant,
 }
 
 fn to_keys<'a>(attempts: impl IntoIterator<Item = &'a pb::Attempt>) -> impl Iterator<Item = AttemptKey> {
@@ -78,6 +80,7 @@ impl Poller {
             held: BTreeMap::new(),
             ended: BTreeMap::new(),
             contact_at: Duration::ZERO,
+            cut_off_until: Instant::now(),
         };
         tokio::spawn(poller.run(host, nodes, faults_end));
     }
@@ -85,10 +88,12 @@ impl Poller {
     async fn run(mut self, host: &str, nodes: u64, faults_end: Instant) {
         let (port, mut node) = (Port::new(host), 1);
         for seq in 1.. {
-            if seq == 1 || Instant::now() < faults_end && self.chance.chance_permille(10) {
+            // Failed polls are so many that hardly a worker would survive a cut.
+            let has_contact = self.env.uptime() - self.contact_at <= POLL_TIMEOUT;
+            if seq == 1 || has_contact && Instant::now() < faults_end && self.chance.chance_permille(10) {
                 self.restart(format!("{host}-{seq}"));
             }
-            if !self.poll(&port, node, seq).await {
+            if Instant::now() < self.cut_off_until || !self.poll(&port, node, seq).await {
                 node = node % nodes + 1;
                 sleep(TICK).await;
             }
@@ -178,8 +183,8 @@ impl Poller {
         for key in Vec::from_iter(self.held.keys().copied()) {
             let running = self.held.values().filter(|held| held.ends_at.is_some()).count();
             let held = &self.held[&key];
-            let is_expiring =
-                !held.start.may_overlap && silence >= stop_and_kill_timeouts(lease_from_wire(&held.start)).1;
+            let is_exclusive = !held.start.may_overlap && !self.env.has_mutant(Mutant::ExclusiveJobKept);
+            let is_expiring = is_exclusive && silence >= stop_and_kill_timeouts(lease_from_wire(&held.start)).1;
             match held.ends_at {
                 _ if is_expiring => self.end(key, Verdict::Stopped),
                 Some(at) if at <= now && held.job() == POISON => return self.end_all(Verdict::Abandoned),
@@ -197,6 +202,13 @@ impl Poller {
         let is_long = !self.history.is_closing() && self.chance.chance_permille(80);
         let ms = if is_long { 14_000 } else { self.chance.range(10, 400) };
         held.ends_at = Some(self.env.uptime() + Duration::from_millis(ms));
+        if is_long
+            && self
+                .chance
+                .chance_permille(if held.start.may_overlap { 100 } else { 800 })
+        {
+            self.cut_off_until = Instant::now() + Duration::from_millis(ms);
+        }
         let start = ProcessStart {
             run,
             token,
@@ -218,7 +230,12 @@ impl Poller {
                 .record_end(&self.env, run, token, verdict == Verdict::Success);
             self.history.jobs.record_end(token, verdict == Verdict::Abandoned);
         }
-        self.ended.entry(key).or_insert(has_started.then_some(verdict));
+        let report = match (has_started, verdict, self.env.mutant) {
+            (false, _, Some(Mutant::PrefetchDropped)) => Some(Verdict::Success),
+            (true, Verdict::Abandoned, Some(Mutant::CrashFailsNeighbours)) => Some(Verdict::Failure),
+            _ => has_started.then_some(verdict),
+        };
+        self.ended.entry(key).or_insert(report);
     }
 
     fn end_all(&mut self, verdict: Verdict) {
