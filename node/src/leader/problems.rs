@@ -173,7 +173,7 @@ impl Observer {
         known: &[Problem],
         now: Instant,
     ) -> (Vec<(ProblemId, Report)>, Vec<ProblemId>) {
-        let known: BTreeMap<_, _> = known.iter().map(|problem| (&problem.id, problem.report.run)).collect();
+        let known: BTreeMap<_, _> = known.iter().map(|problem| (&problem.id, &problem.report)).collect();
         self.lasting.retain(|id, _| found.contains_key(id));
         self.away
             .retain(|id, _| !found.contains_key(id) && known.contains_key(id));
@@ -189,7 +189,11 @@ impl Observer {
             let since = *self.lasting.entry(id.clone()).or_insert(now);
             // `apply` would ignore it, in every round.
             let is_full = counts.get(&(id.kind, id.namespace.clone())) >= Some(&PROPOSED_PROBLEMS_MAX);
-            if known.get(&id) != Some(&report.run) && now >= since + patience && !is_full {
+            // The text can change in each round, but the advice only with the cause.
+            let is_known = known
+                .get(&id)
+                .is_some_and(|old| (old.run, &old.advice) == (report.run, &report.advice));
+            if !is_known && now >= since + patience && !is_full {
                 open.push((id, report));
             }
         }

@@ -3,6 +3,9 @@
 //! The test is this symptom, because its causes cannot be listed: a worker can be connected, and still get nothing done. A run waits in a
 //! [line](Run::queue_line), which is its queue or its group. One waiting run is kept as the *witness* of each line, so a round reads no backlog.
 //!
+//! The problem stays open until nothing waits, or runs have kept ending for five minutes. Otherwise a backlog of long jobs, or one behind
+//! a slow rate, would send two messages for each run.
+//!
 //! A new leader counts the five minutes anew, but keeps the problems that are open.
 
 use super::{OBSERVED_PER_KIND_MAX, WAIT_MS_MAX};
@@ -16,13 +19,15 @@ use sched_core::text::shortened_to;
 use sched_core::{StorageFault, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A run that is snoozed for no longer than this counts as waiting. Workers snooze a job that they do not know for half of it.
+/// A snoozed run counts as waiting for this long before and after its next start. Workers snooze an unknown job for half of it.
 const SHORT_SNOOZE_MS_MAX: i64 = 10_000;
 /// Running runs that are read for a report, and those that it names.
 const HOLDERS_READ_MAX: usize = 2000;
 const HOLDERS_NAMED_MAX: usize = 3;
 /// Length of a witness's reason in a report.
 const REASON_CHARS_MAX: usize = 200;
+const STALL_ADVICE: &str =
+    "cancel the runs that hang (`schedcli cancel RUN`) and give their jobs a time limit, or add workers";
 
 /// The lines with a waiting run, by id.
 #[derive(Default)]
@@ -32,6 +37,23 @@ struct Line {
     witness: RunId,
     /// Since when runs wait in it, and none has ended.
     since: Timestamp,
+    /// The end of its last stall, until it has recovered.
+    resumed_at: Option<Timestamp>,
+}
+
+impl Line {
+    fn is_stalled(&self, now: Timestamp) -> bool {
+        now.millis_since(self.since) >= WAIT_MS_MAX
+    }
+
+    /// Records that a run has ended.
+    fn advance(&mut self, now: Timestamp) {
+        self.resumed_at = match self.is_stalled(now) {
+            true => Some(now),
+            false => self.resumed_at.filter(|at| now.millis_since(*at).abs() < WAIT_MS_MAX),
+        };
+        self.since = now;
+    }
 }
 
 impl Lines {
@@ -65,18 +87,29 @@ impl Lines {
             };
             if self.0.len() < 2 * OBSERVED_PER_KIND_MAX && is_waiting(view, run, now)? {
                 let since = match before.get(&id) {
-                    _ if advanced.contains(&id) => now,
                     Some(line) => line.since.min(now),
                     None if reported.contains(&run.id) => now.plus_millis(-WAIT_MS_MAX),
                     None => now,
                 };
-                self.0.insert(id, Line { witness: run.id, since });
+                let resumed_at = match before.is_empty() {
+                    true => is_reported_as_recovering(view, run, known)?.then_some(now),
+                    false => before.get(&id).and_then(|line| line.resumed_at),
+                };
+                let mut line = Line {
+                    witness: run.id,
+                    since,
+                    resumed_at,
+                };
+                if advanced.contains(&id) {
+                    line.advance(now);
+                }
+                self.0.insert(id, line);
             }
         }
         Ok(())
     }
 
-    /// Returns one report for each queue with a line that stands still. A ready run without a worker has its own report.
+    /// Returns one report for each queue with a line that stands still or recovers. A ready run without a worker has its own report.
     pub(super) fn report_stalls(
         &self,
         view: &impl View,
@@ -91,9 +124,9 @@ impl Lines {
         let mut stalled = Vec::from_iter(
             self.0
                 .values()
-                .filter(|line| now.millis_since(line.since) >= WAIT_MS_MAX),
+                .filter(|line| line.is_stalled(now) || line.resumed_at.is_some()),
         );
-        stalled.sort_by_key(|line| !open.contains_key(&line.witness));
+        stalled.sort_by_key(|line| (!line.is_stalled(now), !open.contains_key(&line.witness)));
         let (mut queues, mut reports) = (BTreeSet::new(), Vec::new());
         for line in stalled {
             let found = state::read_run(view, line.witness)?.zip(state::read_task_status(view, line.witness.task)?);
@@ -101,32 +134,56 @@ impl Lines {
             if !queues.insert(run.queue_line()) || run.state == RunState::Ready && !has_worker(&run) {
                 continue;
             }
-            let report = match open.get(&run.id) {
-                Some(problem) => problem.report.clone(),
-                None => describe_stall(view, &run, line.since)?,
+            let id = ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status);
+            let report = match (line.is_stalled(now), open.get(&run.id)) {
+                (true, Some(problem)) if problem.report.advice == STALL_ADVICE => Some(problem.report.clone()),
+                (true, _) => Some(describe_stall(view, &run, line.since)?),
+                (false, _) => known
+                    .iter()
+                    .find(|problem| problem.id == id)
+                    .map(|_| describe_recovery(&run)),
             };
-            reports.push((ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status), report));
+            reports.extend(report.map(|report| (id, report)));
         }
         Ok(reports)
     }
 }
 
+fn is_reported_as_recovering(view: &impl View, run: &Run, known: &[Problem]) -> Result<bool, StorageFault> {
+    let status = state::read_task_status(view, run.id.task)?;
+    let id = status.map(|status| ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status));
+    Ok(known
+        .iter()
+        .any(|problem| problem.report.run.is_none() && Some(&problem.id) == id.as_ref()))
+}
+
 /// Whether a run is due, and does not get to work. A pause and the delay of a try are intended.
 fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, StorageFault> {
-    let is_short_snooze = |attempt: &Attempt, until: Timestamp| {
-        attempt.ended == Some(AttemptEnd::Snoozed) && until.millis_since(attempt.assigned_at) <= SHORT_SNOOZE_MS_MAX
+    let is_snooze_near = |attempt: &Attempt, start: Timestamp| {
+        attempt.ended == Some(AttemptEnd::Snoozed) && now.millis_since(start).abs() <= SHORT_SNOOZE_MS_MAX
     };
     Ok(match (run.state, &run.attempts[..]) {
         (RunState::Ready | RunState::Blocked | RunState::Successor | RunState::Assigned { .. }, _) => true,
-        (RunState::Delayed { until }, [.., last]) => is_short_snooze(last, until),
+        (RunState::Delayed { until }, [.., last]) => is_snooze_near(last, until.max(now)),
         (RunState::Running { session, .. }, [only]) if only.is_prefetched => {
             let slots = state::session(view, session)?.map_or(0, |session| session.slots as usize);
             let (from, to) = Key::session_runs_range(session);
             view.scan(Table::Running, &from, &to, slots + 1)?.len() > slots
         }
-        (RunState::Running { .. }, [.., previous, _]) => is_short_snooze(previous, now),
+        (RunState::Running { .. }, [.., previous, last]) => is_snooze_near(previous, last.assigned_at),
         _ => false,
     })
+}
+
+/// The report names no run, so it is not written again for each new witness.
+fn describe_recovery(witness: &Run) -> Report {
+    Report {
+        name: format!("Queue {}", witness.application_queue().unwrap_or_default()),
+        text: "has stood still, and moves again. This is over when no run waits, or after five minutes of progress."
+            .to_owned(),
+        task: Some(witness.id.task),
+        ..Report::default()
+    }
 }
 
 fn describe_stall(view: &impl View, witness: &Run, since: Timestamp) -> Result<Report, StorageFault> {
@@ -165,8 +222,7 @@ fn describe_stall(view: &impl View, witness: &Run, since: Timestamp) -> Result<R
     Ok(Report {
         name: format!("Queue {}", witness.application_queue().unwrap_or_default()),
         text,
-        advice: "cancel the runs that hang (`schedcli cancel RUN`) and give their jobs a time limit, or add workers"
-            .to_owned(),
+        advice: STALL_ADVICE.to_owned(),
         task: Some(witness.id.task),
         run: Some(witness.id),
         ..Report::default()
@@ -211,4 +267,31 @@ fn name_holders(view: &impl View, namespace: &str, mut holders: Vec<Run>) -> Res
         more => names.push(format!("and {more} more")),
     }
     Ok(names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sched_core::ids::TaskId;
+
+    #[test]
+    fn line_recovers_only_when_runs_keep_ending_for_five_minutes() {
+        for (end_minutes, is_recovering) in [
+            (&[4, 8][..], false),
+            (&[10], true),
+            (&[10, 11, 14], true),
+            (&[10, 11, 20, 21], true),
+            (&[10, 13, 15], false),
+        ] {
+            let mut line = Line {
+                witness: RunId::new(TaskId(1), 1),
+                since: Timestamp::from_millis(0),
+                resumed_at: None,
+            };
+            for minute in end_minutes {
+                line.advance(Timestamp::from_millis(minute * 60_000));
+            }
+            assert_eq!(line.resumed_at.is_some(), is_recovering, "{end_minutes:?}");
+        }
+    }
 }
