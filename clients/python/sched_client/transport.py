@@ -195,6 +195,8 @@ class Transport:
 
     def _take_connection(self, address: str, timeout: float) -> Connection:
         if self._process != os.getpid():
+            # A fork copies the open breaker, but not the thread that would close it.
+            self._broken_until = -math.inf
             self.drop_connections()
         while True:
             try:

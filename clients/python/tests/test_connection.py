@@ -2,6 +2,8 @@
 
 import pickle
 import socket
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -142,3 +144,19 @@ def test_the_leader_is_preferred_if_it_was_given_and_answers() -> None:
                 for _ in range(6):
                     client.start()
             assert len(leader.received("Authorization")) == expected
+
+
+def test_a_forked_process_looks_for_the_cluster_itself() -> None:
+    script = """if True:
+        import contextlib, os, sys, threading
+        from sched_client import Client, errors
+        client = Client(sys.argv[1], token=sys.argv[2], deadline=0.1)
+        for _ in range(2):
+            if os.fork():
+                sys.exit(bool(os.wait()[1]))
+            with contextlib.suppress(errors.Unreachable):
+                client.get_status()
+        assert "sched-probe" in [thread.name for thread in threading.enumerate()]"""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        command = [sys.executable, "-c", script, f"127.0.0.1:{silent.getsockname()[1]}", token(7)]
+        subprocess.run(command, check=True, cwd=Path(__file__).parents[1])
