@@ -94,7 +94,8 @@ export class Connection {
     return this.#token.text === token.text;
   }
 
-  async send({ method, path, body, idempotencyKey }: Request, timeoutMs: number): Promise<Answer> {
+  /** Gives up after `timeoutMs` on a socket, or at the time `until`. */
+  async send({ method, path, body, idempotencyKey }: Request, timeoutMs: number, until: number): Promise<Answer> {
     const headers: Record<string, string> = { authorization: `Bearer ${this.#token.text}` };
     if (body !== undefined) headers["content-type"] = "application/json";
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
@@ -104,9 +105,10 @@ export class Connection {
     return new Promise((resolve, reject) => {
       this.#waiting.add(() => {
         if (this.#isClosed) return reject(new Error("another call to it has just failed"));
+        if (now() >= until) return reject(new Error("no socket became free in time"));
         const outgoing = request({ ...this.#options, method, path: `/v1${path}`, headers, agent });
         this.#countHandshake(agent, outgoing);
-        resolve(exchange(outgoing, body, timeoutMs, ANSWER_BYTES_MAX));
+        resolve(exchange(outgoing, body, Math.min(timeoutMs, until - now()), ANSWER_BYTES_MAX));
       });
       this.#admit(agent);
     });

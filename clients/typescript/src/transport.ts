@@ -109,7 +109,7 @@ export class Transport {
     for (let tries = 1; now() < until; tries++) {
       const address = this.#current;
       try {
-        const answer = await this.send<T>(request, Math.min(waitMs + tryMs * Math.ceil(tries / this.#addresses.length), until - now()));
+        const answer = await this.send<T>(request, waitMs + tryMs * Math.ceil(tries / this.#addresses.length), until);
         check?.(answer);
         this.#budget.recordAnswer();
         return answer;
@@ -150,7 +150,8 @@ export class Transport {
   }
 
   /** Sends a request to one node. If that node fails, the next request goes to another. */
-  async send<T>(request: Request, timeoutMs: number): Promise<T> {
+  async send<T>(request: Request, timeoutMs: number, until = Infinity): Promise<T> {
+    timeoutMs = Math.min(timeoutMs, until - now());
     const address = this.#current;
     const connection = this.#connections.get(address) ?? new Connection(address, findToken(this.#options.token), timeoutMs);
     this.#connections.set(address, connection);
@@ -158,7 +159,7 @@ export class Transport {
     let answer: Answer;
     let document: unknown;
     try {
-      answer = await connection.send(request, timeoutMs);
+      answer = await connection.send(request, timeoutMs, until);
       const isJson = answer.headers["content-type"]?.includes("json");
       if (!isJson && answer.status >= 300) throw new Error(`unexpected answer with status ${answer.status}`);
       document = isJson ? JSON.parse(answer.text) : answer.text;
