@@ -11,8 +11,7 @@ from clusters import SOON, eventually
 from drivers import LIBRARIES, Application, is_alive
 
 LIMIT = "time limit"
-#: What the reason of each kind contains, in Python and in Node.js. With an empty text, it finishes. With `None`, it does harm: handlers in
-#: Node.js share the folder and the files of their process.
+#: What the reason of each kind contains, in Python and in Node.js. With an empty text, it finishes.
 KINDS = {
     "throw": ("broken", "broken"),
     "recurse": ("RecursionError", "call stack"),
@@ -20,15 +19,15 @@ KINDS = {
     "sigkill": ("signal 9", "worker_lost"),
     "throw_in_callback": (LIMIT, "broken"),
     "forget_await": ("", "broken"),
-    **dict.fromkeys(["hang", "swallow_stop", "spin", "block_natively", "subprocess", "daemon", "fork", "flood"], (LIMIT, LIMIT)),
+    **dict.fromkeys(["hang", "swallow_stop", "spin", "block_natively", "subprocess", "daemon", "orphan", "fork", "flood"], (LIMIT, LIMIT)),
     **dict.fromkeys(["close_output", "leak_memory", "leak_context", "return_junk"], ("", "")),
-    **dict.fromkeys(["leak_files", "change_folder"], ("", None)),
+    "leak_files": ("", "worker_lost"),
+    "change_folder": ("", "process.chdir"),
 }
 CASES = [
     pytest.param(language, kind, reason, id=f"{language}-{kind}")
     for kind, reasons in KINDS.items()
     for language, reason in zip(LIBRARIES, reasons, strict=True)
-    if reason is not None
 ]
 #: Five leases and five starts of a worker.
 PATIENCE = 6 * SOON
@@ -49,7 +48,7 @@ def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(app: Application
     app.keep_worker(slots=2 if app.language == "python" else 4, prefetch=prefetch, stdout=subprocess.DEVNULL)
     for task in bad:
         assert reason in (app.wait_for_end(task, "FAILED" if reason else "FINISHED", PATIENCE)["reason"] or "")
-    if kind in ("subprocess", "daemon", "fork"):
+    if kind in ("subprocess", "daemon", "orphan", "fork"):
         assert not is_alive(int((app.folder / "pids").read_text()))
     for task in healthy + submit_healthy(app, 4):
         app.wait_for_end(task, limit=PATIENCE)
@@ -91,6 +90,7 @@ def test_bad_log_fails_no_job_and_hides_no_output(app: Application, fault: str, 
     held = app.hold("a", group=f"{app.name}:1")
     assert "broken" in app.wait_for_end(app.submit("misbehave", {"kind": "throw"}), "FAILED")["output_tail"]
     assert LIMIT in app.wait_for_end(app.submit("misbehave", {"kind": "flood"}, time_limit="1s"), "FAILED")["reason"]
+    app.wait_for_end(app.submit("misbehave", {"kind": "chatty_program"}, time_limit="20s"))
     for task in submit_healthy(app, 3):
         assert app.wait_for_end(task)["output_tail"] == "working\n"
     app.release("a")

@@ -55,6 +55,11 @@ def misbehave(kind: str, pid_file: str) -> Any:
             ctypes.PyDLL(None).system(f"echo $$ >>{pid_file}; exec sleep 600".encode())
         case "subprocess" | "daemon":
             subprocess.Popen(sleeper, start_new_session=kind == "daemon").communicate()
+        case "orphan":
+            subprocess.run(["sh", "-c", 'sleep 600 & echo $! >>"$0"', pid_file], start_new_session=True)
+            threading.Event().wait()
+        case "chatty_program":
+            subprocess.run(["seq", "200000"], check=True)
         case "fork":
             if not os.fork():
                 Path(pid_file).write_text(str(os.getpid()))

@@ -2,15 +2,22 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 
-/** Returns these processes and their descendants. Without /proc, it finds none of those. */
-export function withDescendants(roots: number[]): number[] {
-  if (roots.length === 0) return [];
-  const parents = new Map<number, number>();
+/** A process of another user cannot be frozen, and may keep starting new ones. */
+const FREEZE_ROUNDS_MAX = 5;
+
+/** Returns the entry in the environment of all programs that an attempt of this process starts. */
+export function markOf(attempt: string): string {
+  return `SCHED_STARTED_BY=${process.pid}/${attempt}`;
+}
+
+/** Returns these processes, those with one of the marks, and the descendants of both. Without /proc, it only has the first. */
+export function findProcesses(roots: number[], marks: string[]): number[] {
+  const [found, parents] = [new Set(roots), new Map<number, number>()];
   for (const pid of ignoringErrors(() => readdirSync("/proc").map(Number).filter(Boolean)) ?? []) {
-    const stat = ignoringErrors(() => readFileSync(`/proc/${pid}/stat`, "latin1"));
+    const [stat, environment] = ["stat", "environ"].map((name) => ignoringErrors(() => readFileSync(`/proc/${pid}/${name}`, "latin1")));
     if (stat) parents.set(pid, Number(stat.slice(stat.lastIndexOf(")")).split(" ")[2]));
+    if (environment?.split("\0").some((entry) => marks.includes(entry))) found.add(pid);
   }
-  const found = new Set(roots);
   for (const ancestor of found) for (const [pid, parent] of parents) if (parent === ancestor) found.add(pid);
   return [...found];
 }
@@ -19,8 +26,20 @@ export function signalAll(pids: number[], signal: NodeJS.Signals): void {
   for (const pid of pids) ignoringErrors(() => process.kill(pid, signal));
 }
 
-/** A process can end at any moment. */
-function ignoringErrors<T>(work: () => T): T | undefined {
+/** Kills what `findProcesses` finds. It first freezes them until it finds no more, because they could start others meanwhile. */
+export function killAll(roots: number[], marks: string[]): void {
+  const frozen: number[] = [];
+  for (let round = 0; round < FREEZE_ROUNDS_MAX; round++) {
+    const found = findProcesses([...roots, ...frozen], marks).filter((pid) => pid !== process.pid && !frozen.includes(pid));
+    if (found.length === 0) break;
+    signalAll(found, "SIGSTOP");
+    frozen.push(...found);
+  }
+  signalAll(frozen, "SIGKILL");
+}
+
+/** Returns the result of a function, or nothing if it throws. */
+export function ignoringErrors<T>(work: () => T): T | undefined {
   try {
     return work();
   } catch {

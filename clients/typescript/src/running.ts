@@ -1,15 +1,17 @@
 // An attempt whose handler has started, in the application's thread.
 
 import type { ChildProcess } from "node:child_process";
+import { realpathSync } from "node:fs";
 import { join } from "node:path";
 import { inspect } from "node:util";
 import type { Assignment } from "./api.js";
+import { Children } from "./children.js";
 import { AttemptContext } from "./context.js";
 import { now } from "./duration.js";
 import { GiveUp, Snooze, Stopped } from "./errors.js";
 import { isGarbage } from "./garbage.js";
 import { TAIL_BYTES_MAX } from "./output.js";
-import { signalAll, withDescendants } from "./processes.js";
+import { ignoringErrors } from "./processes.js";
 import { type Scope, scopes } from "./scope.js";
 import type { Ending, ToSession } from "./threads.js";
 
@@ -26,9 +28,9 @@ export class RunningAttempt implements Scope {
   /** The session has its ending, so later events cannot change it. */
   isReported = false;
   readonly #send: (message: ToSession) => void;
-  #children: Set<ChildProcess> | undefined;
-  /** Processes that have got SIGTERM. Their parents may be gone by the time of SIGKILL. */
-  #terminated: number[] = [];
+  #children: Children | undefined;
+  /** The working folder before the handler has changed it. */
+  #folder: string | undefined;
   #isStopped = false;
   /** The promise of the handler, until it is stopped. */
   #handler: Promise<string | undefined> | undefined;
@@ -37,6 +39,7 @@ export class RunningAttempt implements Scope {
 
   constructor(
     readonly ticket: number,
+    readonly hasNeighbours: boolean,
     assignment: Assignment,
     send: (message: ToSession) => void,
   ) {
@@ -57,10 +60,12 @@ export class RunningAttempt implements Scope {
       Object.assign(this.ending, describeError(error));
       if (this.ending.outcome === "failed" && !this.#isStopped) this.#printFailure(error);
     }
-    if (this.#isStopped) {
-      this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
-      this.killProcesses();
-    }
+    if (this.#isStopped) this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
+    // The programs of other failed jobs stay, because one may be a helper that all jobs share.
+    const isExclusive = this.context.assignment.kill_after_ms !== undefined;
+    if (this.#isStopped || (isExclusive && this.ending.outcome === "failed")) this.killProcesses();
+    this.#children?.release();
+    if (this.#folder) ignoringErrors(() => process.chdir(this.#folder!));
     this.ending.ended_at_ms = Date.now();
   }
 
@@ -68,7 +73,7 @@ export class RunningAttempt implements Scope {
     if (this.#isStopped) return;
     this.#isStopped = true;
     // Before the signal, which can end a shell and so hide its children.
-    signalAll((this.#terminated = this.#findProcesses()), "SIGTERM");
+    this.#children?.terminate();
     const handler = this.#handler && new WeakRef(this.#handler);
     this.#handler = undefined;
     setTimeout(() => this.#enforceStop(handler), KILL_DELAY_MS).unref();
@@ -83,16 +88,22 @@ export class RunningAttempt implements Scope {
   }
 
   killProcesses(): void {
-    signalAll(this.#findProcesses(), "SIGKILL");
-    this.#terminated = [];
-  }
-
-  #findProcesses(): number[] {
-    return withDescendants([...(this.#children ?? [])].flatMap(({ pid }) => pid ?? []).concat(this.#terminated));
+    this.#children?.kill();
   }
 
   adopt(child: ChildProcess): void {
-    (this.#children ??= new Set()).add(child.once("exit", () => this.#children?.delete(child)));
+    (this.#children ??= new Children(this.ending.attempt)).adopt(child);
+    if (this.ending.ended_at_ms) this.#children.release();
+  }
+
+  prepareFolderChange(target: string): void {
+    // Not `process.cwd`: graceful-fs would cache its answer beyond the change.
+    const folder = ignoringErrors(() => realpathSync.native("."));
+    if (target === folder) return;
+    if (this.hasNeighbours || this.ending.ended_at_ms) {
+      throw new Error("process.chdir would also move other jobs; use absolute paths and the option `cwd`, or a worker with one slot");
+    }
+    this.#folder ??= folder;
   }
 
   write(text: string): void {

@@ -4,6 +4,7 @@
 import { AsyncLocalStorage, createHook } from "node:async_hooks";
 import type { ChildProcess } from "node:child_process";
 import { subscribe } from "node:diagnostics_channel";
+import { syncBuiltinESMExports } from "node:module";
 import { wrapStream } from "./output.js";
 
 /** The receiver of what one attempt causes. */
@@ -11,21 +12,29 @@ export interface Scope {
   readonly ticket: number;
   write(text: string): void;
   adopt(child: ChildProcess): void;
+  /** Throws if the attempt must not change the working folder. */
+  prepareFolderChange(target: string): void;
   /** Gets an error that would end the process. */
   contain(error: unknown): void;
 }
 
-export const scopes = new AsyncLocalStorage<Scope>();
+export const scopes = new AsyncLocalStorage<Scope | undefined>();
 /** The last error that no scope has contained. */
 export let fatalError: unknown;
 let isWatching = false;
 
-/** Passes output, child processes and uncaught errors to their scopes. What happens outside of handlers stays as it is. */
+/** Passes output, child processes, changes of folder and uncaught errors to their scopes. Outside of handlers, all stays as it is. */
 export function watchProcess(): void {
   if (isWatching) return;
   isWatching = true;
   for (const stream of [process.stdout, process.stderr]) wrapStream(stream, () => scopes.getStore());
   subscribe("child_process", (message) => scopes.getStore()?.adopt((message as { process: ChildProcess }).process));
+  const chdir = process.chdir;
+  process.chdir = (folder) => {
+    scopes.getStore()?.prepareFolderChange(folder);
+    chdir(folder);
+  };
+  syncBuiltinESMExports();
   // A lasting listener of `uncaughtException` would also swallow the errors of the rest of the program.
   process.on("uncaughtExceptionMonitor", (error) => {
     const scope = scopes.getStore();

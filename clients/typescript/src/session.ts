@@ -8,7 +8,7 @@ import { Refused } from "./errors.js";
 import { HeldAttempt, type StopCause } from "./held.js";
 import { OutputTail } from "./output.js";
 import { syncPeriodicTasks, versionOf } from "./periodic.js";
-import { signalAll, withDescendants } from "./processes.js";
+import { killAll, markOf } from "./processes.js";
 import {
   CONTACT_MS,
   type Ending,
@@ -281,7 +281,7 @@ class Session {
     }
     this.#checkedAt = time;
     if (this.#options.onStuck === "replace") this.#replaceIfObstructed(time);
-    if (time >= this.#killAt) killProcess();
+    if (time >= this.#killAt) this.#killProcess();
     if (this.#slots !== slotsBefore || this.#ended.size !== endedBefore) this.#pollSoon();
     if (!this.#drain || this.#held.size > 0 || this.#phase === "closed") return;
     this.#drain.closeAt = Math.min(this.#drain.closeAt, Math.max(time, this.#ended.size > 0 ? this.#drain.abortAt : 0) + LEAVE_MS);
@@ -361,7 +361,7 @@ class Session {
   }
 
   #close(problem: Problem | undefined): void {
-    if (this.#killAt < Infinity) killProcess();
+    if (this.#killAt < Infinity) this.#killProcess();
     if (this.#ended.size > 0) warn(`worker ${this.#options.name} stops with ${this.#ended.size} results that the cluster has not recorded`);
     this.#phase = "closed";
     this.#cancelNextPoll();
@@ -370,11 +370,12 @@ class Session {
     this.#shared.markClosed();
     this.#send(this.#isReplacing ? { kind: "replace" } : { kind: "closed", problem });
   }
-}
 
-/** Kills this process, after all that it has started. */
-function killProcess(): void {
-  signalAll(withDescendants([process.pid]).reverse(), "SIGKILL");
+  /** Kills this process, after all that it has started. */
+  #killProcess(): void {
+    killAll([process.pid], [...this.#abandoned.keys()].map(markOf));
+    process.kill(process.pid, "SIGKILL");
+  }
 }
 
 new Session(workerData, parentPort!).start();

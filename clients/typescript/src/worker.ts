@@ -1,7 +1,8 @@
 // The part of a worker that runs handlers, in the application's thread. threads.ts describes the whole.
 
 import { randomBytes } from "node:crypto";
-import { hostname } from "node:os";
+import { closeSync, openSync } from "node:fs";
+import { devNull, hostname } from "node:os";
 import { join } from "node:path";
 import { Worker as Thread } from "node:worker_threads";
 import type { App } from "./app.js";
@@ -19,6 +20,8 @@ import type { TransportOptions } from "./transport.js";
 const UNKNOWN_JOB_DELAY = "5s";
 /** EX_TEMPFAIL of sysexits.h. It is not 0, so that `Restart=on-failure` starts the next worker. */
 const REPLACE_EXIT_CODE = 75;
+/** Descriptors that must be left. The start of a program alone needs eight. */
+const FREE_FILES_MIN = 16;
 
 export interface WorkerOptions {
   /** Handlers at once; 10 by default. */
@@ -49,6 +52,7 @@ export class Worker {
   readonly done: Promise<void>;
   readonly #app: App;
   readonly #slots: number;
+  readonly #mayExit: boolean;
   readonly #shared = new SharedState();
   readonly #thread: Thread;
   readonly #running = new Map<string, RunningAttempt>();
@@ -62,6 +66,7 @@ export class Worker {
     this.name = session.name;
     this.#app = app;
     this.#slots = session.slots;
+    this.#mayExit = session.onStuck !== "abandon";
     this.#shared.responsiveAt = now();
     watchProcess();
     // The thread needs none of the application's loaders.
@@ -150,12 +155,17 @@ export class Worker {
   }
 
   async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
-    const running = new RunningAttempt(ticket, assignment, this.#send);
+    const running = new RunningAttempt(ticket, this.#slots > 1, assignment, this.#send);
     this.#running.set(assignment.attempt, running);
     // Only limits need to know which handler blocks the event loop.
     if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
     this.#shared.activeTicket = ticket;
     await scopes.run(running, () => running.run((context) => this.#execute(context)));
+    // Every further job would fail too, and any earlier one may be the cause. So this counts as a crash of the worker.
+    if (running.ending.outcome === "failed" && this.#mayExit && isOutOfFiles()) {
+      console.error("sched: worker %s exits, because it cannot open more files; its supervisor must start it again", this.name);
+      process.exit(REPLACE_EXIT_CODE);
+    }
     this.#running.delete(assignment.attempt);
     // Not at once: a promise that the handler has rejected and not awaited is noticed before.
     if (this.#returned.push(running) === 1) setImmediate(() => this.#advance());
@@ -167,6 +177,18 @@ export class Worker {
     const job = this.#app.jobs.get(name);
     if (!job) throw new Snooze(UNKNOWN_JOB_DELAY, `worker ${this.name} does not know the job "${name}"`);
     return job.execute(args, context);
+  }
+}
+
+function isOutOfFiles(): boolean {
+  const opened: number[] = [];
+  try {
+    while (opened.length < FREE_FILES_MIN) opened.push(openSync(devNull, "r"));
+    return false;
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === "EMFILE";
+  } finally {
+    opened.forEach(closeSync);
   }
 }
 

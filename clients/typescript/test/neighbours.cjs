@@ -39,6 +39,8 @@ const kinds = {
   block_natively: (file) => execSync(`echo $$ >>${file}; exec sleep 600`),
   subprocess: (file) => runSleeper(file, false),
   daemon: (file) => runSleeper(file, true),
+  orphan: (file) => new Promise(() => spawn("sh", ["-c", 'sleep 600 & echo $! >>"$0"', file], { detached: true, stdio: "ignore" })),
+  chatty_program: async () => assert.deepEqual(await once(spawn("seq", ["200000"], { stdio: "inherit" }), "close"), [0, null]),
   fork(file) {
     const child = spawn(process.execPath, ["-e", 'process.on("SIGTERM", () => {}); setTimeout(() => {}, 600_000)']);
     writeFileSync(file, String(child.pid));
@@ -51,6 +53,7 @@ const kinds = {
   leak_memory: () => void leaked.push(new Array(2_500_000).fill(0.5)),
   leak_context: () => tenant.enterWith("another"),
   leak_files() {
+    execSync(`prlimit --pid ${process.pid} --nofile=256`);
     for (;;) openSync(__filename);
   },
   change_folder: (file) => process.chdir(dirname(file)),

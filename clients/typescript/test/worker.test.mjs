@@ -3,9 +3,11 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { EventEmitter, once } from "node:events";
+import { readdirSync, readFileSync } from "node:fs";
 import { after, test } from "node:test";
 import { App, JobCancelled } from "sched-client";
 import { startNode } from "sched-client/testing";
+import { ignoringErrors } from "../dist/processes.js";
 import { eventually, setEnv, temporaryFolder } from "./support.mjs";
 
 const node = await startNode();
@@ -239,4 +241,90 @@ test("a stalled log blocks no handler after a child process has inherited it", a
     app.work();`;
   startProgram(t, app, code);
   await (await app.declare("log", { timeLimit: "10s" }).enqueue()).result();
+});
+
+test("the output of a handler's program reaches the log whole, and the worker still exits by itself", async (t) => {
+  const app = new App("relay", connection);
+  const code = `const { spawn } = require("node:child_process");
+    app.job("count", async () => {
+      await require("node:events").once(spawn("sh", ["-c", "seq 200000 >/dev/stdout"], { stdio: ["ignore", process.stdout, 2] }), "close");
+      void worker.stop();
+    });
+    const worker = app.work();`;
+  const child = startProgram(t, app, code);
+  // With this listener, nothing is read before the job has ended, and nothing is discarded at the exit.
+  const log = child.stdout.on("readable", () => {});
+  await (await app.declare("count").enqueue()).result();
+  assert.ok((await log.toArray()).join("") === Array.from({ length: 200_000 }, (_, n) => `${n + 1}\n`).join(""));
+});
+
+test("with one slot a handler may change the folder, and the next one finds it restored", async (t) => {
+  const app = new App("folder", connection);
+  // graceful-fs 4.2 caches the folder like this.
+  const code = `app.job("move", () => [process.cwd(), process.chdir("/") ?? process.cwd()]);
+    app.work({ slots: 1 });
+    let { cwd, chdir, cached } = process;
+    process.cwd = () => (cached ??= cwd());
+    process.chdir = (folder) => ((cached = undefined), chdir(folder));`;
+  startProgram(t, app, code);
+  const call = async () => (await app.declare("move").enqueue()).result();
+  assert.deepEqual([(await call())[0], "/"], await call());
+});
+
+const RUN_SHELL = `const runShell = (script) => require("node:events").once(
+  require("node:child_process").spawn(script, { shell: true, stdio: "inherit" }), "exit");`;
+
+const isAlive = (pid) => ignoringErrors(() => !readFileSync(`/proc/${pid}/stat`, "utf8").includes(") Z "));
+
+test("a program that makes its output non-blocking does not change that of another", async (t) => {
+  const app = new App("modes", connection);
+  const code = `${RUN_SHELL}
+    app.job("shell", async (script) => (await runShell(script))[0]);
+    app.work();`;
+  const [child, job] = [startProgram(t, app, code), app.declare("shell")];
+  const waiting = await job.enqueue("echo; read _; test $(( $(sed -n s/^flags://p /proc/$$/fdinfo/1) & 04000 )) = 0");
+  await once(child.stdout, "data");
+  await (await job.enqueue("dd if=/dev/null oflag=nonblock")).result();
+  child.stdin.write("\n");
+  assert.equal(await waiting.result(), 0);
+});
+
+test("a supervisor that was killed is replaced, and the new one knows the running programs", async (t) => {
+  const app = new App("supervisor", connection);
+  const child = startProgram(t, app, `${RUN_SHELL} app.job("wait", () => runShell("echo $$; read _; echo; exec sleep 600")); app.work();`);
+  await app.declare("wait").enqueue();
+  const program = Number(await once(child.stdout, "data"));
+  const findParent = (pid) => Number(ignoringErrors(() => /PPid:(.*)/.exec(readFileSync(`/proc/${pid}/status`, "utf8"))[1]));
+  const supervisor = readdirSync("/proc")
+    .map(Number)
+    .find((pid) => pid !== program && findParent(pid) === child.pid);
+  process.kill(supervisor, "SIGKILL");
+  await eventually(() => !isAlive(supervisor));
+  child.stdin.write("\n");
+  await once(child.stdout, "data", { signal: AbortSignal.timeout(30_000) });
+  child.kill("SIGKILL");
+  await eventually(() => !isAlive(program));
+});
+
+test("the programs of an exclusive job end with its failure", async (t) => {
+  const app = new App("leftover", connection);
+  const code = `${RUN_SHELL} app.job("fail", () => runShell("sleep 60 & echo $!").then(() => Promise.reject("broken"))); app.work();`;
+  const printed = once(startProgram(t, app, code).stdout, "data");
+  await assert.rejects((await app.declare("fail", { concurrency: 1, tries: 1 }).enqueue()).result(), /broken/);
+  const program = Number(await printed);
+  await eventually(() => !isAlive(program));
+});
+
+test("a worker that has too few files left for a program exits, and its job keeps its try", async (t) => {
+  const app = new App("files", connection);
+  const code = `const [{ execSync }, fs] = [require("node:child_process"), require("node:fs")];
+    app.job("spawn", () => {
+      execSync("prlimit --nofile=256 --pid " + process.pid);
+      while (fs.openSync("/dev/null") < 252);
+      execSync("true");
+    });
+    app.work();`;
+  const child = startProgram(t, app, code);
+  const handle = await app.declare("spawn", { tries: 1 }).enqueue();
+  await eventually(async () => child.exitCode === 75 && (await readRun(app, handle)).state === "PENDING");
 });
