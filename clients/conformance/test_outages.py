@@ -1,6 +1,7 @@
 """The bad day: outages of the cluster, killed workers, and queues that stand still."""
 
 import signal
+import subprocess
 import time
 from contextlib import ExitStack, closing
 from datetime import datetime
@@ -8,9 +9,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from clusters import SOON, Cluster, ShiftedClock, eventually
-from drivers import Application, DriverError
+from clusters import BINARIES, SOON, Cluster, ShiftedClock, eventually
+from drivers import Application, DriverError, is_alive
 from fault_proxy import Fault, FaultProxy
+
+#: The leader looks for problems this often.
+PROBLEM_ROUND_SECONDS = 5
 
 
 def test_calls_and_one_time_tasks_run_however_late_they_are(clock: ShiftedClock, app: Application, three: Cluster) -> None:
@@ -37,6 +41,22 @@ def test_calls_and_one_time_tasks_run_however_late_they_are(clock: ShiftedClock,
     assert "start strict" not in app.events()
     three.api("POST", f"/queues/{app.name}/retry")
     app.wait_for_end(strict)
+
+
+def test_call_that_came_due_before_a_restore_runs(language: str, clock: ShiftedClock, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        stack.callback((old := Cluster(tmp_path, 1)).stop)
+        app = stack.enter_context(closing(Application(language, old, tmp_path)))
+        task = app.client.enqueue("mark", {"tag": "a"}, delay="10m")
+        old.cli("cluster", "backup", backup := str(tmp_path / "backup"))
+        old.stop()
+        clock.advance(86_400)
+        subprocess.run([BINARIES / "schednode", "restore", backup, "--data-dir", tmp_path / "restored/n1"], check=True)
+        stack.callback((restored := Cluster(tmp_path / "restored", 1)).stop)
+        restored.cli("start")
+        app.cluster = restored
+        app.start_worker()
+        app.wait_for_end(task)
 
 
 @pytest.mark.parametrize("fault", ["all killed", "quorum frozen"])
@@ -84,12 +104,14 @@ def test_worker_that_was_cut_off_keeps_the_jobs_that_no_other_has_taken(app: App
 
 def test_jobs_of_a_killed_worker_run_elsewhere_within_30_seconds(app: Application) -> None:
     first = app.start_worker(slots=2)
-    tasks = [app.hold("plain"), app.hold("exclusive", group=f"{app.name}:1")]
+    tasks = [app.hold("plain"), app.submit("misbehave", {"kind": "daemon"}, group=f"{app.name}:1")]
+    daemon = eventually("it starts a process", lambda: int((app.folder / "pids").read_text()))
     app.start_worker(slots=2)
     eventually("the second worker", lambda: len(app.workers()) == 2)
     killed_at = time.time()
-    first.kill()
+    first.popen.kill()
     eventually("both start again", lambda: len(app.events()) == 4)
+    assert not is_alive(daemon)
     for task in tasks:
         assert max(datetime.fromisoformat(one["assigned_at"]).timestamp() for one in app.run(task)["attempt_list"]) < killed_at + 30
 
@@ -125,7 +147,9 @@ def test_each_queue_that_stands_still_has_one_problem_that_names_the_cause(langu
             return app
 
         hung, blocked, grouped, prefetching, unknown, moving = start(), start(), start(slots=2), start(prefetch=4), start(), start()
+        (deserted := stack.enter_context(closing(Application(language, node, tmp_path)))).submit("mark", {"tag": "waits"})
         causes = {
+            deserted: "cannot start: no worker",
             hung: f"(run {hung.hold('a')}:1) on {hung.name}",
             blocked: f"(run {blocked.submit('block', {'tag': 'b', 'seconds': 600})}:1) on {blocked.name}",
             grouped: f"The group is held by {grouped.name} {grouped.hold('c', group='single:1')} ",
@@ -139,11 +163,30 @@ def test_each_queue_that_stands_still_has_one_problem_that_names_the_cause(langu
         moving.client.result(moving.client.call("enqueue_many", job="healthy", args=[{}] * 500)[0])
         assert problems() == []
 
-        clock.advance(240)
-        # The leader may first look at a queue after that step, so the time continues to run fast.
-        found = eventually("the problems", lambda: clock.advance(0.4) or (len(texts := problems()) >= len(causes) and texts), 3 * SOON)
+        def step_and_look() -> list[str]:
+            """Lets 100 s pass in each round of the leader, however long a look takes. The five minutes count from its first round."""
+            nonlocal stepped_at
+            if time.monotonic() >= stepped_at + PROBLEM_ROUND_SECONDS:
+                stepped_at = time.monotonic()
+                clock.advance(100)
+            assert len(texts := problems()) >= len(causes), texts
+            return texts
+
+        stepped_at = 0.0
+        found = eventually("the problems", step_and_look, 3 * SOON)
         assert len(found) == len(causes)
         for app, cause in causes.items():
-            assert any(f"Queue {app.name} stands still" in text and cause in text for text in found), (cause, found)
+            assert any(app.name in text and cause in text for text in found), (cause, found)
+
+        # One end is no recovery. Otherwise a backlog of long jobs would send two messages for each.
+        hung.submit("hold", {"tag": "next"})
+        hung.submit("mark", {"tag": "waits"})
         hung.release("a")
+        eventually("its problem stays", lambda: any(f"{hung.name} has stood still, and moves again" in text for text in problems()))
+
+        # The cause is replaced, also while the same run waits.
+        deserted.submit("hold", {"tag": "urgent"}, priority=9)
+        deserted.start_worker()
+        eventually("its holder is named", lambda: any(f"Queue {deserted.name} stands still" in text for text in problems()))
+        hung.release("next")
         eventually("its problem closes", lambda: not any(hung.name in text for text in problems()))
