@@ -16,6 +16,10 @@ WORKERS = {"typescript": 80, "python": 20}
 #: Processes with callers, callers in each of them, and calls of each caller. Each caller has a client of its own.
 CROWDS, CALLERS, CALLS = ["typescript", "python"] * 2, 125, 6
 RECOVERY_SECONDS_MAX = 180
+#: Web servers, and their calls in a second. Within the 10 s of a deadline, they gather twice as many callers as the crowds have.
+WEB_SERVERS = [("typescript", 25)] * 4 + [("python", 10)]
+#: The duration of their traffic, and its last part, in which no call may fail.
+TRAFFIC_SECONDS, RECOVERED_SECONDS = 80, 30
 
 
 @contextmanager
@@ -42,9 +46,9 @@ def on_half_a_core(cluster: Cluster) -> Iterator[None]:
         thread.join()
 
 
-def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(
-    three: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def app(three: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Application]:
+    """An application with all its workers."""
     # Linux shares processors among sessions. With one each, the workers would leave the callers a hundredth.
     monkeypatch.setattr(Process, "isolation", {"process_group": 0})
     with closing(Application("typescript", three, tmp_path)) as app:
@@ -52,20 +56,44 @@ def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(
             for _ in range(count):
                 app.start_worker()
         eventually("all workers", lambda: len(app.workers()) == sum(WORKERS.values()), 180)
-        held = [app.submit("hold", {"tag": "long"}) for _ in range(20)]
-        app.wait_for_event("start long", len(held))
-        three.stop()
-        crowds = [app.start_client(language=language) for language in CROWDS]
-        for crowd in crowds:
-            crowd.send("crowd", callers=CALLERS, calls=CALLS, is_patient=True)
-        assert app.start_client(language="python").call("crowd", callers=1, calls=1, is_patient=False) == 0
+        yield app
 
-        returned_at, total = time.monotonic(), len(CROWDS) * CALLERS * CALLS
-        with on_half_a_core(three):
-            try:
-                eventually("all calls run", lambda: time.sleep(0.5) or app.events().count("start crowd") >= total, RECOVERY_SECONDS_MAX)
-            finally:
-                print(f"{app.events().count('start crowd')} of {total} calls have run after {time.monotonic() - returned_at:.0f} s")
-            assert sum(crowd.receive() for crowd in crowds) == total
-            app.release("long")
-            assert {app.wait_for_end(task)["attempts"] for task in held} == {1}
+
+def wait_for_one_deadline(app: Application) -> None:
+    assert app.start_client(language="python").call("crowd", callers=1, calls=1, is_patient=False) == 0
+
+
+def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(app: Application, three: Cluster) -> None:
+    held = [app.submit("hold", {"tag": "long"}) for _ in range(20)]
+    app.wait_for_event("start long", len(held))
+    three.stop()
+    crowds = [app.start_client(language=language) for language in CROWDS]
+    for crowd in crowds:
+        crowd.send("crowd", callers=CALLERS, calls=CALLS, is_patient=True)
+    wait_for_one_deadline(app)
+
+    returned_at, total = time.monotonic(), len(CROWDS) * CALLERS * CALLS
+    with on_half_a_core(three):
+        try:
+            eventually("all calls run", lambda: time.sleep(0.5) or app.events().count("start crowd") >= total, RECOVERY_SECONDS_MAX)
+        finally:
+            print(f"{app.events().count('start crowd')} of {total} calls have run after {time.monotonic() - returned_at:.0f} s")
+        assert sum(crowd.receive() for crowd in crowds) == total
+        app.release("long")
+        assert {app.wait_for_end(task)["attempts"] for task in held} == {1}
+
+
+def test_cluster_recovers_while_new_callers_keep_arriving(app: Application, three: Cluster) -> None:
+    """A crowd slows down with the cluster, but the visitors of a web server do not. So only they can keep it overloaded for good."""
+    three.stop()
+    servers = {app.start_client(language=language): rate for language, rate in WEB_SERVERS}
+    for server, rate in servers.items():
+        server.send("traffic", rate=rate, seconds=TRAFFIC_SECONDS)
+    wait_for_one_deadline(app)
+
+    with on_half_a_core(three):
+        answers = [(server.receive(), rate) for server, rate in servers.items()]
+        accepted = sum(sum(calls) for calls, _ in answers)
+        print(f"{accepted} of {sum(len(calls) for calls, _ in answers)} calls were accepted")
+        assert sum(calls[-rate * RECOVERED_SECONDS :].count(False) for calls, rate in answers) == 0
+        eventually("all accepted calls run", lambda: app.events().count("start crowd") >= accepted)

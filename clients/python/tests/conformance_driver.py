@@ -144,6 +144,13 @@ def answer(request: dict[str, Any]) -> Any:
         clients = [Client() if request["is_patient"] else app.client for _ in range(request["callers"])]
         with ThreadPoolExecutor(len(clients)) as threads:
             return sum(threads.map(lambda client: call_repeatedly(client, request["calls"], request["is_patient"]), clients))
+    if request["call"] == "traffic":
+        calls = []
+        with ThreadPoolExecutor(count := request["rate"] * request["seconds"]) as threads:
+            for _ in range(count):
+                calls.append(threads.submit(call_repeatedly, app.client, 1, False))
+                time.sleep(1 / request["rate"])
+        return [bool(call.result()) for call in calls]
     if request["call"] == "result":
         return handles[request["id"]].result(request["timeout"])
     if request["call"] == "cancel":

@@ -82,7 +82,15 @@ async function callRepeatedly({ calls, is_patient }) {
   return done;
 }
 
+async function callAfter(seconds) {
+  await sleep(1000 * seconds);
+  return findJob("mark")
+    .enqueue({ tag: "crowd" })
+    .then(Boolean, () => false);
+}
+
 const calls = {
+  traffic: ({ rate, seconds }) => Promise.all(Array.from({ length: rate * seconds }, (_, number) => callAfter(number / rate))),
   crowd: async (request) => (await Promise.all(Array(request.callers).fill(request).map(callRepeatedly))).reduce((a, b) => a + b),
   enqueue: async ({ job, args, options: { at, if_exists, ...options } }) =>
     remember(await findJob(job).enqueue(args, { ...options, at: at && new Date(at), ifExists: if_exists })),
