@@ -21,8 +21,9 @@ $PYTHON scripts/run-tests.py <"$logs/programs" || status=1
 wait $! || status=1
 cat "$logs/python"
 # After the others, because these tests mostly wait for leases, and so run many at once.
-{ npm test --silent --prefix clients/typescript && npm test --silent --prefix examples/node; } >"$logs/typescript" 2>&1 &
 $PYTHON -m pytest -q $conformance --numprocesses 8 --dist worksteal || status=1
+# Not beside those: Linux shares processors among sessions, and each of their many programs has its own.
+{ npm test --silent --prefix clients/typescript && npm test --silent --prefix examples/node; } >"$logs/typescript" 2>&1 &
 cargo test --quiet --locked --workspace --exclude sched-sim --doc >"$logs/doc" 2>&1 || { cat "$logs/doc"; status=1; }
 wait $! || status=1
 cat "$logs/typescript"
