@@ -35,6 +35,8 @@ pub(super) struct Lines(BTreeMap<u64, Line>);
 
 struct Line {
     witness: RunId,
+    /// Why the last attempt of the witness has ended. Its record has no reason while the next one runs.
+    reason: String,
     /// Since when runs wait in it, and none has ended.
     since: Timestamp,
     /// The end of its last stall, until it has recovered.
@@ -95,8 +97,13 @@ impl Lines {
                     true => is_reported_as_recovering(view, run, known)?.then_some(now),
                     false => before.get(&id).and_then(|line| line.resumed_at),
                 };
+                let reason = match before.get(&id) {
+                    Some(line) if line.witness == run.id && run.reason.is_empty() => line.reason.clone(),
+                    _ => shortened_to(&run.reason, REASON_CHARS_MAX),
+                };
                 let mut line = Line {
                     witness: run.id,
+                    reason,
                     since,
                     resumed_at,
                 };
@@ -137,7 +144,7 @@ impl Lines {
             let id = ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status);
             let report = match (line.is_stalled(now), open.get(&run.id)) {
                 (true, Some(problem)) if problem.report.advice == STALL_ADVICE => Some(problem.report.clone()),
-                (true, _) => Some(describe_stall(view, &run, line.since)?),
+                (true, _) => Some(describe_stall(view, &run, line)?),
                 (false, _) => known
                     .iter()
                     .find(|problem| problem.id == id)
@@ -186,10 +193,10 @@ fn describe_recovery(witness: &Run) -> Report {
     }
 }
 
-fn describe_stall(view: &impl View, witness: &Run, since: Timestamp) -> Result<Report, StorageFault> {
+fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report, StorageFault> {
     let mut text = format!(
-        "stands still: run {} waits, and none has ended since {since}.",
-        witness.id
+        "stands still: run {} waits, and none has ended since {}.",
+        witness.id, line.since
     );
     let (workers, mut holders) = find_slot_holders(view, witness)?;
     let mut held = "The slots of its workers are".to_owned();
@@ -213,11 +220,8 @@ fn describe_stall(view: &impl View, witness: &Run, since: Timestamp) -> Result<R
         Some(worker) if holders.is_empty() => format!(" Its workers, such as {worker}, run nothing."),
         Some(_) => format!(" {held} held by {}.", name_holders(view, &witness.namespace, holders)?),
     };
-    if !witness.reason.is_empty() {
-        text += &format!(
-            " Its last attempt: {}.",
-            shortened_to(&witness.reason, REASON_CHARS_MAX)
-        );
+    if !line.reason.is_empty() {
+        text += &format!(" Its last attempt: {}.", line.reason);
     }
     Ok(Report {
         name: format!("Queue {}", witness.application_queue().unwrap_or_default()),
@@ -285,6 +289,7 @@ mod tests {
         ] {
             let mut line = Line {
                 witness: RunId::new(TaskId(1), 1),
+                reason: String::new(),
                 since: Timestamp::from_millis(0),
                 resumed_at: None,
             };
