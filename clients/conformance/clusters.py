@@ -24,11 +24,13 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 BINARIES = Path(os.environ.get("TARGET_DIR", REPOSITORY / "target" / "debug"))
 #: Something that is due now has happened within this, in seconds, on a busy machine too.
 SOON = 30.0
+#: First and longest pause between two checks of a condition. Most checks cost a node a TLS handshake, and frequent ones starve it.
+PAUSE_MIN, PAUSE_MAX = 0.05, 0.4
 
 
 def eventually(what: str, look: Callable[[], Any], limit: float = SOON) -> Any:
     """Looks until it returns something; what it raised last is shown when time is up."""
-    until, last = time.monotonic() + limit, None
+    until, last, pause = time.monotonic() + limit, None, PAUSE_MIN
     while True:
         try:
             found = look()
@@ -39,7 +41,8 @@ def eventually(what: str, look: Callable[[], Any], limit: float = SOON) -> Any:
             last = error
         if time.monotonic() >= until:
             raise AssertionError(f"{what}: not within {limit} s: {last!r}")
-        time.sleep(0.05)
+        time.sleep(pause)
+        pause = min(1.5 * pause, PAUSE_MAX)
 
 
 class Node:

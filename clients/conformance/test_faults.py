@@ -75,7 +75,8 @@ def test_prefetched_job_starts_neither_after_its_cancel_nor_without_contact(app:
 
 
 def test_default_prefetch_grows_with_quick_jobs_and_is_given_back_behind_slow_ones(app: Application, proxy: FaultProxy) -> None:
-    app.client.call("enqueue_many", job="mark", args=[{"tag": "quick"}] * 600)
+    for _ in range(6):
+        app.client.call("enqueue_many", job="mark", args=[{"tag": "quick"}] * 100)
     app.client.call("enqueue_many", job="hold", args=[{"tag": "slow"}] * 80)
     app.start_worker(proxy.address, slots=40)
     app.wait_for_event("start slow")

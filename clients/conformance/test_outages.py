@@ -160,7 +160,7 @@ def test_each_queue_that_stands_still_has_one_problem_that_names_the_cause(langu
         unknown.submit("from_next_release")
         for app in (hung, blocked, grouped, prefetching) * 2:
             app.submit("mark", {"tag": "waits"}, **({"group": "single:1"} if app is grouped else {}))
-        moving.client.result(moving.client.call("enqueue_many", job="healthy", args=[{}] * 500)[0])
+        moving.client.result(moving.client.call("enqueue_many", job="block", args=[{"tag": "e", "seconds": 1.5}] * 100)[0])
         assert problems() == []
 
         def step_and_look() -> list[str]:
@@ -175,6 +175,7 @@ def test_each_queue_that_stands_still_has_one_problem_that_names_the_cause(langu
         stepped_at = 0.0
         found = eventually("the problems", step_and_look, 3 * SOON)
         assert len(found) == len(causes)
+        assert node.api("GET", f"/runs?queue={moving.name}&state=pending&limit=1")["runs"], "the backlog that moves has ended too soon"
         for app, cause in causes.items():
             assert any(app.name in text and cause in text for text in found), (cause, found)
 

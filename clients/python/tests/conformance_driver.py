@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import runpy
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,8 @@ from sched_client import App, Client, GiveUp, Handle, SchedError, Snooze, Stoppe
 
 SETTINGS = json.loads(os.environ["CONFORMANCE"])
 FOLDER = Path(SETTINGS["folder"])
+#: Each process costs an import of the library, and no test needs more jobs to run at the same time.
+PROCESSES_MAX = 4
 ERRORS = {
     "WrongArguments": "arguments",
     "JobFailed": "failed",
@@ -167,9 +170,9 @@ def answer(request: dict[str, Any]) -> Any:
 if __name__ == "__main__":
     if sys.argv[1] == "worker":
         os.chdir(Path(__file__).parent)
-        flags = [f"--{name}={SETTINGS[name]}" for name in ("name", "prefetch", "grace") if name in SETTINGS]
-        command = ["-m", "sched_client", "worker", "conformance_driver:app", f"--processes={SETTINGS['slots']}", *flags]
-        os.execv(sys.executable, [sys.executable, *command])
+        flags = [f"--{name}={SETTINGS[name]}" for name in ("name", "slots", "prefetch", "grace") if name in SETTINGS]
+        sys.argv[1:] = ["worker", "conformance_driver:app", f"--processes={min(SETTINGS['slots'], PROCESSES_MAX)}", *flags]
+        runpy.run_module("sched_client", run_name="__main__")
     for line in sys.stdin:
         try:
             reply = {"value": answer(json.loads(line))}
