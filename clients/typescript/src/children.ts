@@ -24,7 +24,14 @@ class Supervisor {
   /** Pipes, with the descriptors that they stand for. One log gets one pipe, which keeps the order of its lines. */
   readonly #relays = (fstatSync(1).ino === fstatSync(2).ino ? [[1, 2]] : [[1], [2]])
     .filter((logs) => !logs.some(isatty))
-    .flatMap((logs) => ignoringErrors(() => ({ logs, ...openPipe() })) ?? []);
+    .flatMap((logs) => {
+      try {
+        return { logs, ...openPipe() };
+      } catch (error) {
+        warn(`the handlers' programs write directly to descriptor ${logs[0]}, so a closed or stalled log can harm them: ${error}`);
+        return [];
+      }
+    });
 
   constructor() {
     this.#start();

@@ -318,7 +318,7 @@ class Session {
   #replaceIfObstructed(time: number): void {
     if (!this.#shared.hasContact || !this.#isObstructed()) this.#unobstructedAt = time;
     if (!this.#drain && time - this.#unobstructedAt >= OBSTRUCTION_MS) {
-      warn(`worker ${this.#options.name} exits, because stuck handlers hold up its work; its supervisor must start it again`);
+      warn(`worker ${this.#options.name} exits, because stuck handlers hold up its work; a service manager must start it again`);
       this.#isReplacing = true;
       this.#beginDrain();
     }

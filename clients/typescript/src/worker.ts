@@ -40,7 +40,7 @@ export interface WorkerOptions {
   handleSignals?: boolean;
   /**
    * What happens when a handler ignores its signal. With `"replace"`, the default, the process exits once that holds up other work, so that
-   * its supervisor starts a new one. `"abandon"` never ends the process, and `"kill"` ends it at once.
+   * a service manager starts a new one. `"abandon"` never ends the process, and `"kill"` ends it at once.
    */
   onStuck?: SessionOptions["onStuck"];
 }
@@ -163,7 +163,7 @@ export class Worker {
     await scopes.run(running, () => running.run((context) => this.#execute(context)));
     // Every further job would fail too, and any earlier one may be the cause. So this counts as a crash of the worker.
     if (running.ending.outcome === "failed" && this.#mayExit && isOutOfFiles()) {
-      console.error("sched: worker %s exits, because it cannot open more files; its supervisor must start it again", this.name);
+      console.error("sched: worker %s exits, because it cannot open more files; a service manager must start it again", this.name);
       process.exit(REPLACE_EXIT_CODE);
     }
     this.#running.delete(assignment.attempt);

@@ -16,10 +16,10 @@ const connection = { endpoints: node.endpoint, token: node.token };
 const readRun = (app, { id }) => app.request("GET", `/runs/${id}:1`);
 
 /** Starts a program that has `app`, and `block` to block its event loop until it gets input. */
-function startProgram(t, app, code, options = connection) {
+function startProgram(t, app, code, options = connection, stderr = "ignore") {
   const prelude = `const app = new (require("sched-client").App)("${app.name}", ${JSON.stringify(options)});
     const block = () => require("node:fs").readSync(0, Buffer.alloc(1));`;
-  const child = spawn(process.execPath, ["-e", prelude + code], { stdio: ["pipe", "pipe", "ignore"] });
+  const child = spawn(process.execPath, ["-e", prelude + code], { stdio: ["pipe", "pipe", stderr] });
   t.after(() => child.kill("SIGKILL"));
   return child;
 }
@@ -273,6 +273,19 @@ test("with one slot a handler may change the folder, and the next one finds it r
 
 const RUN_SHELL = `const runShell = (script) => require("node:events").once(
   require("node:child_process").spawn(script, { shell: true, stdio: "inherit" }), "exit");`;
+
+test("without mkfifo, programs write to the log directly, and the worker warns of that", async (t) => {
+  const app = new App("no-pipe", connection);
+  const code = `${RUN_SHELL}
+    process.env.PATH = "";
+    app.job("greet", () => runShell("echo hello").then(() => void worker.stop()));
+    const worker = app.work();`;
+  const child = startProgram(t, app, code, connection, "pipe");
+  await app.declare("greet").enqueue();
+  const [output, warnings] = await Promise.all([child.stdout.toArray(), child.stderr.toArray()]);
+  assert.equal(output.join(""), "hello\n");
+  assert.match(warnings.join(""), /a closed or stalled log can harm them: .*mkfifo/);
+});
 
 const isAlive = (pid) => ignoringErrors(() => !readFileSync(`/proc/${pid}/stat`, "utf8").includes(") Z "));
 
