@@ -294,7 +294,8 @@ mod tests {
         assert!(text.contains("# --drain-timeout, SCHED_DRAIN_TIMEOUT"), "{text}");
         let again: WorkerSettings = toml::from_str(&text).unwrap();
         assert_eq!(WorkerConfig::resolve(again).unwrap(), config);
-        let unknown = unknown_variables(["SCHED_SLOTS", "SCHED_LISTEN", "PATH"].map(str::to_owned).into_iter());
+        let names = "SCHED_SLOTS SCHED_LISTEN SCHED_STARTED_BY SCHED_CA_FILE PATH";
+        let unknown = unknown_variables(names.split(' ').map(str::to_owned));
         assert_eq!(unknown, ["SCHED_LISTEN"], "a setting of nodes means nothing here");
     }
 }

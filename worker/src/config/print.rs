@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 /// Environment variables with our prefix that belong to others: the command line, credentials, and the processes of tasks.
-const NON_SETTING_VARIABLES: [&str; 20] = [
+const NON_SETTING_VARIABLES: [&str; 22] = [
     "SCHED_CONFIG",
     "SCHED_ENDPOINT",
     "SCHED_OUTPUT",
@@ -17,6 +17,8 @@ const NON_SETTING_VARIABLES: [&str; 20] = [
     "SCHED_TOKEN",
     "SCHED_TOKEN_FILE",
     "SCHED_TRUST",
+    "SCHED_CA_FILE",
+    "SCHED_STARTED_BY",
     "SCHED_SCHEDULED_AT",
     "SCHED_AFTER_RUN",
     "SCHED_AFTER_SCHEDULED_AT",
