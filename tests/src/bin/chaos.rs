@@ -72,7 +72,8 @@ fn outcome_file(folder: &Path, mix: &Mix, seed: u64) -> PathBuf {
     folder.join(format!("{}-{seed}.json", mix.name))
 }
 
-/// Runs scenarios in turn, each in its own sandbox: every one once, and then as many as fit into the given time.
+/// Runs scenarios in turn, each in its own sandbox: every one once, and then as many as fit into the given time. None is repeated
+/// after one could not run, because a fault of the set-up would come back at once.
 fn run_scenarios(flags: &Flags) -> Result<bool> {
     let (mixes, folder) = (select_mixes(&flags.mixes)?, output_folder()?);
     let (start, limit) = (Instant::now(), Duration::from_secs(60 * flags.minutes));
@@ -81,7 +82,7 @@ fn run_scenarios(flags: &Flags) -> Result<bool> {
     let mut broken = Vec::new();
     let mut longest = Duration::ZERO;
     for (index, mix) in mixes.iter().cycle().enumerate() {
-        if index >= mixes.len() && start.elapsed() + longest > limit {
+        if index >= mixes.len() && (!broken.is_empty() || start.elapsed() + longest > limit) {
             break;
         }
         let (seed, begun) = (first_seed.wrapping_add((index / mixes.len()) as u64), Instant::now());
