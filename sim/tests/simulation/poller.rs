@@ -88,7 +88,8 @@ impl Poller {
     async fn run(mut self, host: &str, nodes: u64, faults_end: Instant) {
         let (port, mut node) = (Port::new(host), 1);
         for seq in 1.. {
-            // Failed polls are so many that hardly a worker would survive a cut.
+            // Only a worker with contact restarts at random. Without contact it polls so often that it would nearly always restart
+            // before its lease ends, and the end of a lease would not be tested.
             let has_contact = self.env.uptime() - self.contact_at <= POLL_TIMEOUT;
             if seq == 1 || has_contact && Instant::now() < faults_end && self.chance.chance_permille(10) {
                 self.restart(format!("{host}-{seq}"));
