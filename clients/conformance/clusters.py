@@ -124,7 +124,8 @@ class Cluster:
         """Runs schedcli, and returns what it printed."""
         endpoints = self.endpoints if node is None else self.addresses[node]
         command = [str(BINARIES / "schedcli"), "--endpoint", endpoints, *arguments]
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60)
+        # Linux shares processors among sessions. In ours, it would split one share with all tests, and could miss its timeout.
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, start_new_session=True)
         assert done.returncode == 0, f"{command}: {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
